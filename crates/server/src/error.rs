@@ -174,6 +174,7 @@ impl Error {
     /// Creates the error for the log in `dir`.
     pub fn log(dir: &Path, error: outrigger_wal::Error) -> Self {
         use outrigger_wal::Error as Wal;
+
         let dir = dir.to_owned();
         match error {
             Wal::Recycled { lsn, start } => Self::BelowStart { dir, lsn, start },

@@ -16,8 +16,10 @@ impl HostNames {
     /// Returns these names, which may have ports, and those that this machine has for itself.
     pub(crate) fn new(configured: Vec<String>) -> Self {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-        let (own, file) = (read("/proc/sys/kernel/hostname"), read("/etc/hosts"));
+        let own = read("/proc/sys/kernel/hostname");
+        let file = read("/etc/hosts");
         let own = own.trim();
+
         // The name service is not asked about a name in this file, so no site can rebind it.
         let listed = file.lines().filter_map(|line| line.split('#').next());
         let names = ["localhost", own, own.split('.').next().unwrap_or(own)]

@@ -110,6 +110,7 @@ pub(crate) async fn serve(listener: TcpListener, transport: Transport, pages: Ar
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
+
         open.retain(|task| !task.is_finished());
         if open.len() >= MAX_CONNECTIONS
             && let Some(oldest) = open.pop_front()
@@ -117,6 +118,7 @@ pub(crate) async fn serve(listener: TcpListener, transport: Transport, pages: Ar
             oldest.abort();
             drop(oldest.await);
         }
+
         let connection = connect(stream, transport.clone(), Arc::clone(&pages));
         open.push_back(tokio::spawn(timeout(CONNECTION_TIMEOUT, connection)));
     }
@@ -243,10 +245,12 @@ mod tests {
         let listener = bind("127.0.0.1:0", &Transport::Loopback).await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(serve(listener, Transport::Loopback, echo()));
+
         let mut clients = Vec::new();
         for _ in 0..=MAX_CONNECTIONS {
             clients.push(TcpStream::connect(address).await.unwrap());
         }
+
         for (client, is_served) in [(MAX_CONNECTIONS, true), (0, false)] {
             let mut text = String::new();
             drop(clients[client].write_all(b"GET /health HTTP/1.0\r\n\r\n").await);

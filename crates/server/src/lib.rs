@@ -60,6 +60,7 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
                 // Without an agent that reads it, nobody misses it.
                 drop(output::print_json(&report));
             }
+
             if let Some(text) = error.message() {
                 let label = colour::Colours::of_stderr().paint(colour::BAD, "error:");
                 output::print_error(format_args!("{label} {text}"));

@@ -94,6 +94,7 @@ pub fn confirm(question: &str) -> Result<bool, Error> {
                     skip the question",
         ));
     }
+
     print_line(format_args!("{question} y|n (default n):"))?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(Error::Output)?;
@@ -128,6 +129,7 @@ pub fn log_to_stderr(filter: &str) -> Result<(), Error> {
     })?;
     let queue = NonBlockingBuilder::default().buffered_lines_limit(MAX_WAITING_LOG_LINES);
     let (writer, thread) = queue.thread_name("log").finish(io::stderr());
+
     // Only a second call fails, and then the first filter remains.
     if subscriber(filter, writer).try_init().is_ok() {
         *LOG_THREAD.lock() = Some(thread);
@@ -175,6 +177,7 @@ mod tests {
                 tracing::warn!(target: outrigger_cluster::EVENT_TARGET, "failover");
             }
         });
+
         let text = std::fs::read_to_string(log.path()).unwrap();
         assert!((20..100).contains(&text.matches("refused").count()), "{text}");
         assert_eq!(text.matches("failover").count(), 100);

@@ -28,5 +28,6 @@ pub(crate) fn create(path: &Path, is_ours: impl FnOnce(&str) -> bool) -> Result<
             ));
         }
     }
+
     private::create(path).map_err(|cause| Error::file("cannot be written", path, cause))
 }

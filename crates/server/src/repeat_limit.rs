@@ -20,7 +20,8 @@ impl<S> Filter<S> for RepeatLimit {
 
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        let (module, place) = (metadata.target(), metadata.line());
+        let module = metadata.target();
+        let place = metadata.line();
         let report = move |suppressed: u64| {
             tracing::warn!(
                 suppressed,

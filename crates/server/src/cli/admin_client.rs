@@ -280,6 +280,7 @@ impl DryRun {
         if !self.is_set {
             return Ok(());
         }
+
         if json {
             let lines: Vec<_> = plan.text().lines().map(str::to_owned).collect();
             print_json(&json!({ "cluster": name, "plan": lines, "details": plan.json() }))?;
@@ -339,6 +340,7 @@ impl Confirm {
                         skip the question",
             ));
         }
+
         print_plan(name, plan)?;
         if confirm(question)? {
             Ok(())

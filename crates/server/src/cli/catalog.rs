@@ -68,6 +68,7 @@ impl Catalog {
             Table::Replication => (REPLICATION, replication(&self.client.state().await?)),
             Table::Slots => (SLOTS, slots(&self.client.state().await?)),
         };
+
         let mut page = Page::default();
         page.rows("rows", "", columns, rows);
         if self.client.json {
@@ -98,6 +99,7 @@ fn configuration(state: &ClusterState) -> Vec<Row> {
     replicas.sort_by_key(ReplicaEntry::dbid);
     let row = |replica: &ReplicaEntry<'_>| {
         let letter = |primary: bool| if primary { "p" } else { "m" };
+
         // WarehousePG always shows these values for the catalog's own shard, where they mean
         // nothing.
         let mode = match (replica.shard, replica.is_primary()) {
@@ -105,6 +107,7 @@ fn configuration(state: &ClusterState) -> Vec<Row> {
             (CATALOG, false) => 's',
             _ => replica.mode_letter(),
         };
+
         Row::new([
             replica.dbid().map_or_else(empty, |dbid| number(dbid.0)),
             segment(replica),
@@ -137,6 +140,7 @@ fn replication(state: &ClusterState) -> Vec<Row> {
             let Some((stream, status)) = replica.stream_state().zip(replica.status) else {
                 continue;
             };
+
             let sync = if status.in_sync { "sync" } else { "async" };
             let at = |known: bool, lsn| if known { Cell::Lsn(lsn) } else { empty() };
             rows.push(Row::new([
@@ -161,6 +165,7 @@ fn replication(state: &ClusterState) -> Vec<Row> {
             ]));
         }
     }
+
     rows
 }
 
@@ -186,6 +191,7 @@ fn slots(state: &ClusterState) -> Vec<Row> {
             ]));
         }
     }
+
     rows
 }
 
@@ -205,6 +211,7 @@ mod tests {
         let rows = configuration(&state);
         let of = |row, name| cell(&rows, CONFIGURATION, row, name);
         assert_eq!(rows.len(), 6);
+
         let all: Vec<_> = (0..rows.len()).map(|row| of(row, "dbid")).collect();
         assert_eq!(all, (1..=6_u64).map(Cell::from).collect::<Vec<_>>());
         assert_eq!(

@@ -56,6 +56,7 @@ impl Cert {
             let cluster: ClusterConfig = config::read(file)?;
             hosts.extend(cluster.hosts.iter().map(|host| host.name().to_owned()));
         }
+
         let suffix = &self.group.map_or_else(String::new, |group| format!("@{group}"));
         let named = |kind: fn(String) -> Subject, names: Vec<String>| {
             names.into_iter().map(move |name| kind(name + suffix))
@@ -64,9 +65,11 @@ impl Cert {
             .chain(named(Subject::Operator, self.operator))
             .chain(named(Subject::Client, self.client))
             .chain(named(Subject::Reader, self.reader));
+
         let revoked = self.revoke.iter().map(|party| format!("revoke {party}"));
         let steps = revoked.chain(all.clone().map(|party| format!("sign {}", party.directory())));
         self.dry_run.stop_for("", &Vec::from_iter(steps).join("; "), self.json)?;
+
         let authority = CertificateAuthority::open(&self.dir)?;
         for party in &self.revoke {
             if !authority.revoke(party)? {
@@ -76,12 +79,14 @@ impl Cert {
                     "give the name of its directory, such as host-NAME or client-NAME",
                 ));
             }
+
             let text = format!(
                 "revoked: {party}. Copy revoked.pem into the certificate directory of every host; \
                  it takes effect within a second"
             );
             print_answer(self.json, &json!({ "revoked": party }), &text)?;
         }
+
         for party in all {
             let directory = authority.sign(&party, self.days)?;
             let use_it = if matches!(party, Subject::Host(_)) {
@@ -89,10 +94,12 @@ impl Cert {
             } else {
                 "--tls"
             };
+
             let directory = directory.display().to_string();
             let text = format!("{directory}: for {use_it}");
             print_answer(self.json, &json!({ "signed": directory }), &text)?;
         }
+
         Ok(Verdict::Good)
     }
 }

@@ -48,12 +48,16 @@ impl Compare {
         if let (Some(shard), true) = (self.shard, pairs.is_empty()) {
             return Err(Error::refused(format!("there is no content {shard}")));
         }
-        let (mut rows, mut remarks, mut wrong) = (Vec::new(), Vec::new(), false);
+
+        let mut rows = Vec::new();
+        let mut remarks = Vec::new();
+        let mut wrong = false;
         for pair in pairs {
             let Some(primary) = pair.primary() else { continue };
             for mirror in pair.mirrors().filter(|replica| !replica.is_being_removed()) {
                 let names = [primary.name(), mirror.name()];
-                let (one, other) = (target(&state, primary), target(&state, mirror));
+                let one = target(&state, primary);
+                let other = target(&state, mirror);
                 let patience = self.client.timeouts.response();
                 let found =
                     compare(&self.client.cluster, Comparison::new(), [&one, &other], patience)
@@ -66,6 +70,7 @@ impl Compare {
                     Err(error) => Some(error.to_string()),
                 };
                 wrong |= summary.is_some();
+
                 let result = match (&found, &summary) {
                     (_, None) => "equal",
                     (Ok(_), _) => "different",
@@ -75,15 +80,18 @@ impl Compare {
                 remarks.extend(summary.map(|summary| format!("content {}: {summary}", pair.shard)));
             }
         }
+
         let mut page = Page::default();
         if rows.is_empty() {
             page.remark("notes", "there is no mirror to compare");
         } else {
             page.rows("compared", "", COMPARED, rows);
         }
+
         for remark in remarks {
             page.remark("differences", remark);
         }
+
         page.print(self.client.json)?;
         Ok(Verdict::good_if(!wrong))
     }

@@ -83,9 +83,12 @@ impl ClusterOptions {
                 saved.filter(Context::is_usable).unwrap_or(local)
             }
         };
+
         if let Some(addresses) = self.coordinator.or(inherited) {
-            (context.coordinator, context.saved_as) = (addresses, None);
+            context.coordinator = addresses;
+            context.saved_as = None;
         }
+
         if !self.agent.is_empty() {
             context.agents = self.agent.into_iter().map(|at| (at.clone(), vec![at])).collect();
         }
@@ -99,6 +102,7 @@ impl Context {
         if !named.is_file() && parse_name(&name).is_ok() {
             return Self::load(&name);
         }
+
         let context = Self::from_file(named)?;
         // All administrators share the file, so it names no certificate.
         let saved = Self::load(&context.free_name()).or_else(|_| Self::load(&context.name));
@@ -141,6 +145,7 @@ impl Context {
         let mut rows: Vec<_> =
             state.instances.iter().filter(|it| it.row.shard == CATALOG).collect();
         rows.sort_by_key(|it| catalog.is_none_or(|shard| shard.primary != it.row.instance));
+
         let places: Vec<_> = rows.iter().map(|it| it.row.addresses.join(",")).collect();
         let hosts = state.hosts.iter().map(|it| it.host.clone());
         Self {
@@ -197,7 +202,8 @@ impl Context {
     /// Checks a context that nobody has asked for, and whose certificate must not fail a command.
     fn is_usable(&self) -> bool {
         let Some(dir) = self.tls.as_ref().filter(|dir| !dir.exists()) else { return true };
-        let (name, dir) = (self.saved_as.as_ref().unwrap_or(&self.name), dir.display());
+        let name = self.saved_as.as_ref().unwrap_or(&self.name);
+        let dir = dir.display();
         print_error(format_args!("warning: context {name} is ignored, because {dir} is gone"));
         false
     }
@@ -288,6 +294,7 @@ impl Contexts {
                 (name, Context::load(name)?)
             }
         };
+
         if matches!(verb, Verb::Delete(_)) {
             dry_run.stop_for(&context.name, &format!("forget context {name}"), client.json)?;
             let path = path_of(name);
@@ -299,6 +306,7 @@ impl Contexts {
             dry_run.stop_for(&context.name, &plan, client.json)?;
             client.print_done(&context.make_current(name)?)?;
         }
+
         Ok(Verdict::Good)
     }
 }
@@ -307,6 +315,7 @@ fn list() -> Page {
     let files = fs::read_dir(directory()).into_iter().flatten().flatten();
     let mut files: Vec<_> = files.map(|file| file.file_name()).collect();
     files.sort();
+
     let rows = files.iter().filter_map(|file| {
         let name = file.to_str()?.strip_suffix(".toml")?;
         let addresses = Context::load(name).map_or_else(|it| it.to_string(), |it| it.coordinator);

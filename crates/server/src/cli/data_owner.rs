@@ -21,6 +21,7 @@ pub(super) fn become_owner(dir: &Path) -> Result<(), Error> {
     if !rustix::process::geteuid().is_root() || owner.uid() == 0 || is_child_of_agent() {
         return Ok(());
     }
+
     // The owner may have no access to the directory of the program.
     let cause = Command::new("/proc/self/exe")
         .arg0(std::env::args_os().next().unwrap_or_default())
@@ -28,6 +29,7 @@ pub(super) fn become_owner(dir: &Path) -> Result<(), Error> {
         .gid(owner.gid())
         .uid(owner.uid())
         .exec();
+
     Err(Error::path(
         dir,
         format!("belongs to user {}, who cannot run this program: {cause}", owner.uid()),

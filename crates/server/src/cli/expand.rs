@@ -43,6 +43,7 @@ impl Expand {
         let (config, listed) = hosts_from_file(&self.file)?;
         let state = client.state().await?;
         check_file_is_of_cluster(client, &state, Some(&self.file)).await?;
+
         let mut before = existing_layout(&state);
         before.directories = config.layout_request().directories;
         let (planned, hosts): (Vec<HostSpec>, Vec<_>) = listed.into_iter().unzip();
@@ -52,19 +53,23 @@ impl Expand {
         if fresh.is_empty() {
             return self.finish(ClusterSpec::default()).await;
         }
+
         let mirroring = match (before.segments(Role::Mirror).is_empty(), self.spread) {
             (true, false) => Mirroring::None,
             (_, true) => Mirroring::Spread,
             (false, false) => Mirroring::Group,
         };
+
         let after = expand(&before, &fresh, mirroring).map_err(Error::refused)?;
         let rows = rows(&state, &before, &after)?;
         check_data_dirs(client, &state, &hosts, &rows).await?;
+
         let mut plan = Page::default();
         plan.line(format!("{} new hosts, mirroring {mirroring}", fresh.len()));
         add_instances(&mut plan, &rows);
         self.confirm.plan(&plan, client, "Expand the cluster?").await?;
         claim_agents(client, &state, &hosts).await?;
+
         let segment_bytes = config.segment_bytes;
         let founding = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };
         self.finish(founding).await

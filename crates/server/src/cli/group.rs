@@ -91,7 +91,8 @@ impl Group {
                 plan(format!("found a group of {}", self.peers.join(", ")))?;
                 runtime.block_on(state.init(limit))?;
                 let group = runtime.block_on(GroupState::read(&self.peers, caller.tls()))?.newest;
-                let (id, members) = (group.group().unwrap_or_default(), group.members.join(", "));
+                let id = group.group().unwrap_or_default();
+                let members = group.members.join(", ");
                 match state.newest.group() {
                     None => format!("founded group {id} of {members}"),
                     Some(_) => format!("group {id} of {members} was founded before"),
@@ -125,6 +126,7 @@ impl Group {
                     (_, true) => MemberKind::ReadReplica,
                     _ => MemberKind::Replica,
                 };
+
                 plan(format!("add {address} to the group"))?;
                 runtime.block_on(state.add_node(address.clone(), kind, limit))?;
                 format!("{address} is a member; `outrigger group state` shows when it is ready")
@@ -141,16 +143,20 @@ impl Group {
 }
 
 fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
-    let (mut rows, mut warnings) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut warnings = Vec::new();
     for (address, report) in &state.nodes {
         let problem = problem(state, address, report);
         rows.push(row(state, address, report.as_ref().ok()).bad_if(problem.is_some()));
         warnings.extend(problem.map(|problem| format!("{address} {problem}")));
     }
-    let (members, floor) = (&state.newest.voters, state.newest.min_in_sync);
+
+    let members = &state.newest.voters;
+    let floor = state.newest.min_in_sync;
     let voting = state.reports().filter(|node| members.contains(&node.address)).count();
     let reports = members.iter().filter_map(|address| state.nodes.get(address)?.as_ref().ok());
     let emptied = reports.filter(|node| node.group().is_none()).count();
+
     if state.newest.group().is_none() {
         let advice = "if they are new, found a group with `outrigger group init`";
         warnings.push(format!("these nodes are empty; {advice}"));
@@ -173,6 +179,7 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
         let advice = "start a node that was in sync, or run `outrigger group force-primary`";
         warnings.push(format!("no node is the primary; {advice}"));
     }
+
     let is_copy = |node: &&NodeReport| state.newest.replicas.get(&node.address) == Some(&true);
     let copies = state.reports().filter(is_copy).count();
     if state.newest.is_forced {
@@ -184,15 +191,18 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
             "writes wait, because they need {floor} replicas in sync and have {copies}"
         ));
     }
+
     let mut page = Page::default();
     page.rows("nodes", "", COLUMNS, rows);
     if let Some(group) = state.newest.group() {
         page.remark("notes", format!("the id of this group is {group}"));
         page.remark("notes", format!("its `min_in_sync` is {floor}"));
     }
+
     for warning in &warnings {
         page.remark("warnings", warning);
     }
+
     page.print(json)?;
     Ok(Verdict::good_if(warnings.is_empty()))
 }
@@ -259,6 +269,7 @@ fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
         NodeRole::Witness => "witness",
         _ => "starting",
     });
+
     let report = report.filter(|node| !is_stranger(state, node));
     let is_empty = report.is_some_and(|node| node.group().is_none());
     let in_sync = state.newest.replicas.get(address).map(|in_sync| *in_sync && !is_empty);

@@ -60,15 +60,18 @@ pub(super) async fn is_same_cluster(
     named: &[tables::Host],
 ) -> Result<bool, Error> {
     let listed: Vec<_> = state.hosts.iter().flat_map(|at| &at.host.agent_addresses).collect();
-    let (mut has_member, mut asked) = (named.is_empty() || listed.is_empty(), JoinSet::new());
+    let mut has_member = named.is_empty() || listed.is_empty();
+    let mut asked = JoinSet::new();
     for host in named {
         // A copy may have one address of its original, so only the others say who it is.
         let mut addresses = host.agent_addresses.clone();
         addresses.retain(|at| !listed.contains(&at));
+
         if addresses.is_empty() {
             has_member = true;
             continue;
         }
+
         let cluster = client.cluster.for_cluster(ClusterId::default());
         asked.spawn(async move {
             let request = MachineRequest::Describe { resolve: None };
@@ -77,6 +80,7 @@ pub(super) async fn is_same_cluster(
             (addresses.join(", "), cluster.id(), report.ok().and_then(|report| report.stays_out))
         });
     }
+
     for answer in asked.join_all().await {
         let reason = match answer {
             (address, _, Some(reason)) => format!("at {address}, {reason}"),
@@ -90,6 +94,7 @@ pub(super) async fn is_same_cluster(
         };
         return Err(other_cluster(client, state, &reason));
     }
+
     Ok(has_member)
 }
 
@@ -134,6 +139,7 @@ pub(super) async fn ask_host(
     if host.agent_addresses.is_empty() {
         return Err(Error::refused(format!("host {} has no agent", host.name)));
     }
+
     match ask_agent(&agent_of(&client.cluster, host), ask, client.timeouts.response()).await? {
         AgentResponse::Denied(Denial { text, .. }) => {
             Err(Error::refused(format!("the agent of host {}: {text}", host.name)))
@@ -182,6 +188,7 @@ pub(super) async fn claim_agents(
         )
         .await?;
     }
+
     for host in hosts {
         let ask = AgentRequest::Claim { cluster: state.cluster, host: host.name.clone() };
         ask_host(client, host, &ask).await?;

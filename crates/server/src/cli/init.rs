@@ -88,6 +88,7 @@ impl Init {
         let (config, layout) = plan_cluster(&self.file)?;
         let mut context = Context::from_file(&self.file)?;
         context.tls = self.tls.or_else(|| request.as_ref().and_then(|_| context.saved_tls()));
+
         let caller = Caller::load(context.tls.as_deref())?;
         let follow = config.follow().map(|from| RestoreRequest {
             from,
@@ -95,12 +96,15 @@ impl Init {
             accepts_nearest: false,
             follows: true,
         });
+
         if request.is_some() && follow.is_some() {
             return Err(Error::refused(
                 "the cluster file has `follow`; create a second site with `outrigger init`",
             ));
         }
-        let (runtime, request) = (outrigger_node::process::runtime()?, request.or(follow));
+
+        let runtime = outrigger_node::process::runtime()?;
+        let request = request.or(follow);
         let prepare = |request: RestoreRequest| {
             let found = EarlierRestore::find(&caller, &config, &request, self.timeouts.response());
             let earlier = match runtime.block_on(found) {
@@ -110,6 +114,7 @@ impl Init {
             };
             runtime.block_on(ClusterRestore::prepare(&config, &layout, request, earlier))
         };
+
         let restore = request.clone().map(prepare).transpose()?;
         if let Some(ClusterRestore { plan, forgone: Some(later), .. }) = &restore {
             print_error(format_args!(
@@ -118,6 +123,7 @@ impl Init {
                 plan.time
             ));
         }
+
         let impact = failure_impact(&layout);
         if self.json {
             let mut plan = as_json(&config.name, &layout, &impact);
@@ -131,12 +137,14 @@ impl Init {
                 print_restore(request, &restore.plan, &layout)?;
             }
         }
+
         if self.dry_run {
             return Ok(Verdict::Good);
         }
         if !self.yes && !confirm("Create this cluster?")? {
             return Ok(Verdict::Wrong);
         }
+
         let hosts = context.hosts_of_file()?;
         let places = layout.instances.iter().map(|placed| &placed.location);
         let ports: Vec<_> = places.map(|place| (place.host.as_str(), place.port)).collect();
@@ -146,7 +154,9 @@ impl Init {
             &ports,
             self.timeouts.stall(),
         ))?;
-        let (show_progress, timeout) = (!self.json, self.timeouts.stall());
+
+        let show_progress = !self.json;
+        let timeout = self.timeouts.stall();
         let address = match &restore {
             Some(restore) => runtime.block_on(restore.run(&caller, show_progress, timeout))?,
             None => runtime.block_on(create_cluster(
@@ -157,10 +167,12 @@ impl Init {
                 timeout,
             ))?,
         };
+
         let name = context.free_name();
         if name != config.name && !self.json {
             print_line(format_args!("context {} has other addresses, and is kept", config.name))?;
         }
+
         let saved = context.make_current(&name).unwrap_or_else(|error| {
             format!("name it with --cluster, because no context was saved: {error}")
         });
@@ -190,6 +202,7 @@ fn notes(layout: &Layout) -> Vec<String> {
              segments = false"
         )
     });
+
     let alone = (!has_standby).then(|| {
         "there is no standby: while the coordinator's host is down, no primary fails over"
             .to_owned()
@@ -198,9 +211,12 @@ fn notes(layout: &Layout) -> Vec<String> {
 }
 
 fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
-    let (mut page, mirroring) = (Page::default(), layout.mirroring);
-    let (hosts, shards) = (layout.hosts.len(), layout.segments(Role::Primary).len());
+    let mut page = Page::default();
+    let mirroring = layout.mirroring;
+    let hosts = layout.hosts.len();
+    let shards = layout.segments(Role::Primary).len();
     page.line(format!("cluster {name}: {hosts} hosts, {shards} contents, mirroring {mirroring}\n"));
+
     let mut instances: Vec<_> = layout.instances.iter().collect();
     instances.sort_by_key(|placed| (placed.shard, placed.role));
     let instances = instances.into_iter().map(|placed| {
@@ -215,22 +231,27 @@ fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
         ])
     });
     page.rows("instances", "", INSTANCES, instances.collect()).line("");
+
     let row = |hosts: String, effect: String| Row::new([hosts.into(), effect.into()]);
     let losses = impact.host_losses.iter().map(|it| row(it.host.clone(), takeover_summary(it)));
     page.rows("losses", "", LOSSES, losses.collect());
     page.line(format!("most acting primaries on a host: {}\n", impact.most_acting_primaries));
+
     let mut fatal = Vec::new();
     for alone in &impact.fatal_hosts {
         fatal.push(row(format!("{} alone", alone.hosts), shard_list(&alone.shards)));
     }
+
     for pair in &impact.fatal_pairs {
         fatal.push(row(format!("{}, {}", pair.hosts.0, pair.hosts.1), shard_list(&pair.shards)));
     }
+
     if fatal.is_empty() {
         page.line("no data is lost with any two hosts");
     } else {
         page.rows("fatal", "", FATAL, fatal);
     }
+
     for note in notes(layout) {
         page.line(format!("\nnote: {note}"));
     }
@@ -239,12 +260,15 @@ fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
 
 fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Result<(), Error> {
     let ends = plan.shards.iter().map(|it| {
-        let (shard, end) = (Cell::Signed(it.shard.into()), Cell::Lsn(Lsn(it.end.lsn)));
+        let shard = Cell::Signed(it.shard.into());
+        let end = Cell::Lsn(Lsn(it.end.lsn));
         Row::new([shard, end, it.end.epoch.to_string().into(), it.bytes().into()])
     });
+
     let mut page = Page::default();
     page.line(format!("\nrestore from {}: every commit before {}", request.from.url, plan.time));
     page.rows("ends", "", ENDS, ends.collect());
+
     let note = match request.to {
         Target::Time(time) if plan.time < time => {
             "this is EARLIER than the target: rows were moving, or the archive lacks that moment"
@@ -260,6 +284,7 @@ fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Resu
         Target::Name(_) => "a restore point names one LSN for each content, so no clock matters",
     };
     page.line(format!("note: {note}"));
+
     if plan.layout.map.as_ref().is_some_and(|map| map.moves.is_some())
         || layout.segments(Role::Primary).len() > plan.shards.len()
     {
@@ -275,6 +300,7 @@ fn takeover_summary(loss: &HostLoss) -> String {
         gaining.map(|load| format!("{} {}", load.host, load.after)).collect();
     let mut others: Vec<_> = loss.load.iter().filter(|load| load.after == load.before).collect();
     others.sort_by_key(|load| load.after);
+
     if let (Some(least), Some(most)) = (others.first(), others.last()) {
         let range = if least.after == most.after {
             least.after.to_string()
@@ -301,6 +327,7 @@ fn as_json(name: &str, layout: &Layout, impact: &FailureImpact) -> Value {
             load.map(|it| json!({ "host": it.host, "before": it.before, "after": it.after }));
         json!({ "lost": loss.host, "acting_primaries": Value::from_iter(load) })
     });
+
     let alone =
         impact.fatal_hosts.iter().map(|it| json!({ "hosts": [it.hosts], "contents": it.shards }));
     let pairs =

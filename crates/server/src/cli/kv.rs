@@ -149,7 +149,8 @@ impl Kv {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let reads_any_replica =
             matches!(&self.verb, Verb::Get { read, .. } if *read != ReadConsistency::Linearizable);
-        let (time_limit, json) = (self.admin.timeouts.response(), self.admin.json);
+        let time_limit = self.admin.timeouts.response();
+        let json = self.admin.json;
         let route = match self.shard {
             Some(shard) if self.direct && reads_any_replica && !self.at.is_empty() => {
                 Route::AnyReplica { shard: ShardId(shard), addresses: self.at }
@@ -159,6 +160,7 @@ impl Kv {
             }
             _ => Route::ByKey,
         };
+
         let coordinators = self.admin.address.coordinator.split(',').map(str::to_owned).collect();
         let client = Client::new(ClientOptions {
             coordinators,
@@ -166,6 +168,7 @@ impl Kv {
             request_timeout: time_limit,
             tls: self.admin.cluster.tls().cloned(),
         })?;
+
         let runtime = process::runtime()?;
         let change = match &self.verb {
             Verb::Put { key, .. } => Some(format!("write the row {key:?}")),
@@ -174,6 +177,7 @@ impl Kv {
             Verb::Get { .. } | Verb::Scan { .. } | Verb::Count => None,
         };
         runtime.block_on(self.dry_run.stop(&self.admin, change))?;
+
         let read = |request| runtime.block_on(client.read(&request)).map_err(client_error);
         let write = |change, sync: SyncArg| {
             let written = runtime.block_on(async {
@@ -186,6 +190,7 @@ impl Kv {
                     written = client.write_with_level(sync.into(), vec![change]) => written.map_err(client_error),
                 }
             })?;
+
             let how =
                 if written.is_committed { "committed" } else { "accepted, not committed yet" };
             let token =
@@ -198,6 +203,7 @@ impl Kv {
                 "lsn": place.lsn,
                 "token": written.read_token().map(|token| token.to_string()),
             });
+
             print_answer(
                 json,
                 &value,
@@ -205,6 +211,7 @@ impl Kv {
             )?;
             Ok(Verdict::Good)
         };
+
         match self.verb {
             Verb::Put { key, value, sync } => {
                 write(Change::Put { key: key.into(), value: value.into() }, sync)
@@ -217,7 +224,9 @@ impl Kv {
                     }
                     None => format!("no row {key:?}"),
                 });
+
                 let key = Bytes::from(key);
+
                 // The server has to answer before this client gives up.
                 let timeout_millis =
                     u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
@@ -263,6 +272,7 @@ fn scan(
             break;
         };
         let Some((last, _)) = rows.last() else { break };
+
         from = [last, &b"\0"[..]].concat().into();
         left = left.saturating_sub(rows.len() as u64);
         for (key, value) in &rows {
@@ -270,10 +280,12 @@ fn scan(
                 lines.json(&export::to_json(key, value))?;
                 continue;
             }
-            let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
+            let key = String::from_utf8_lossy(key);
+            let value = String::from_utf8_lossy(value);
             lines.text(format_args!("{key}\t{value}"))?;
         }
     }
+
     lines.finish()?;
     Ok(Verdict::Good)
 }

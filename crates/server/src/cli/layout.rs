@@ -43,10 +43,12 @@ pub(super) fn existing_layout(state: &ClusterState) -> Layout {
         .iter()
         .map(|at| host(&at.host, first.contains_key(at.host.name.as_str())))
         .collect();
+
     hosts.sort_by_key(|host| match first.get(host.name.as_str()) {
         Some(shard) => (0, *shard, String::new()),
         None => (1, CATALOG, host.name.clone()),
     });
+
     let primaries_per_host = primaries_by_host(state).values().map(Vec::len).max().unwrap_or(0);
     let data = || instances.iter().filter(|placed| placed.shard != CATALOG);
     let lowest = data().filter(|placed| placed.role == Role::Primary);
@@ -56,6 +58,7 @@ pub(super) fn existing_layout(state: &ClusterState) -> Layout {
             Ok(port) if port > 0 => port,
             _ => other,
         };
+
     let after = free_port_base(&hosts, &instances, primaries_per_host);
     Layout {
         mirroring: mirroring(state).unwrap_or(Mirroring::Group),
@@ -103,10 +106,12 @@ fn instances(state: &ClusterState) -> Vec<PlacedInstance> {
             }
         };
         add(pair.replicas.iter().find(|replica| acts(replica)), Role::Primary);
+
         let mirrors =
             pair.replicas.iter().filter(|replica| !acts(replica) && !replica.is_being_removed());
         add(mirrors.min_by_key(|replica| replica.dbid()), Role::Mirror);
     }
+
     placed.sort_by_key(|placed| placed.dbid);
     placed
 }
@@ -146,6 +151,7 @@ fn free_port_base(hosts: &[HostSpec], instances: &[PlacedInstance], count: usize
         .map(|placed| placed.location.port)
         .chain(hosts.iter().filter_map(|host| host.agent_port))
         .collect();
+
     let count = u16::try_from(count).unwrap_or(u16::MAX);
     let is_free = |base: &u16| {
         base.checked_add(count).is_some_and(|end| taken.range(*base..end).next().is_none())
@@ -174,6 +180,7 @@ fn directories(state: &ClusterState, slots_per_host: usize) -> Directories {
     if mirrors.len() != slots_per_host {
         mirrors.truncate(1);
     }
+
     let one = |mut directories: Vec<String>| {
         if directories.windows(2).all(|pair| pair[0] == pair[1]) {
             directories.truncate(1);

@@ -79,7 +79,9 @@ impl Start {
             let hosts = self.client.address.hosts_of_file()?;
             readdress(&mut self.client, self.confirm, hosts, machines).await?;
         }
-        let (client, hosts) = (&self.client, self.client.address.agents());
+
+        let client = &self.client;
+        let hosts = self.client.address.agents();
         if let Some(host) = self.host {
             let task = client.check(Task::StartHost(host.clone())).await?;
             let plan = format!("recover the instances of {host}, and restore their roles");
@@ -88,17 +90,20 @@ impl Start {
             let report = Follow::default().run(client, task).await?;
             return report.print(client, &format!("host {host} is back in service"));
         }
+
         self.confirm.dry_run.stop(client, ["start the cluster".to_owned()]).await?;
         match client.state().await {
             Ok(state) => check_same_cluster(client, &state, &hosts).await?,
             Err(error) if hosts.is_empty() => return Err(no_coordinator_error(&error)),
             Err(_) => start_coordinators(client, &hosts).await?,
         }
+
         let mut report =
             Follow::default().follow(client, submit_start(client, &hosts).await?).await?;
         if report.operation.outcome == Some(Outcome::Failed) {
             return Err(Error::refused(report.operation.failures.join("; ")));
         }
+
         // A replica that was excluded before is still excluded, which does not fail the start.
         let diagnostics = client.diagnostics().await.unwrap_or_default();
         if findings::add(&mut report.page, &client.state().await?, &diagnostics) {
@@ -129,6 +134,7 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
         "none of these agents has a coordinator on its host; name the agent of the coordinator's \
          host",
     ));
+
     for host in hosts {
         let started = async {
             let found = coordinators_on(client, host).await?;
@@ -137,6 +143,7 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
             }
             Ok::<_, Error>(found.len())
         };
+
         match started.await {
             Ok(0) => {}
             Ok(_) => result = Ok(()),
@@ -146,18 +153,21 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
             }
         }
     }
+
     result
 }
 
 /// Submits the start as soon as a coordinator answers. If none does, the agents tell why.
 async fn submit_start(client: &AdminClient, hosts: &[Host]) -> Result<Option<OperationId>, Error> {
     let _progress = WaitProgress::new("waiting for the coordinator", !client.json);
-    let (begun, limit) = (Instant::now(), client.timeouts.stall());
+    let begun = Instant::now();
+    let limit = client.timeouts.stall();
     loop {
         let error = match submit(client, Task::Start).await {
             Err(Error::Library(error)) if error.kind() == ErrorKind::Unreachable => error.into(),
             answered => return answered,
         };
+
         if begun.elapsed() >= limit.min(EXITED_PROCESS_TIMEOUT) {
             let survey = HostSurvey::ask(&client.cluster, hosts.to_vec()).await;
             if survey.has_coordinator_exited() || begun.elapsed() >= limit {
@@ -181,18 +191,21 @@ fn no_coordinator_error(error: &Error) -> Error {
 
 impl Stop {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let (client, mut plan) = (&self.client, Page::default());
+        let client = &self.client;
+        let mut plan = Page::default();
         let Some(host) = self.host else {
             plan.line("plan: stop the primaries, then the mirrors, standby and coordinator");
             self.confirm.plan(&plan, client, "Stop?").await?;
             return stop(client).await;
         };
+
         let task = client.check(Task::StopHost(host.clone())).await?;
         plan.line(format!(
             "plan: move the primaries and the coordinator away from {host}, if it has them, \
                  and stop its instances"
         ));
         self.confirm.plan(&plan, client, "Stop?").await?;
+
         let done = format!(
             "the instances of {host} are stopped; `outrigger start --host {host}` brings them \
                  back"
@@ -205,6 +218,7 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
     let before = client.state().await?;
     let report = super::backup::settings::report(client).await.unwrap_or_default();
     let id = submit(client, Task::Stop).await?;
+
     // The coordinator exits with the outcome, which the command may therefore never hear.
     let mut exit = std::pin::pin!(coordinators_exit(client, &before));
     tokio::select! {
@@ -223,6 +237,7 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
             exit.map_err(|_| Error::Partial(text.to_owned()))?;
         }
     }
+
     let hosts = before.hosts.iter().map(|at| at.host.clone()).collect();
     let survey = HostSurvey::ask_within(&client.cluster, hosts, client.timeouts.response()).await;
     let lacks = survey.unarchived().into_iter().chain(verification_warning(&report));
@@ -242,6 +257,7 @@ async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
     };
     let rows = state.instances.iter().map(|it| &it.row).filter(|row| row.shard == CATALOG);
     let hosts = state.hosts.iter().filter(|it| it.agent_connected).map(|it| &it.host);
+
     let mut is_confirmed = false;
     for host in hosts.filter(|host| rows.clone().any(|row| row.host == host.name)) {
         while let Ok(found) = coordinators_on(client, host).await {
@@ -252,6 +268,7 @@ async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
             sleep(POLL_INTERVAL).await;
         }
     }
+
     while !is_confirmed && client.state().await.is_ok() {
         sleep(POLL_INTERVAL).await;
     }
@@ -270,9 +287,11 @@ fn instances_left(before: &ClusterState, survey: &HostSurvey) -> Vec<String> {
 
 impl Restart {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let (client, mut plan) = (&self.client, Page::default());
+        let client = &self.client;
+        let mut plan = Page::default();
         let state = client.state().await?;
         check_same_cluster(client, &state, &client.address.agents()).await?;
+
         let name = self.shard.map(|shard| format!("content {shard}"));
         let Some(name) = name.or(self.host.as_ref().map(|host| format!("host {host}"))) else {
             plan.line("plan: stop everything cleanly and start it again");
@@ -283,20 +302,24 @@ impl Restart {
                 .await?
                 .print(client, "the cluster is up");
         };
+
         let mut selected = Vec::new();
         for InstanceState { dbid, row, .. } in &state.instances {
             let is_named = self.shard == Some(row.shard.0) || self.host.as_ref() == Some(&row.host);
             if is_named && row.desired_state != DesiredState::Removed {
-                let (shard, host) = (row.shard, &row.host);
+                let shard = row.shard;
+                let host = &row.host;
                 plan.line(format!("plan: restart dbid {dbid} of content {shard} on {host}"));
                 selected.push(row.instance);
             }
         }
+
         if selected.is_empty() {
             return Err(Error::refused(format!(
                 "{name} has no instance; see `outrigger state -c`"
             )));
         }
+
         let done = format!("{name}: {} instances were restarted", selected.len());
         let task = client.check(Task::RollingRestart(selected)).await?;
         self.confirm.plan(&plan, client, "Restart?").await?;

@@ -22,16 +22,20 @@ const HEADINGS: [(&str, &str); 7] = [
 
 /// Returns the command line with headings in its list of verbs, which clap has only for options.
 pub(crate) fn command() -> Command {
-    let (command, mut list) = (Arguments::command(), String::new());
-    let (title, literal) =
-        (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let command = Arguments::command();
+    let mut list = String::new();
+    let title = *command.get_styles().get_header();
+    let literal = *command.get_styles().get_literal();
+
     for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set()) {
-        let (name, about) = (verb.get_name(), verb.get_about().unwrap_or_default());
+        let name = verb.get_name();
+        let about = verb.get_about().unwrap_or_default();
         if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| *first == name) {
             list.push_str(&format!("\n{title}{heading}:{title:#}\n"));
         }
         list.push_str(&format!("  {literal}{name:16}{literal:#} {about}\n"));
     }
+
     command.help_template(format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n{list}\n{title}Options:{title:#}\n\
          {{options}}{{after-help}}"

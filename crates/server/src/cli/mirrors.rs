@@ -73,6 +73,7 @@ impl AddMirrors {
         let client = &self.client;
         let state = client.state().await?;
         check_file_is_of_cluster(client, &state, self.client.address.file.as_deref()).await?;
+
         let mut before = existing_layout(&state);
         let mut mirroring = if self.spread { Mirroring::Spread } else { Mirroring::Group };
         let mut hosts = Vec::new();
@@ -82,11 +83,13 @@ impl AddMirrors {
             if !self.spread && shape.mirroring != Mirroring::None {
                 mirroring = shape.mirroring;
             }
+
             before.hosts = shape.hosts;
             before.ports.mirrors = shape.ports.mirrors;
             before.directories = shape.directories;
             hosts = new_hosts(&state, listed.into_iter().map(|(_, row)| row).collect());
         }
+
         let after = add_mirrors(&before, mirroring).map_err(|refusal| match refusal {
             PlacementError::HasMirrors { .. } => Error::refused(format!(
                 "{refusal}; to wait for mirrors that are being created, run \
@@ -94,6 +97,7 @@ impl AddMirrors {
             )),
             other => Error::refused(other),
         })?;
+
         let rows = mirror_rows(&state, &after)?;
         check_data_dirs(client, &state, &hosts, &rows).await?;
         let mut plan = Page::default();
@@ -101,11 +105,13 @@ impl AddMirrors {
         add_instances(&mut plan, &rows);
         self.confirm.plan(&plan, client, "Add these mirrors?").await?;
         claim_agents(client, &state, &hosts).await?;
+
         let policy = MirroringPolicy::from(mirroring).to_number();
         let mut settings = vec![("mirroring".to_owned(), policy)];
         if let Mirroring::Block { hosts } = mirroring {
             settings.push(("block_hosts".to_owned(), hosts as u64));
         }
+
         let added = ClusterSpec { hosts, rows, settings, ..ClusterSpec::default() };
         let task = ReplicaPlan { added, ..ReplicaPlan::default() }.into();
         self.follow.run(client, task).await?.print(client, "every content has a mirror")
@@ -139,23 +145,29 @@ fn parse(text: &str) -> Result<Vec<MoveRequest>, (usize, String)> {
         if line.is_empty() {
             continue;
         }
+
         let wrong = |cause: &str| (number, format!("{line:?}: {cause}"));
         let parts: Vec<_> = line.split('|').map(str::trim).collect();
         let [shard, host, port, data_dir] = parts[..] else {
             return Err(wrong("give CONTENT|HOST|PORT|DATADIR"));
         };
+
         let shard = shard.parse().map_err(|_| wrong("the content is not a number"))?;
         if shard < 0 {
             return Err(wrong("the standby cannot be moved: use remove-standby and init-standby"));
         }
+
         let port = port.parse().map_err(|_| wrong("the port is not a number"))?;
         if let Some(other) = lines.iter().find(|other| other.shard.0 == shard) {
             let cause = format!("the content is already named in line {}", other.number);
             return Err(wrong(&cause));
         }
-        let (host, data_dir) = (host.to_owned(), data_dir.to_owned());
+
+        let host = host.to_owned();
+        let data_dir = data_dir.to_owned();
         lines.push(MoveRequest { number, shard: ShardId(shard), host, port, data_dir });
     }
+
     Ok(lines)
 }
 
@@ -182,6 +194,7 @@ impl MoveMirrors {
         let lines = parse(&text).map_err(|(line, cause)| wrong(line, cause))?;
         let state = client.state().await?;
         let layout = existing_layout(&state);
+
         let mut planned = Vec::new();
         for line in &lines {
             match resolve_move(&state, &layout, line).map_err(|cause| wrong(line.number, cause))? {
@@ -194,15 +207,19 @@ impl MoveMirrors {
                 )),
             }
         }
+
         if planned.is_empty() {
             client.print_done("no mirror has to move")?;
             return Ok(Verdict::Good);
         }
+
         let fresh = planned.iter().filter(|one| one.replacement.is_none());
         let moves: Vec<_> =
             fresh.map(|one| MirrorMove { dbid: one.old, to: one.to.clone() }).collect();
         move_mirrors(&layout, &moves).map_err(Error::refused)?;
-        let (mut rows, mut changes) = (Vec::new(), ReplicaPlan::default());
+
+        let mut rows = Vec::new();
+        let mut changes = ReplicaPlan::default();
         for one in &planned {
             let row = new_row(one.shard, one.preferred, &one.to, &layout)?;
             let new = one.replacement.unwrap_or(row.instance);
@@ -212,6 +229,7 @@ impl MoveMirrors {
                 None => rows.push(row),
             }
         }
+
         let rows = with_dbids(&state, rows);
         check_data_dirs(client, &state, &[], &rows).await?;
         let mut plan = Page::default();
@@ -219,6 +237,7 @@ impl MoveMirrors {
         plan.line("each old mirror is deleted once its new one is in sync");
         warn_of_lost_commits(&mut plan, &state, planned.iter().map(|one| one.old));
         self.confirm.plan(&plan, client, "Move these mirrors?").await?;
+
         let undo_file = write_undo_file(path, &planned)?;
         changes.added.rows = rows;
         let mut report = self.follow.run(client, changes.into()).await?;
@@ -241,15 +260,18 @@ fn resolve_move(
     let Some(host) = layout.host(&line.host) else {
         return Err(format!("there is no host {:?}", line.host));
     };
+
     let mut mirrors: Vec<_> =
         pair.mirrors().filter(|replica| !replica.is_being_removed()).collect();
     mirrors.sort_by_key(|replica| replica.dbid());
+
     let to = InstanceLocation {
         host: line.host.clone(),
         address: other_network(layout, pair, &host.addresses),
         port: line.port,
         data_dir: line.data_dir.clone(),
     };
+
     let is_there = |place: InstanceLocation| {
         (&place.host, place.port, &place.data_dir) == (&to.host, to.port, &to.data_dir)
     };
@@ -261,6 +283,7 @@ fn resolve_move(
             None => Err(format!("content {} has no mirror", line.shard)),
         };
     };
+
     Ok(Some(PlannedMove {
         shard: line.shard,
         old: dbid,
@@ -310,6 +333,7 @@ fn write_undo_file(path: &Path, planned: &[PlannedMove]) -> Result<PathBuf, Erro
     let micros = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
     let mut name = path.as_os_str().to_owned();
     name.push(format!("_backout_{}", stamp(micros)));
+
     let undo_file = PathBuf::from(name);
     let lines = undo_lines(planned);
     output_file::create(&undo_file, |first| lines.lines().next() == Some(first))?
@@ -324,7 +348,8 @@ mod tests {
     use super::*;
 
     fn move_request(shard: i32, host: &str, port: u16, data_dir: &str) -> MoveRequest {
-        let (host, data_dir) = (host.to_owned(), data_dir.to_owned());
+        let host = host.to_owned();
+        let data_dir = data_dir.to_owned();
         MoveRequest { number: 1, shard: ShardId(shard), host, port, data_dir }
     }
 
@@ -348,6 +373,7 @@ mod tests {
                 (dbid.0, row.shard.0, row.host.as_str(), row.port(), row.data_dir.as_str())
             })
             .collect();
+
         assert_eq!(
             places,
             [
@@ -380,12 +406,14 @@ mod tests {
             (planned.old, planned.replacement, planned.to.address.as_str()),
             (Dbid(4), None, "127.0.0.3")
         );
+
         let undo_file = undo_lines(std::slice::from_ref(&planned));
         assert_eq!(undo_file, "0|sdw2|8000|/data/sdw2/mirror/gpseg0\n");
         assert_eq!(
             parse(&undo_file).unwrap(),
             [move_request(0, "sdw2", 8000, "/data/sdw2/mirror/gpseg0")]
         );
+
         let here = move_request(0, "sdw2", 8000, "/data/sdw2/mirror/gpseg0");
         assert_eq!(resolve_move(&state, &layout, &here), Ok(None), "it is already there");
         assert!(resolve_move(&state, &layout, &move_request(7, "sdw3", 8000, "/d")).is_err());
@@ -402,10 +430,12 @@ mod tests {
         new.row.host = "sdw3".to_owned();
         new.row.addresses = vec!["127.0.0.3:8000".to_owned()];
         new.row.data_dir = "/data/sdw3/mirror/gpseg0".to_owned();
+
         let mut replica = state.shards[1].replicas[1].clone();
         replica.instance = InstanceId(7);
         state.shards[1].replicas.push(replica);
         state.instances.push(new);
+
         let there = move_request(0, "sdw3", 8000, "/data/sdw3/mirror/gpseg0");
         let planned = resolve_move(&state, &existing_layout(&state), &there).unwrap().unwrap();
         assert_eq!((planned.old, planned.replacement), (Dbid(4), Some(InstanceId(7))));

@@ -195,6 +195,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
     if !matches!(arguments.verb, Verb::ManPages(_)) {
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     }
+
     match arguments.verb {
         Verb::Agent(agent) => agent.run(),
         Verb::Init(init) => init.run(None),

@@ -37,10 +37,12 @@ pub(super) async fn check(
             views.push((host, view));
         }
     }
+
     for (host, view) in &views {
         if let Some(fault) = views.iter().find_map(|(other, seen)| fault(host, view, other, seen)) {
             return Err(Error::refused(format!("{fault}; nothing was changed")));
         }
+
         let (first, last) = view.ephemeral_ports;
         let mut own = ports.iter().filter(|(name, _)| *name == host.name);
         if let Some((name, port)) = own.find(|(_, port)| (first..=last).contains(port)) {
@@ -51,6 +53,7 @@ pub(super) async fn check(
             ));
         }
     }
+
     Ok(())
 }
 
@@ -60,6 +63,7 @@ fn with_advice(host: &Host, error: outrigger_node::Error) -> outrigger_node::Err
     if names.all(|(name, _)| name.parse::<IpAddr>().is_ok()) {
         return error;
     }
+
     error.with_advice(
         "start it with `outrigger agent`; if it says `listening 127.0.1.1`, remove that line from \
          /etc/hosts on its host, and start it again",
@@ -68,18 +72,21 @@ fn with_advice(host: &Host, error: outrigger_node::Error) -> outrigger_node::Err
 
 /// Returns why `other` would not reach the instances of `host`.
 fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Option<String> {
-    let (name, viewer) = (&host.name, &other.name);
+    let name = &host.name;
+    let viewer = &other.name;
     let of = |view: &NetworkView| {
         let found = view.addresses.iter().filter(|at| host.addresses.contains(&at.name));
         found.cloned().collect::<Vec<_>>()
     };
-    let (own, seen) = (of(own), of(seen));
+    let own = of(own);
+    let seen = of(seen);
     let Some(expected) = seen.first() else {
         let names = host.addresses.join(", ");
         return Some(format!(
             "{names} cannot be resolved on {viewer}; add it to DNS or to /etc/hosts there"
         ));
     };
+
     // With several addresses, instances listen on all that their host has.
     let [address] = host.addresses.as_slice() else { return None };
     let mut local = own.iter().filter(|at| at.is_local);
@@ -89,6 +96,7 @@ fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Op
             "{ip} is no address of {name}; correct `addresses = [\"{address}\"]` in the cluster file"
         ));
     };
+
     let ip = listens.ip;
     let expected = seen.iter().find(|at| at.ip.is_ipv4() == ip.is_ipv4()).unwrap_or(expected).ip;
     (!local.any(|at| seen.iter().any(|seen| seen.ip == at.ip))).then(|| {
@@ -111,6 +119,7 @@ mod tests {
             addresses: vec![name.into()],
             ..Host::default()
         };
+
         let view = |ips: &[&str], is_local| {
             let entry = |ip: &&str| ResolvedAddress {
                 name: "sdw3".into(),

@@ -229,6 +229,7 @@ impl Page {
                 }
             }
         }
+
         object
     }
 }
@@ -253,6 +254,7 @@ fn text_of(part: &Part, colours: Colours) -> String {
         "" => text.to_owned(),
         title => format!("{}\n{text}", colours.paint(colour::TITLE, title)),
     };
+
     match part {
         Part::Line(text) => text.clone(),
         Part::Remark { key, text } => colours.paint(style_of(key), text),
@@ -279,10 +281,12 @@ fn grid(columns: &[Label], rows: &[Row], colours: Colours) -> String {
     let mut grid = Grid::new();
     grid.load_preset(presets::NOTHING);
     grid.set_header(columns.iter().map(|(title, _)| *title));
+
     for row in rows {
         let bad = row.bad.then(|| BAD_ROW_MARK.to_owned());
         grid.add_row(row.cells.iter().map(Cell::text).chain(bad));
     }
+
     let lines = grid.lines().map(|line| format!("  {}", line.trim_end()));
     let lines = lines.map(|line| {
         if line.ends_with(BAD_ROW_MARK) { colours.paint(colour::BAD, &line) } else { line }

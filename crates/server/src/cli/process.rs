@@ -52,12 +52,14 @@ impl Agent {
 
 impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
-        let (config, router) = (self.begin(true)?, outrigger_kv::start_router);
+        let config = self.begin(true)?;
+        let router = outrigger_kv::start_router;
         verdict(daemon::coordinator::run(&config, self.start_mode(), router, announce)?, SHUT_DOWN)
     }
 
     pub(super) fn instance(self) -> Result<Verdict, Error> {
-        let (config, mode) = (self.begin(false)?, self.start_mode());
+        let config = self.begin(false)?;
+        let mode = self.start_mode();
         let open = &outrigger_kv::open_application;
         let stop =
             daemon::instance::run(&config, &self.config, mode, self.incarnation, open, announce)?;

@@ -41,22 +41,27 @@ impl Promote {
             (true, false) => LossPolicy::Accepted,
             (true, true) => LossPolicy::AcceptedAndFenced,
         };
+
         if loss != LossPolicy::None {
             let mut plan = Page::default();
             plan.line(format!(
                 "content {shard}: a replica that may lack commits serves as the primary"
             ));
+
             let state = self.client.state().await?;
             for pair in data_pairs(&state).iter().filter(|pair| pair.shard == shard) {
                 for replica in &pair.replicas {
                     let role = if replica.is_primary() { "primary" } else { "mirror" };
-                    let (name, end) = (replica.name(), replica.durable());
+                    let name = replica.name();
+                    let end = replica.durable();
                     plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
                 }
             }
+
             plan.line("every commit after the end of that replica's log is lost");
             self.confirm.plan(&plan, &self.client, "Accept the loss of these commits?").await?;
         }
+
         let request = Request::Promote { shard, loss };
         match self.client.ask_until_ready(&request).await? {
             Answer::Promoted { primary, epoch, version, .. } if self.client.json => {
@@ -79,6 +84,7 @@ impl Promote {
             }
             answer => return Err(answer_error(answer)),
         }
+
         Ok(Verdict::Good)
     }
 }

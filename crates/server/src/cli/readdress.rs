@@ -63,16 +63,19 @@ pub(super) async fn readdress(
     let CatalogBackup { rows: old, voters } =
         backup.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?;
     let new = readdressed(&old, &hosts).map_err(denied)?;
-    let (found, all) = (agents.len(), old.hosts.len());
+    let found = agents.len();
+    let all = old.hosts.len();
     if found * 2 <= all || (machines == Machines::Copied && found < all) {
         return Err(denied(format!(
             "the agents of {found} of {all} hosts answer; start the others"
         )));
     }
+
     let cluster = match machines {
         Machines::Moved => check_moved(client, &agents, &old).await?,
         Machines::Copied => check_copied(&agents, &old)?,
     };
+
     if agents.iter().all(|agent| agent.cluster != cluster) {
         // An order that falls back to such an address would reach the original, which has the same
         // names until the copies are renamed.
@@ -82,6 +85,7 @@ pub(super) async fn readdress(
                  the copies alone"
             )));
         }
+
         let mut plan = Page::default();
         plan.line("plan: give these machines a new cluster id, and detach them from their archive");
         plan.line("this cannot be undone; if the cluster has merely moved, use --readdress");
@@ -92,30 +96,38 @@ pub(super) async fn readdress(
             "Are these machines copies?",
         )?;
     }
+
     let plan = "stop all instances, record the addresses of the file, and start them again";
     confirm.dry_run.stop_for(&client.address.label(), plan, client.json)?;
     client.cluster.client = client.cluster.for_cluster(cluster);
     client.address.coordinator = coordinators(&new).join(",");
+
     let takes_part = agents.iter().all(|agent| agent.machine.stays_out.is_none());
     if new.hosts == old.hosts && takes_part && is_recorded(client, &new).await {
         return Ok(());
     }
+
     let reached: Vec<_> = agents.iter().map(|agent| agent.host.clone()).collect();
     network_check::check(&client.cluster, &reached, &[], client.timeouts.stall()).await?;
+
     // ORDER: the coordinators stop first, so that nothing fails over.
     for agent in &agents {
         agent.stop(client, |spec| spec.shard == CATALOG).await?;
     }
+
     for agent in &agents {
         agent.stop(client, |spec| spec.shard != CATALOG).await?;
     }
+
     for agent in agents.iter_mut().filter(|agent| agent.cluster != cluster) {
         agent.ask_machine(client, &MachineRequest::NewId { cluster: cluster.0 }).await?;
         agent.cluster = cluster;
     }
+
     if machines == Machines::Moved {
         check_instances_gone(&client.cluster, cluster, &old, &new).await?;
     }
+
     let mut left = addresses_in_use(&old);
     left.extend(voters.into_iter().flatten());
     let request = MachineRequest::Move { old: left, new: addresses_in_use(&new) };
@@ -124,22 +136,27 @@ pub(super) async fn readdress(
         let specs = agent.specs.iter().filter_map(|(dbid, spec)| moved(*dbid, spec, &new));
         agent.send(client, specs.collect()).await?;
     }
+
     // ORDER: no coordinator starts before that, because its new epoch would lock this command out.
     for agent in &agents {
         for (dbid, _) in agent.specs.iter().filter_map(|(dbid, spec)| moved(*dbid, spec, &new)) {
             agent.ask(client, &AgentRequest::SetRunning { dbid, up: true }).await?;
         }
     }
-    let (request, started) = (Request::Readdress { hosts }, Instant::now());
+
+    let request = Request::Readdress { hosts };
+    let started = Instant::now();
     while let Err(error) = client.execute(&request).await {
         if started.elapsed() >= client.timeouts.stall() {
             return Err(error);
         }
         sleep(POLL_INTERVAL).await;
     }
+
     if machines == Machines::Copied {
         print_error(format_args!("the copies are cluster {cluster} now, without an archive"));
     }
+
     let address = &client.address.coordinator;
     print_error(format_args!(
         "the new addresses are recorded; save them with `outrigger context save NAME --cluster \
@@ -169,6 +186,7 @@ async fn check_moved(
     if let Some(other) = agents.iter().find(|agent| agent.cluster != cluster) {
         return Err(other.misplaced());
     }
+
     let max_wait = client.timeouts.response() + PROBE_TIMEOUT;
     let probe = |agent: &HostAgent| {
         let agent = agent.target(client);
@@ -176,10 +194,12 @@ async fn check_moved(
     };
     let probes: JoinSet<_> = agents.iter().map(probe).collect();
     let addresses = old.hosts.values().flat_map(|host| host.agent_addresses.clone());
+
     let mut neighbours = find_neighbours(&client.cluster.for_cluster(cluster), addresses).await;
     for report in probes.join_all().await {
         neighbours.extend(report?.neighbours);
     }
+
     neighbours.retain(|it| agents.iter().all(|own| own.machine.incarnation != it.incarnation));
     match neighbours.into_iter().map(|it| it.address).min() {
         Some(address) => Err(still_answers(&address)),
@@ -198,7 +218,8 @@ async fn check_instances_gone(
     let in_use = addresses_in_use(new);
     let probe = |row: &Instance| {
         let addresses = row.addresses.iter().filter(|at| !in_use.contains(*at)).cloned().collect();
-        let (shard, instance) = (row.shard, row.instance);
+        let shard = row.shard;
+        let instance = row.instance;
         let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
         let client = client.for_cluster(cluster);
         async move {
@@ -223,6 +244,7 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
     if ArchiveSettings::of(old).follow.is_some() {
         return Err(denied("a second site cannot be copied; restore its archive instead"));
     }
+
     let mut renamed = None;
     for agent in agents {
         // An agent of an unrelated cluster has a backup of that cluster.
@@ -230,6 +252,7 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
         if backup.rows.cluster != old.cluster {
             return Err(agent.misplaced());
         }
+
         if Some(agent.cluster) != old.cluster {
             if *renamed.get_or_insert(agent.cluster) != agent.cluster {
                 return Err(agent.misplaced());
@@ -243,12 +266,14 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
             )));
         }
     }
+
     renamed.map_or_else(|| Ok(ClusterId(outrigger_node::data_dir::random()?)), Ok)
 }
 
 /// Returns the specification of a stopped coordinator or standby with its new addresses.
 fn moved(dbid: Dbid, spec: &InstanceSpec, new: &CatalogState) -> Option<(Dbid, InstanceSpec)> {
     let (_, row) = new.row_of(spec.instance).filter(|(_, row)| row.shard == CATALOG)?;
+
     // The coordinator finds out which of the agents vote.
     let agents = new.hosts.values().map(|host| host.agent_addresses.clone());
     let spec = InstanceSpec {
@@ -290,6 +315,7 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
             &client.cluster.for_cluster(ClusterId::default()),
             &host.agent_addresses,
         );
+
         match ask_agent(&target, &AgentRequest::Inspect, client.timeouts.response()).await {
             Ok(AgentResponse::Inventory {
                 cluster,
@@ -299,12 +325,14 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
                 instances,
             }) => {
                 let specs = instances.into_iter().map(|found| (found.dbid, found.spec)).collect();
-                let (host, machine) = (host.clone(), MachineReport::default());
+                let host = host.clone();
+                let machine = MachineReport::default();
                 let agent =
                     HostAgent { host, name, cluster, coordinator_epoch, backup, specs, machine };
                 if agent.name != agent.host.name {
                     return Err(agent.misplaced());
                 }
+
                 let request = MachineRequest::Describe { resolve: None };
                 agents.push(HostAgent {
                     machine: agent.ask_machine(client, &request).await?,
@@ -323,6 +351,7 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
             Err(error) => print_error(format_args!("warning: {error}")),
         }
     }
+
     Ok(agents)
 }
 
@@ -374,6 +403,7 @@ impl HostAgent {
         if specs.is_empty() {
             return Ok(());
         }
+
         let request = AgentRequest::SetDesiredStates {
             number: 0,
             cluster: self.cluster,
@@ -394,7 +424,9 @@ impl HostAgent {
         specs.retain(|(_, spec)| is_meant(spec) && spec.desired_state != DesiredState::Removed);
         specs.iter_mut().for_each(|(_, spec)| spec.desired_state = DesiredState::Down);
         self.send(client, specs.clone()).await?;
-        let (request, started) = (AgentRequest::Watch { known_generation: 0 }, Instant::now());
+
+        let request = AgentRequest::Watch { known_generation: 0 };
+        let started = Instant::now();
         while let AgentResponse::Status { instances, .. } = self.ask(client, &request).await?
             && let Some(left) = instances.iter().find(|seen| {
                 matches!(seen.process, ProcessState::Running { .. })
@@ -402,13 +434,15 @@ impl HostAgent {
             })
         {
             if started.elapsed() >= client.timeouts.stall() {
-                let (dbid, host) = (left.dbid, &self.host.name);
+                let dbid = left.dbid;
+                let host = &self.host.name;
                 return Err(Error::Partial(format!(
                     "dbid {dbid} on {host} did not stop; try again"
                 )));
             }
             sleep(POLL_INTERVAL).await;
         }
+
         Ok(())
     }
 }

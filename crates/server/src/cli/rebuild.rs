@@ -73,6 +73,7 @@ impl Rebuild {
         existing.map_or(Ok(()), super::data_owner::become_owner)?;
         self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
         output::log_to_stderr(&config.agent.log)?;
+
         let dir = &config.data_dir;
         // What an agent runs was confirmed with `outrigger recover`, or chosen by `auto_rejoin`.
         if !self.keep_old && !is_child_of_agent() && dir.join("wal").exists() {
@@ -83,9 +84,11 @@ impl Rebuild {
                 dir.display(),
                 self.from.join(", ")
             ));
+
             let is_quiet = !matches!(self.progress, ProgressArg::Text);
             self.confirm.plan_for("", &plan, is_quiet, "Rebuild this replica?")?;
         }
+
         self.confirm.dry_run.stop_for("", &format!("rebuild {}", dir.display()), false)?;
         let options = Options {
             from: self.from,
@@ -107,6 +110,7 @@ impl Rebuild {
             }),
             open_store: outrigger_kv::store_opener(&config),
         };
+
         super::process::verdict(
             run(&config, &options)?,
             "the fetched data is kept; run the same command again to resume",

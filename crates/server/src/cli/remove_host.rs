@@ -27,6 +27,7 @@ impl RemoveHost {
              again, and delete it from the cluster file"
         ));
         confirm.plan(&plan, &client, "Remove the host?").await?;
+
         let text = client.execute(&Request::RemoveHost { host }).await?;
         let state = wait_for_voters(&client, are_voters_hosts).await?;
         client.print_done(&format!("{text}; {}", state.vote_count()))?;

@@ -27,7 +27,8 @@ pub(super) struct Settings {
 
 fn parse_assignment(text: &str) -> Result<(String, u64), String> {
     let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
-    let (name, value) = (name.trim(), value.trim());
+    let name = name.trim();
+    let value = value.trim();
     let value = Setting::find(settings::table(), name)?.parse(value)?;
     Ok((name.to_owned(), value))
 }
@@ -39,6 +40,7 @@ impl Settings {
         for request in requests {
             self.client.execute(&request).await?;
         }
+
         let state = self.client.state().await?;
         page(&state).print(self.client.json)?;
         Ok(Verdict::Good)
@@ -62,6 +64,7 @@ fn page(state: &ClusterState) -> Page {
             setting.meaning.into(),
         ])
     };
+
     let mut page = Page::default();
     page.rows("settings", "", COLUMNS, settings::table().iter().map(row).collect());
     page

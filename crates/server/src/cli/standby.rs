@@ -75,6 +75,7 @@ impl InitStandby {
         add_instances(plan.line("plan: create a standby coordinator"), &rows);
         check_data_dirs(client, &state, &[], &rows).await?;
         self.confirm.plan(&plan, client, "Create this standby?").await?;
+
         let added = ClusterSpec { rows, ..ClusterSpec::default() };
         let task = ReplicaPlan { added, ..ReplicaPlan::default() }.into();
         Follow::default().run(client, task).await?.print(client, "the standby is in sync")
@@ -94,6 +95,7 @@ impl InitStandby {
                 standby.host()
             )));
         }
+
         if coordinator.host() == self.host {
             return Err(Error::refused(format!(
                 "host {} has the coordinator, and a standby there would be lost with it; choose \
@@ -101,6 +103,7 @@ impl InitStandby {
                 self.host
             )));
         }
+
         let host = state.hosts.iter().find(|at| at.host.name == self.host);
         let host =
             host.ok_or_else(|| Error::refused(format!("there is no host {:?}", self.host)))?;
@@ -110,12 +113,14 @@ impl InitStandby {
             let parts = parts.map(|part| if part == from.host { self.host.as_str() } else { part });
             parts.collect::<Vec<_>>().join("/")
         });
+
         if !data_dir.starts_with('/') {
             return Err(Error::Option {
                 option: "--data-dir",
                 cause: format!("{data_dir:?} does not begin with '/'"),
             });
         }
+
         // The second network, if there is one.
         let address = host.host.addresses.get(1).or_else(|| host.host.addresses.first());
         let address = address.cloned().unwrap_or_default();
@@ -134,6 +139,7 @@ impl InitStandby {
                 taken.data_dir()
             )));
         }
+
         let row = new_row(CATALOG, Role::Mirror, &place, &existing_layout(state))?;
         // It starts empty and streams the whole log, because the catalog is small.
         Ok(Instance { desired_state: DesiredState::New, ..row })
@@ -150,6 +156,7 @@ impl RemoveStandby {
             .and_then(|pair| pair.mirrors().find(|replica| !replica.is_being_removed()));
         let standby =
             standby.ok_or_else(|| Error::refused("Standby coordinator instance not configured"))?;
+
         let mut plan = Page::default();
         plan.line(format!(
             "plan: stop the standby on host {} and remove its files in {}; without a standby nothing fails \
@@ -157,6 +164,7 @@ impl RemoveStandby {
             standby.host(),
             standby.data_dir()
         ));
+
         self.confirm.plan(&plan, client, "Remove the standby?").await?;
         let task = ReplicaPlan { removed: vec![standby.id()], ..ReplicaPlan::default() }.into();
         Follow::default().run(client, task).await?.print(client, "the standby was removed")
@@ -172,6 +180,7 @@ impl ActivateStandby {
             let cause = "give the address of the process to activate".to_owned();
             self.standby = known.ok_or(Error::Option { option: "--standby", cause })?;
         }
+
         let client = &self.client;
         let mut plan = Page::default();
         plan.line(format!("plan: make the process at {} the coordinator", self.standby));
@@ -181,10 +190,12 @@ impl ActivateStandby {
                        received are lost",
             );
         }
+
         let cluster = client.address.label();
         self.confirm.plan_for(&cluster, &plan, client.json, "Activate the standby?")?;
         let request = Request::Activate { force: self.force };
         let time_limit = client.timeouts.stall();
+
         // A coordinator that is forced still answers in its old epoch for a moment.
         let old_epoch = if self.force { self.serving_epoch().await } else { None };
         let text = match ask(&self.client.cluster, &self.standby, &request, time_limit).await? {
@@ -192,6 +203,7 @@ impl ActivateStandby {
             answer => return Err(answer_error(answer)),
         };
         let until = Instant::now() + time_limit;
+
         loop {
             if self.serving_epoch().await > old_epoch {
                 client.print_done(&format!("{} serves now: {text}", self.standby))?;

@@ -24,7 +24,8 @@ pub(super) struct Switchover {
 
 impl Switchover {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let (shard, mut plan) = (ShardId(self.shard), Page::default());
+        let shard = ShardId(self.shard);
+        let mut plan = Page::default();
         let task = self.client.check(Task::Switchover(shard)).await?;
         plan.line(format!("plan: the primary and the mirror of content {shard} swap their roles"));
         self.confirm.plan(&plan, &self.client, "Switch over?").await?;

@@ -40,14 +40,17 @@ fn every_change_has_a_dry_run_and_every_answer_has_json() {
         if verb.is_subcommand_required_set() || is_in(WITHOUT_ANSWER) {
             continue;
         }
+
         if !has_option(&verb, "dry-run") && !is_in(READING) {
             missing.push(format!("{name} --dry-run"));
         }
+
         // `rebuild` reports only its progress, with `--progress json`.
         if !has_option(&verb, "json") && name != "rebuild" {
             missing.push(format!("{name} --json"));
         }
     }
+
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -57,6 +60,7 @@ fn the_help_has_daily_verbs_first_and_daemons_last() {
     let groups: Vec<_> =
         help.split("\n\n").skip(2).take_while(|it| !it.starts_with("Options")).collect();
     assert_eq!(groups.len(), 7, "{help}");
+
     let has =
         |group: &str, verbs: &str| verbs.split(' ').all(|it| group.contains(&format!("\n  {it} ")));
     assert!(has(groups[0], "state top recover switchover backup kv"), "{help}");
@@ -81,10 +85,12 @@ fn option_row(option: &Arg) -> String {
         if !values.is_empty() {
             help += &format!(" [one of: {}]", values.join(", "));
         }
+
         for value in option.get_default_values().iter().filter(|it| !it.is_empty()) {
             help += &format!(" [default: {}]", value.display());
         }
     }
+
     let cells = [format!("`{short}{option}`"), help].map(|cell| cell.replace('|', "\\|"));
     format!("| {} |\n", cells.join(" | "))
 }
@@ -94,27 +100,33 @@ fn option_row(option: &Arg) -> String {
 fn the_reference_has_every_command_and_option() {
     const HEAD: &str = "| command or option | meaning |\n|---|---|\n";
     const COMMON: [&str; 4] = ["yes", "dry-run", "json", "timeout"];
+
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference.md");
-    let (page, root) = (std::fs::read_to_string(path).unwrap(), built());
+    let page = std::fs::read_to_string(path).unwrap();
+    let root = built();
     let is_common = |option: &Arg| {
         option.get_long().is_some_and(|it| COMMON.contains(&it))
             || root.get_arguments().any(|it| it.to_string() == option.to_string())
     };
     let mut derived = format!("{}## Common options\n\n{HEAD}", page.split("## ").next().unwrap());
+
     let options = root.find_subcommand("stop").unwrap().get_arguments();
     derived.extend(options.filter(|it| is_common(it)).map(option_row));
     for (name, verb) in tree(&root, "") {
         if !name.contains(' ') {
             derived += &format!("\n## {name}\n\n{HEAD}");
         }
+
         let common = COMMON.iter().filter(|it| has_option(&verb, it));
         let common: String = common.map(|it| format!(" `--{it}`")).collect();
         let about = verb.get_about().unwrap_or_default();
         derived += &format!("| **`outrigger {name}`**{common} | {about} |\n");
+
         let is_inherited = |option: &Arg| option.is_global_set() && name.contains(' ');
         let own = verb.get_arguments().filter(|it| !it.is_hide_set() && !is_common(it));
         derived.extend(own.filter(|it| !is_inherited(it)).map(option_row));
     }
+
     if std::env::var_os("UPDATE_DOCS").is_some() {
         return std::fs::write(path, derived).unwrap();
     }
@@ -145,6 +157,7 @@ fn conflicting_options_are_refused() {
     ] {
         assert!(parse(line).is_err(), "{line}");
     }
+
     for line in [
         "outrigger state -e --json",
         "outrigger --cluster prod standby activate --dry-run",

@@ -24,8 +24,10 @@ pub(super) struct Version {
 
 impl Version {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let (mut page, mut rows) = (Page::default(), Vec::new());
+        let mut page = Page::default();
+        let mut rows = Vec::new();
         rows.push(row("-", "this command", Ok(Release::own())));
+
         let asked = self.ask_processes(&mut rows).await;
         let is_complete = rows.iter().all(|row| !row.bad);
         page.rows("processes", "", COLUMNS, rows).print(self.client.json)?;
@@ -34,13 +36,16 @@ impl Version {
     }
 
     async fn ask_processes(&self, rows: &mut Vec<Row>) -> Result<(), Error> {
-        let (state, limit) = (self.client.state().await?, self.client.timeouts.response());
+        let state = self.client.state().await?;
+        let limit = self.client.timeouts.response();
         let ask = |addresses: &[String], shard, instance| {
-            let (addresses, cluster) = (addresses.to_vec(), state.cluster);
+            let addresses = addresses.to_vec();
+            let cluster = state.cluster;
             let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
             let client = self.client.cluster.for_cluster(cluster);
             tokio::spawn(async move { client.call(&target, &ReleaseRequest, limit).await })
         };
+
         let mut asked = Vec::new();
         for host in state.hosts.iter().map(|at| &at.host) {
             let agent = ask(&host.agent_addresses, CATALOG, agent_id(&host.name));
@@ -54,6 +59,7 @@ impl Version {
                 ));
             }
         }
+
         for (host, name, answer) in asked {
             let answer = answer.await.ok();
             rows.push(row(host, &name, answer.unwrap_or(Err(RpcError("no answer".to_owned())))));

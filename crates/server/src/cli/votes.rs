@@ -37,11 +37,13 @@ impl Votes {
         let request = |host: &str, votes| Request::SetVote { host: host.to_owned(), votes };
         let steps = changes.clone().filter_map(|(host, votes)| request(host, votes).change());
         self.dry_run.stop(client, steps).await?;
+
         for (host, votes) in changes {
             client.execute(&request(host, votes)).await?;
             let has_vote = |state: &ClusterState| state.votes.iter().any(|at| at.host == *host);
             wait_for_voters(client, |state| has_vote(state) == votes).await?;
         }
+
         let state = client.state().await?;
         let count = state.vote_count();
         let mut page = Page::default();

@@ -28,17 +28,21 @@ pub(super) struct Wipe {
 
 impl Wipe {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let (client, (config, hosts)) = (&self.client, hosts_from_file(&self.file)?);
+        let client = &self.client;
+        let (config, hosts) = hosts_from_file(&self.file)?;
         let hosts: Vec<_> = hosts.into_iter().map(|(_, host)| host).collect();
+
         // All must answer before one is wiped. The client keeps to the cluster of the first.
         for host in &hosts {
             ask_host(client, host, &AgentRequest::Inspect).await?;
         }
+
         let survey =
             HostSurvey::ask_within(&client.cluster, hosts.clone(), client.timeouts.response())
                 .await;
         let plan = plan(&config.name, &hosts, &survey)?;
         self.confirm.plan_for(&config.name, &plan, client.json, "Delete all rows?")?;
+
         let mut page = Page::default();
         for host in &hosts {
             if let AgentResponse::Wiped { kept } =
@@ -49,14 +53,17 @@ impl Wipe {
                 }
             }
         }
+
         page.remark("done", "the hosts belong to no cluster now").print(client.json)?;
         Ok(Verdict::Good)
     }
 }
 
 fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error> {
-    let (mut plan, catalog) = (Page::default(), &survey.backup.rows);
+    let mut plan = Page::default();
+    let catalog = &survey.backup.rows;
     let answered = || survey.hosts.iter().filter(|it| it.1.is_some()).map(|it| &it.0);
+
     // An agent may know its host under another name than the file does.
     let is_same = |one: &Host, other: &Host| one.agent_addresses == other.agent_addresses;
     if let Some(host) = listed.iter().find(|host| !answered().any(|it| is_same(it, host))) {
@@ -68,6 +75,7 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
             catalog.name
         )));
     }
+
     plan.line("plan: delete the cluster with all its rows, for good");
     for (row @ Host { name: host, .. }, instances) in &survey.hosts {
         let is_listed = listed.iter().any(|it| is_same(it, row));
@@ -80,11 +88,13 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
             plan.line(format!("{action} {host}:{}", instance.spec.data_dir));
         }
     }
+
     plan.line(match ArchiveSettings::of(catalog).location {
         Some(location) => format!("the archive at {} stays", location.url),
         None if catalog.name.is_empty() => format!("warning: these hosts may not be {name}'s"),
         None => "warning: the cluster has no archive".to_owned(),
     });
+
     for lack in survey.unarchived() {
         plan.line(format!("warning: {lack}"));
     }

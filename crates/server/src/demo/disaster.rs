@@ -26,7 +26,8 @@ impl Story<'_> {
         let url = format!("file://{}/archive", spec.dir.canonicalize()?.display());
         self.load_archived(&url).await?;
         let expected: BTreeMap<_, _> = self.rows.iter().cloned().collect();
-        let (moment, old_id) = (Time::now().to_string(), self.cluster.state().await?.cluster);
+        let moment = Time::now().to_string();
+        let old_id = self.cluster.state().await?.cluster;
         let left = self.delete_a_third(&expected).await?;
 
         for host in 0..usize::from(spec.hosts) {
@@ -43,8 +44,8 @@ impl Story<'_> {
         let restore = ["restore", "--from", &url, "--to", &moment];
         self.say(format!("\n$ outrigger {} {}", restore.join(" "), self.cluster.file().display()))?;
         self.cluster.create(&restore).await?;
-        let (seconds, new_id) =
-            (began.elapsed().as_secs_f64(), self.cluster.state().await?.cluster);
+        let seconds = began.elapsed().as_secs_f64();
+        let new_id = self.cluster.state().await?.cluster;
         let address = self.cluster.coordinators.join(",");
         self.say(format!("After {seconds:.1} s, a new cluster serves at {address}."))?;
         self.show_state("-c").await?;
@@ -99,11 +100,12 @@ impl Story<'_> {
 
     /// Deletes rows, and waits until the archive has that. Returns how many are left.
     async fn delete_a_third(&self, rows: &BTreeMap<Bytes, Bytes>) -> Result<usize, Error> {
-        let (client, mut deletions) =
-            (self.cluster.client(Route::ByKey, MAX_WAIT)?, JoinSet::new());
+        let client = self.cluster.client(Route::ByKey, MAX_WAIT)?;
+        let mut deletions = JoinSet::new();
         for key in rows.keys().step_by(3).cloned() {
             deletions.spawn(client.begin(vec![Change::Delete { key }]).await.wait());
         }
+
         deletions.join_all().await.into_iter().try_for_each(|it| it.map(drop))?;
         let left = self.cluster.scan().await?.len();
         self.say(format!(

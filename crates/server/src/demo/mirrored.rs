@@ -61,8 +61,8 @@ impl Story<'_> {
         let found = self.prove(&load, log, summary).await?;
         let missed = joins.iter().map(|(shard, it)| found.compared_bytes(*shard, it.from..it.to));
         let missed: Option<u64> = missed.sum();
-        (summary.divergences_compared, summary.missed_bytes) =
-            (missed.is_some(), missed.unwrap_or(0));
+        summary.divergences_compared = missed.is_some();
+        summary.missed_bytes = missed.unwrap_or(0);
         Ok(())
     }
 
@@ -72,17 +72,20 @@ impl Story<'_> {
             self.cluster.activate_standby(1, MAX_WAIT).await?;
             return self.say("The standby is activated, and instances and clients find it.");
         }
+
         let began = std::time::Instant::now();
         retry(MAX_WAIT, async || {
             ensure(self.is_excluded(&self.cluster.state().await?), "the loss is not detected")
         })
         .await?;
+
         if self.victim.kill == Kill::Standby {
             summary.detect_ms = Some(millis(began.elapsed()));
             // The value is the default.
             self.cluster.run(&["config", "--set", "fts_probe_retries=1"]).await?;
             return self.say("The catalog commits without its standby.");
         }
+
         let dbids = self.victim.killed.iter().map(|placed| placed.dbid);
         summary.detect_ms = self.detection_millis(dbids, killed_at).await?;
         for (role, outcome) in [
@@ -95,6 +98,7 @@ impl Story<'_> {
                 self.say(format!("  {noun} {}: {outcome}", list(shards)))?;
             }
         }
+
         Ok(())
     }
 
@@ -125,6 +129,7 @@ impl Story<'_> {
         summary.failover_ms = pause.map(millis);
         let mut commits: Vec<_> = acks.iter().filter(|ack| affected.contains(&ack.shard)).collect();
         commits.dedup_by_key(|ack| (ack.writer, ack.acked_at));
+
         let after_kill = commits.iter().copied().filter(|ack| ack.acked_at > span.start);
         summary.stall_p99_ms = percentile(after_kill, 99).map(millis);
         let times: Vec<_> = commits.iter().map(|ack| ack.acked_at).collect();
@@ -145,13 +150,15 @@ impl Story<'_> {
                 bytes <= 2 * MIN_MISSED_BYTES
             }));
         }
+
         let writers = self.write_rows(load, &rows, Duration::ZERO)?;
         load.wait_finished(&writers).await
     }
 
     /// Returns how replicas joined last, as the acting primaries of the affected shards report it.
     async fn joins(&self) -> Result<Joins, Error> {
-        let (state, mut joins) = (self.cluster.state().await?, Joins::new());
+        let state = self.cluster.state().await?;
+        let mut joins = Joins::new();
         for shard in self.victim.killed.iter().map(|it| it.shard).filter(|it| *it != CATALOG) {
             let primary = acting_replica(&state, shard, Role::Primary);
             let primary = primary.and_then(|primary| self.cluster.layout.instance(primary.dbid));
@@ -178,15 +185,18 @@ impl Story<'_> {
                 sleep(PROGRESS_INTERVAL).await;
             }
         };
+
         let state = tokio::select! {
             state = self.cluster.recover(MAX_WAIT) => state?,
             never = watch_rebuilds => never,
         };
         self.watch_memory();
+
         if !self.victim.kill.affects_data() {
             self.say("\nThe killed process runs again, and is the standby now.")?;
             return Ok(Joins::new());
         }
+
         let joins = retry(MAX_WAIT, async || {
             let joins = self.joins().await?;
             let new = joins.iter().filter(|(shard, join)| before.get(shard) != Some(join));
@@ -194,13 +204,17 @@ impl Story<'_> {
             ensure(are_known, "a primary does not report how its mirror joined").map(|()| joins)
         })
         .await?;
+
         for placed in self.victim.killed.iter().filter(|it| it.role == Role::Primary) {
             let truncation = self.cluster.status(placed).await?.last_truncation;
             summary.truncated_bytes += truncation.map_or(0, |truncation| truncation.saved_bytes);
         }
+
         let streamed_bytes: u64 = joins.values().map(|join| join.wire_bytes).sum();
-        let (mode, bytes) = (self.recovery_mode(&state), streamed_bytes + copied_bytes);
-        (summary.recover_mode, summary.recover_bytes) = (Some(mode), bytes);
+        let mode = self.recovery_mode(&state);
+        let bytes = streamed_bytes + copied_bytes;
+        summary.recover_mode = Some(mode);
+        summary.recover_bytes = bytes;
         self.say(format!(
             "\nStill under load, {} returns and catches up: {mode} recovery, {:.1} MB.",
             self.victim.title(),
@@ -218,6 +232,7 @@ impl Story<'_> {
                     && self.victim.killed.iter().any(|placed| placed.dbid == row.dbid)
             })
         };
+
         match (was_rebuilt(Rebuild::Full), was_rebuilt(Rebuild::Differential)) {
             (true, _) => "full",
             (_, true) => "differential",
@@ -226,8 +241,10 @@ impl Story<'_> {
     }
 
     async fn rebalance(&self, load: &Load, summary: &mut Summary) -> Result<(), Error> {
-        let (switched, began) = (switched_shards(&self.cluster.state().await?), load.elapsed());
+        let switched = switched_shards(&self.cluster.state().await?);
+        let began = load.elapsed();
         self.cluster.rebalance(MAX_WAIT).await?;
+
         let span = began..load.elapsed();
         sleep(BALANCED_LOAD_TIME).await;
         summary.out_of_role = switched_shards(&self.cluster.state().await?).len();

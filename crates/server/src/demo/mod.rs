@@ -107,6 +107,7 @@ impl Demo {
         let rows = input.rows()?.map(|row| row.map(|row| (row.key, row.value)));
         let rows = rows.collect::<Result<_, _>>()?;
         let kill = self.choose_kill()?;
+
         let runtime = process::runtime()?;
         let mut signals = {
             let _within = runtime.enter();
@@ -128,6 +129,7 @@ impl Demo {
             if verdict.is_ok() && self.keep {
                 signals.next().await;
             }
+
             // Another Ctrl-C kills what still runs.
             tokio::select! {
                 biased;
@@ -137,6 +139,7 @@ impl Demo {
                 }
             }
         });
+
         // An interrupted verification may still be reading.
         runtime.shutdown_background();
         verdict
@@ -144,6 +147,7 @@ impl Demo {
 
     fn plan(&self, dir: &Path) -> Result<Cluster, Error> {
         let program = std::env::current_exe();
+
         // Without mirrors, a primary that a busy machine delays would shut the whole cluster down.
         let patience =
             if self.mirroring == Mirrors::None { "fts_probe_timeout = '10s'" } else { "" };

@@ -53,12 +53,14 @@ impl Summary {
     pub(super) fn add_load(&mut self, acks: &[Ack], failures: Failures) {
         [self.commit_p50_us, self.commit_p99_us] =
             [50, 99].map(|rank| percentile(acks.iter(), rank).unwrap_or_default().as_micros());
-        (self.requests_failed, self.in_doubt) = (failures.requests, failures.in_doubt);
+        self.requests_failed = failures.requests;
+        self.in_doubt = failures.in_doubt;
         self.first_failure = failures.first;
     }
 
     pub(super) fn add_verification(&mut self, found: &Verification) {
-        (self.rows_acked, self.rows_lost) = (found.acked, found.lost);
+        self.rows_acked = found.acked;
+        self.rows_lost = found.lost;
         self.logs_identical = found.logs_identical;
         self.losses.clone_from(&found.problems);
     }
@@ -115,7 +117,8 @@ impl Summary {
     /// Returns the figures that the story does not tell.
     pub(super) fn measurements(&self) -> String {
         let millis = |value: Option<u64>| value.map_or("-".to_owned(), |it| format!("{it} ms"));
-        let (p50, p99) = (self.commit_p50_us, self.commit_p99_us);
+        let p50 = self.commit_p50_us;
+        let p99 = self.commit_p99_us;
         let memory = self.peak_memory_bytes.iter();
         let memory: Vec<_> = memory.map(|(name, it)| format!("{name} {} MiB", it >> 20)).collect();
         let lines = [
@@ -138,11 +141,13 @@ impl Summary {
             "  {} rows acknowledged, {} missing in a log or a store, {} requests failed",
             self.rows_acked, self.rows_lost, self.requests_failed
         )];
+
         if self.logs_identical && self.has_mirrors() {
             lines.push(
                 "  the logs of primaries and mirrors are identical, byte for byte".to_owned(),
             );
         }
+
         lines.extend(self.losses.iter().map(|problem| format!("  {problem}")));
         lines.push(match (self.failure(), self.inconclusive()) {
             (Some(reason), _) => format!("FAILED: {reason}."),

@@ -45,9 +45,11 @@ impl Story<'_> {
         self.cluster.create(&["init"]).await?;
         self.watch_memory();
         self.show_layout()?;
+
         if self.options.disaster {
             return self.disaster().await;
         }
+
         let mut summary = Summary {
             kill: self.victim.kill,
             mirroring: self.options.mirroring.as_str(),
@@ -55,22 +57,28 @@ impl Story<'_> {
             segments_per_host: self.options.segments_per_host,
             ..Summary::default()
         };
+
         let acks = AckLog::create(&self.cluster.spec.dir.join(ACK_LOG))?;
         if self.options.mirroring == Mirrors::None && self.victim.kill == Kill::Primary {
             self.lose_only_replica(acks, &mut summary).await?;
         } else {
             self.fail_over(acks, &mut summary).await?;
         }
-        let (coordinators, dir) = (self.cluster.coordinators.join(","), &self.cluster.spec.dir);
+
+        let coordinators = self.cluster.coordinators.join(",");
+        let dir = &self.cluster.spec.dir;
         if self.options.keep {
             let file = self.cluster.file().display().to_string();
             self.cluster.run(&["start", "--cluster", &file]).await?;
-            (summary.coordinator, summary.dir) = (Some(coordinators.clone()), Some(dir.clone()));
+            summary.coordinator = Some(coordinators.clone());
+            summary.dir = Some(dir.clone());
             summary.tls = self.cluster.certificate();
         }
+
         if self.options.json {
             print_json(&summary)?;
         }
+
         self.detail(summary.measurements())?;
         self.say(summary.proof())?;
         if self.options.keep {
@@ -82,9 +90,11 @@ impl Story<'_> {
             if let Some(tls) = &summary.tls {
                 self.say(format!("  export OUTRIGGER_TLS={}", tls.display()))?;
             }
+
             self.say(format!("  outrigger state --coordinator {coordinators}"))?;
             self.say(format!("  outrigger kv get KEY --coordinator {coordinators}"))?;
         }
+
         Ok(summary.is_good())
     }
 
@@ -114,6 +124,7 @@ impl Story<'_> {
             layout.instances.len(),
             spec.dir.display()
         ))?;
+
         let width = (3 * usize::from(spec.segments_per_host)).max(12);
         self.say(format!("  host  {:width$}  mirrors of", "primaries of"))?;
         for host in &layout.hosts {
@@ -128,6 +139,7 @@ impl Story<'_> {
                 format!("  {:4}  {primaries:width$}  {mirrors:width$}  {catalog}", host.name);
             self.say(line.trim_end())?;
         }
+
         self.say("")
     }
 
@@ -139,6 +151,7 @@ impl Story<'_> {
             pids.into_iter()
                 .for_each(|pid| self.memory.watch(kind(placed.shard, placed.role), pid));
         }
+
         let agents = (0..layout.hosts.len()).flat_map(|host| self.cluster.agent_processes(host));
         agents.for_each(|pid| self.memory.watch("agent", pid));
     }
@@ -155,6 +168,7 @@ impl Story<'_> {
         for row in rows {
             by_shard.entry(self.cluster.buckets.shard_of(&row.0)).or_default().push(row.clone());
         }
+
         let largest = rows.iter().map(|(key, value)| key.len() + value.len()).max().unwrap_or(0);
         let most_rows = (MAX_BATCH_BYTES / largest.max(1)).clamp(1, MAX_BATCH_ROWS);
         let add = |(shard, rows): (ShardId, Vec<Row>)| {
@@ -191,13 +205,17 @@ impl Story<'_> {
             (_, Some(placed)) => self.cluster.instance_processes(placed.dbid),
         };
         ensure(!pids.is_empty(), "the victim is not running")?;
+
         let killed_at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros().try_into()?;
-        (summary.acked_before_kill, summary.killed_at) = (load.acked(), load.elapsed());
+        summary.acked_before_kill = load.acked();
+        summary.killed_at = load.elapsed();
         signal(&pids, Signal::KILL);
         if self.victim.kill == Kill::Host {
             self.cluster.kill_host(host).await?;
         }
-        let (title, rows) = (self.victim.title(), summary.acked_before_kill);
+
+        let title = self.victim.title();
+        let rows = summary.acked_before_kill;
         self.say(format!("After {rows} rows, {title} is killed (SIGKILL)."))?;
         Ok(killed_at)
     }
@@ -224,8 +242,10 @@ impl Story<'_> {
         load.stop().await;
         let acks = load.take_acks();
         for ack in &acks {
-            let (at, key) = (ack.position, String::from_utf8_lossy(&ack.key).into_owned());
-            let (shard, value_crc32) = (ack.shard.0, ack.value_crc32);
+            let at = ack.position;
+            let key = String::from_utf8_lossy(&ack.key).into_owned();
+            let shard = ack.shard.0;
+            let value_crc32 = ack.value_crc32;
             log.append(&Ack {
                 shard,
                 epoch: at.epoch,
@@ -235,10 +255,12 @@ impl Story<'_> {
                 value_crc32,
             })?;
         }
+
         log.flush()?;
         summary.add_load(&acks, load.failures());
         self.show_state("-c").await?;
         self.say("\nThe cluster is stopped, and the files of all replicas are read.")?;
+
         let found = verify(&self.cluster, acks).await?;
         summary.add_verification(&found);
         summary.peak_memory_bytes = self.memory.peaks();
@@ -252,7 +274,8 @@ pub(super) async fn wait_committed(
     shards: &[ShardId],
     since: Duration,
 ) -> Result<(), Error> {
-    let (mut waiting, mut seen) = (shards.to_vec(), 0);
+    let mut waiting = shards.to_vec();
+    let mut seen = 0;
     retry(MAX_WAIT, async || {
         let acks = load.acks_since(seen);
         seen += acks.len();

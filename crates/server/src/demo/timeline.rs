@@ -13,6 +13,7 @@ const WIDTH: usize = 40;
 pub(super) fn render(commits: &[Duration], killed_at: Duration, pause: Duration) -> String {
     let steps = pause.as_millis().div_ceil((STEP * BARS_OF_PAUSE).as_millis());
     let step = STEP * u32::try_from(steps).unwrap_or(1).max(1);
+
     // The times are shifted, so that the first bar cannot begin before zero.
     let count = |bar: u32| {
         let span = killed_at + step * bar..killed_at + step * (bar + 1);

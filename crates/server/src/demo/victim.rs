@@ -61,6 +61,7 @@ impl Victim {
                 .filter(|at| at.location.host == host && at.role == role && at.shard != CATALOG);
             matching.next().cloned()
         };
+
         let killed = match kill {
             Kill::Host => {
                 let host = host.ok_or_else(|| {
@@ -77,6 +78,7 @@ impl Victim {
             }
             Kill::Standby => layout.replica(CATALOG, Role::Mirror).cloned().into_iter().collect(),
         };
+
         let host = killed.first().map(|at| at.location.host.clone());
         let host = host.ok_or_else(|| refused("this cluster has none"))?;
         Ok(Self { kill, host, killed })

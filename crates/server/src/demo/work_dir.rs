@@ -24,13 +24,16 @@ impl WorkDir {
             None => std::env::temp_dir().join(format!("outrigger-demo-{}", std::process::id())),
         };
         let failed = |cause| Error::file("cannot be made", &path, cause);
+
         // A relative path would mean another directory to the instances, which have other working
         // directories.
         let path = std::path::absolute(&path).map_err(failed)?;
         let failed = |cause| Error::file("cannot be made", &path, cause);
         let missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
         let created: Vec<_> = path.ancestors().take_while(missing).map(Path::to_owned).collect();
+
         std::fs::create_dir_all(&path).map_err(failed)?;
+
         // Checked even if the path did not exist: `new/..` is a directory with other files.
         if std::fs::read_dir(&path).map_err(failed)?.next().is_some() {
             return Err(Error::path(path, "is not empty", "name an empty or new directory"));
@@ -73,6 +76,7 @@ impl Drop for WorkDir {
         if self.keep {
             return;
         }
+
         if let Err(error) = self.remove_created()
             && self.path.exists()
         {
@@ -89,7 +93,8 @@ mod tests {
     fn the_demo_removes_no_file_of_its_user() {
         let home = tempfile::tempdir().unwrap();
         let work_dir = WorkDir::create(Some(home.path()), false).unwrap();
-        let (notes, own) = (home.path().join("notes"), home.path().join("cluster.toml"));
+        let notes = home.path().join("notes");
+        let own = home.path().join("cluster.toml");
         [&notes, &own].iter().for_each(|file| std::fs::write(file, "text").unwrap());
         drop(work_dir);
         assert!(notes.exists() && !own.exists());

@@ -76,10 +76,12 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
             .and_then(|mut log| log.start_lsn())
             .map_err(|error| Error::log(&directory, error))?,
     };
+
     let mut walk = blocks(&mut disk, from).map_err(|error| Error::log(&directory, error))?;
     let limit = options.limit.unwrap_or(u64::MAX);
     let mut printed = 0;
     let mut failed = None;
+
     while printed < limit {
         let Some(block) = walk.next() else { break };
         match block.and_then(|block| line(&block, options.data, &directory)) {
@@ -92,10 +94,12 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
         }
         printed += 1;
     }
+
     lines.finish()?;
     if let Some(error) = failed {
         return Err(error);
     }
+
     if let (false, Some((lsn, reason))) = (options.json, walk.end_cause()) {
         print_error(format_args!("the log ends at {lsn} ({}): {reason}", lsn.0));
     }
@@ -115,6 +119,7 @@ fn line(block: &Block, data: bool, directory: &Path) -> Result<BlockLine, outrig
         .map(|record| record.map(|record| record_line(&record, data)))
         .collect::<Result<_, _>>()
         .map_err(|error| unreadable(error.to_string()))?;
+
     Ok(BlockLine {
         lsn: block.lsn().0,
         end: block.end().0,
@@ -149,6 +154,7 @@ fn print_text(lines: &mut Lines, block: &BlockLine) -> Result<(), Error> {
         block.plain_len,
         block.records.len()
     ))?;
+
     for record in &block.records {
         lines.text(format_args!(
             "  {:>12} {:>12}  {:>8} B  crc32 {:08x}{}{}",
@@ -160,5 +166,6 @@ fn print_text(lines: &mut Lines, block: &BlockLine) -> Result<(), Error> {
             record.data.as_ref().map_or_else(String::new, |data| format!("  {data}"))
         ))?;
     }
+
     Ok(())
 }

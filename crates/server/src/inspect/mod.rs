@@ -29,6 +29,7 @@ pub(crate) fn log_directory(dir: &Path) -> Result<PathBuf, Error> {
             "give a data directory, or the directory wal/ of one",
         ));
     }
+
     let below = dir.join("wal");
     Ok(if below.is_dir() { below } else { dir.to_owned() })
 }

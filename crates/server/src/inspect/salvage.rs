@@ -91,11 +91,13 @@ pub(crate) fn salvage(dir: &Path, out: Option<&Path>, json: bool) -> Result<Verd
         }
     })
     .map_err(|error| Error::log(&directory, error))?;
+
     match (records, failed) {
         (Some(records), Some(error)) => return Err(records.failed(error)),
         (Some(records), None) => records.finish()?,
         _ => {}
     }
+
     let verdict = Verdict::good_if(found.is_complete());
     match if json { print_json(&as_json(found)) } else { print_text(&directory, &found) } {
         // The exit code suffices if nobody reads the output.
@@ -123,6 +125,7 @@ impl RecordFile {
                 "choose a file elsewhere, preferably on another disk",
             ));
         }
+
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -136,6 +139,7 @@ impl RecordFile {
         if run.blocks == 0 {
             self.line(&RunLine { run: run.from.0, history: history(&run.continuity) })?;
         }
+
         // Only blocks that are completely readable get here.
         for record in block.records().map_err(io::Error::other)? {
             let record = record.map_err(io::Error::other)?;
@@ -173,12 +177,14 @@ fn print_text(directory: &Path, found: &SalvageReport) -> Result<(), Error> {
         found.runs().map(|run| run.blocks).sum::<u64>(),
         found.gaps().count(),
     ))?;
+
     if found.start > Lsn::ZERO {
         lines.text(format_args!(
             "  begins at {}: earlier log was recycled, or its segments are lost",
             found.start
         ))?;
     }
+
     for part in &found.parts {
         match part {
             Part::Run(Run { from, to, epochs, records, continuity, .. }) => {
@@ -190,6 +196,7 @@ fn print_text(directory: &Path, found: &SalvageReport) -> Result<(), Error> {
                     }
                     Continuity::Diverged(cause) => format!("; NOT CONNECTED: {cause}"),
                 };
+
                 lines.text(format_args!(
                     "  {from} to {to}: {records} records, epochs {}{tie}",
                     epochs.join(", ")
@@ -200,6 +207,7 @@ fn print_text(directory: &Path, found: &SalvageReport) -> Result<(), Error> {
             }
         }
     }
+
     if let Some((from, cause)) = &found.tail {
         lines.text(format_args!(
             "  after the end at {from}: {cause}; an unfinished write, or corruption"

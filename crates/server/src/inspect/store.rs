@@ -44,17 +44,20 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
             "give the data directory of an instance",
         ));
     }
+
     let _lock = DirLock::acquire(dir)?;
     let failed = |error| Error::at(&directory, error);
     let store = LsmStore::open(&directory, LsmOptions::default()).map_err(failed)?;
     let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
     let mut lines = Lines::new();
     let head = Head { applied_lsn: rows.at().0 };
+
     if json {
         lines.json(&head)?;
     } else {
         lines.text(format_args!("applied LSN {} ({})", rows.at(), head.applied_lsn))?;
     }
+
     for pair in rows {
         let (key, value) = pair.map_err(failed)?;
         let key = key.get(1..).unwrap_or_default();
@@ -66,6 +69,7 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
             lines.text(format_args!("{}\t{}", key.escape_ascii(), value.escape_ascii()))?;
         }
     }
+
     lines.finish()?;
     Ok(Verdict::Good)
 }

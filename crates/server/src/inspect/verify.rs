@@ -65,6 +65,7 @@ pub(crate) fn verify(dir: &Path, json: bool) -> Result<Verdict, Error> {
         .map_err(|error| Error::log(&directory, error))?;
     let verdict = Verdict::good_if(report.is_sound());
     let printed = if json { print_json(&as_json(report)) } else { print_text(&directory, &report) };
+
     match printed {
         // The exit code suffices if nobody reads the output.
         Err(Error::OutputClosed) | Ok(()) => Ok(verdict),
@@ -86,15 +87,18 @@ fn print_text(directory: &Path, report: &VerifyReport) -> Result<(), Error> {
         report.end,
         if report.clean { "closed cleanly" } else { "not closed cleanly" }
     ))?;
+
     for Finding { file, lsn, cause } in &report.findings {
         lines.text(format_args!("  {file}: LSN {lsn} ({}): {cause}", lsn.0))?;
     }
+
     if let Some(TornTail { from, to, cause, suspicion }) = &report.tail {
         lines.text(format_args!("  after the end, from {from} to {to}: {cause}"))?;
         if let Some(suspicion) = suspicion {
             lines.text(format_args!("    {suspicion}"))?;
         }
     }
+
     for name in &report.foreign {
         lines.text(format_args!("  {name}: not a file of this log"))?;
     }

@@ -67,6 +67,7 @@ pub(crate) async fn wait_restorable(
                 failure.cause
             )));
         }
+
         if let Some(time) = report.restorable_until() {
             let kind = if key_file.is_some() { "encrypted" } else { "unencrypted" };
             return Ok(format!("the {kind} archive at {url} is restorable up to {time}"));

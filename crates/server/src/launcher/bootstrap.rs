@@ -99,6 +99,7 @@ async fn wait_in_sync(
     let progress = WaitProgress::new("waiting for the instances", show_progress);
     let mut first_exit = None;
     let until = Instant::now() + timeout;
+
     loop {
         let mut missing = "the coordinator does not answer".to_owned();
         if let Ok(Answer::State(state)) = ask(Request::State).await {
@@ -112,9 +113,11 @@ async fn wait_in_sync(
             if late.is_empty() && !state.shards.is_empty() {
                 return Ok(state);
             }
+
             missing = late.join("; ");
             let total = state.instances.len();
             progress.set(total.saturating_sub(late.len()), total, "instances are in sync");
+
             let ended: Vec<_> = state.instances.iter().filter_map(exit_reason).collect();
             if !ended.is_empty() {
                 missing = ended.join("; ");
@@ -122,11 +125,13 @@ async fn wait_in_sync(
                     // The cause may be gone, and the agent's next attempt a minute away.
                     drop(ask(Request::Submit(Task::Start)).await);
                 }
+
                 if first_exit.get_or_insert_with(Instant::now).elapsed() >= EXITED_PROCESS_TIMEOUT {
                     return Err(Error::Partial(format!("{missing}; {REPEAT}")));
                 }
             }
         }
+
         if Instant::now() >= until {
             return Err(Error::Partial(format!(
                 "not in sync within {} s: {missing}; see `outrigger state -e`",
@@ -152,7 +157,9 @@ async fn existing_or_new_cluster(
     config: &ClusterConfig,
     timeout: Duration,
 ) -> Result<ClusterId, Error> {
-    let (mut found, mut unclaimed, mut in_use) = (BTreeSet::new(), None, None);
+    let mut found = BTreeSet::new();
+    let mut unclaimed = None;
+    let mut in_use = None;
     for host in &config.hosts {
         let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
         match ask_agent(&agent, &AgentRequest::Inspect, timeout).await? {
@@ -168,6 +175,7 @@ async fn existing_or_new_cluster(
             _ => unclaimed = Some(host),
         }
     }
+
     // That cluster exists already. Going on would start a second coordinator with the identity of
     // its own.
     if let (Some((used, cluster)), Some(new)) = (in_use, unclaimed) {
@@ -179,6 +187,7 @@ async fn existing_or_new_cluster(
             new.agent.join(", ")
         )));
     }
+
     let mut found = found.into_iter();
     match (found.next(), found.next()) {
         (Some(one), None) => Ok(one),
@@ -237,6 +246,7 @@ impl<'a> ClusterCreation<'a> {
         drop(progress);
         self.report(&format!("the coordinator runs at {address}"))?;
         self.submit_plan(&address, settings).await?;
+
         let state = wait_in_sync(self, &address).await?;
         let wanted = ArchiveSettings {
             location: self.config.archive(),
@@ -244,12 +254,14 @@ impl<'a> ClusterCreation<'a> {
             follow,
             was_shortened: false,
         };
+
         // A repeated command must not undo what an administrator has changed since.
         if wanted != ArchiveSettings::default()
             && archive::report(&self.client, &address, self.timeout).await?.is_none()
         {
             self.execute(&address, &wanted.replacing(None)).await?;
         }
+
         super::heartbeat_check::wait_for_heartbeats(&self.client, &address, self.timeout).await?;
         self.report(&format!(
             "{} instances of {} contents are up and in sync",
@@ -295,10 +307,12 @@ impl<'a> ClusterCreation<'a> {
             excluded: false,
             kind: ReplicaKind::Full,
         };
+
         let mut replicas = vec![replica(coordinator, true)];
         if let Some(standby) = self.layout.replica(CATALOG, Role::Mirror) {
             replicas.push(replica(standby, false));
         }
+
         Ok(ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch::NONE,
@@ -327,29 +341,35 @@ impl<'a> ClusterCreation<'a> {
                 return Err(Error::refused(text));
             }
         }
+
         Ok(())
     }
 
     async fn claim_agents(&self) -> Result<(), Error> {
         let voters = VoterList::new(self.voters());
         let first = RegisterValue { config: self.initial_catalog_config()?, voters };
+
         // S8: once anybody has voted, an agent without a vote may have lost it. It must not come
         // back under its first id; the coordinator gives it a new one.
         let found = read_voters(&self.client, self.voters(), REQUEST_TIMEOUT).await;
         let has_voted = found.iter().any(|(voter, _)| voter.promised() != first.config.epoch);
+
         for (host, voter_id) in self.config.hosts.iter().zip(first.voters.voter_ids()) {
             let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
             let ask = AgentRequest::Claim { cluster: self.cluster, host: host.name().to_owned() };
             expect_accepted(&host.agent, ask_agent(&agent, &ask, REQUEST_TIMEOUT).await?)?;
+
             if has_voted {
                 continue;
             }
+
             let body = Acceptor::create(self.cluster, voter_id, first.clone())
                 .and_then(|voter| voter.encode())
                 .map_err(|error| Error::Partial(error.to_string()))?;
             let voter = AgentRequest::CreateVoter { body };
             expect_accepted(&host.agent, ask_agent(&agent, &voter, REQUEST_TIMEOUT).await?)?;
         }
+
         Ok(())
     }
 
@@ -420,6 +440,7 @@ impl<'a> ClusterCreation<'a> {
                         _ if is_late => drop(answer?),
                         _ => {}
                     }
+
                     sleep(POLL_INTERVAL).await;
                 }
             }
@@ -447,6 +468,7 @@ impl<'a> ClusterCreation<'a> {
             };
             (placed.dbid, row)
         });
+
         let spec = ClusterSpec {
             name: self.config.name.clone(),
             hosts: catalog_hosts(self.config).map(|(_, row)| row).collect(),

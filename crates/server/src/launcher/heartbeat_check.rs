@@ -32,6 +32,7 @@ pub(super) async fn wait_for_heartbeats(
         else {
             return Err(Error::Partial("the coordinator sent an unexpected answer".to_owned()));
         };
+
         let find = |condition| state.instances.iter().find(|at| at.condition == condition);
         let dead = find(InstanceCondition::Dead).inspect(|_| steady_since = Instant::now());
         match dead.or_else(|| find(InstanceCondition::Suspect)) {

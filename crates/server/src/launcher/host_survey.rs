@@ -41,6 +41,7 @@ impl HostSurvey {
             cluster: client.for_cluster(outrigger_wal::ClusterId::default()),
         };
         survey.add(hosts, limit).await;
+
         let known: Vec<_> = survey.backup.rows.hosts.values().cloned().collect();
         if !known.is_empty() {
             // A silent agent may have been named by an address alone.
@@ -49,6 +50,7 @@ impl HostSurvey {
             let others = known.into_iter().filter(is_new).collect();
             survey.add(others, limit).await;
         }
+
         survey.hosts.sort_by(|a, b| a.0.name.cmp(&b.0.name));
         survey.hosts.dedup_by(|a, b| a.0.name == b.0.name);
         survey
@@ -60,18 +62,22 @@ impl HostSurvey {
             async move { (ask_agent(&agent, &AgentRequest::Inspect, limit).await, host) }
         };
         let asked: tokio::task::JoinSet<_> = hosts.into_iter().map(ask).collect();
+
         for (answer, host) in asked.join_all().await {
             let Ok(AgentResponse::Inventory { host: name, catalog_backup, instances, .. }) = answer
             else {
                 self.hosts.push((host, None));
                 continue;
             };
+
             let age = (catalog_backup.coordinator_epoch, catalog_backup.number);
             if age > self.backup_age
                 && let Ok(backup) = CatalogBackup::decode(&catalog_backup.body)
             {
-                (self.backup, self.backup_age) = (backup, age);
+                self.backup = backup;
+                self.backup_age = age;
             }
+
             let host = if name.is_empty() { host } else { Host { name, ..host } };
             self.hosts.push((host, Some(instances)));
         }
@@ -130,7 +136,8 @@ impl HostSurvey {
         let names = silent.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
         let voters = &self.backup.voters;
         let lost = silent.iter().filter(|host| voters.contains(&host.agent_addresses)).count();
-        let (all, left) = (voters.len(), voters.len().saturating_sub(lost));
+        let all = voters.len();
+        let left = voters.len().saturating_sub(lost);
         if lost > 0 && left <= all / 2 && !self.has_coordinator_exited() {
             return Some(format!(
                 "a coordinator needs {} of {all} voting agents, and has {left}; start the agents \
@@ -138,6 +145,7 @@ impl HostSurvey {
                 all / 2 + 1
             ));
         }
+
         let Some((host, coordinator)) = self.acting() else {
             let activate = format!("`outrigger activate-standby --standby {}`", self.standby()?);
             return Some(if silent.is_empty() {
@@ -149,6 +157,7 @@ impl HostSurvey {
                 )
             });
         };
+
         let start = format!("`outrigger start --agent {}`", host.agent_addresses.first()?);
         let subject = format!("the coordinator (dbid {} on {})", coordinator.dbid, host.name);
         match &coordinator.process {

@@ -84,9 +84,11 @@ impl EarlierRestore {
                 );
                 return Err(Error::refused(text));
             }
+
             earlier.plan = earlier.plan.or(job.map(|job| job.plan));
             earlier.is_staged |= has_instances;
         }
+
         Ok(earlier)
     }
 }
@@ -102,14 +104,17 @@ impl<'a> ClusterRestore<'a> {
         request: RestoreRequest,
         earlier: EarlierRestore,
     ) -> Result<Self, Error> {
-        let (wanted, is_staged) = (request.clone(), earlier.is_staged);
+        let wanted = request.clone();
+        let is_staged = earlier.is_staged;
         let planned = detached(move || {
             if let Some(plan) = earlier.plan.clone().filter(|_| is_staged) {
                 return Ok((plan, None));
             }
+
             let inventory =
                 Inventory::for_restore(&Archive::open(&wanted.from)?, wanted.accepts_nearest)?;
             inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
+
             let fresh = inventory.plan(&wanted.to)?;
             Ok(match earlier.plan.filter(|it| inventory.can_continue(it, &wanted.to, &fresh)) {
                 Some(plan) => {
@@ -119,6 +124,7 @@ impl<'a> ClusterRestore<'a> {
                 None => (fresh, None),
             })
         });
+
         let (plan, forgone) = planned.await?;
         let map = check_fit(config, layout, &request, &plan).map_err(Error::refused)?;
         let mut config = config.clone();
@@ -146,6 +152,7 @@ impl<'a> ClusterRestore<'a> {
         if !self.is_staged {
             self.stage(&creation).await?;
         }
+
         let epoch =
             self.plan.epoch.saturating_add(if self.request.follows { SOURCE_EPOCHS } else { 0 });
         let settings = [(RESTORED_SHARDS, self.plan.shards.len() as u64), (RESTORED_EPOCH, epoch)];
@@ -154,9 +161,11 @@ impl<'a> ClusterRestore<'a> {
             source: FollowSource::new(&self.plan),
             mode: FollowMode::Follow,
         });
+
         let address = creation
             .start(settings.map(|(name, value)| (name.to_owned(), value)).into(), follow)
             .await?;
+
         // ORDER: the coordinator routes no client before this.
         creation.execute(&address, &Request::RestorePartitionMap(self.map.clone())).await?;
         creation.wait_for_archive(&address).await?;
@@ -169,6 +178,7 @@ impl<'a> ClusterRestore<'a> {
             .instances
             .iter()
             .filter(|it| it.location.host == host && self.map.shards.contains(&it.shard));
+
         HostJob {
             request: self.request.clone(),
             plan: self.plan.clone(),
@@ -188,9 +198,13 @@ impl<'a> ClusterRestore<'a> {
             restore::ask_agent(&agent, Some(&job), timeout).await?;
             jobs.push((host.name(), agent, job));
         }
-        let (bar, mut reported) = (WaitProgress::new("restoring", show_progress), Instant::now());
+
+        let bar = WaitProgress::new("restoring", show_progress);
+        let mut reported = Instant::now();
         loop {
-            let (mut done, mut total, mut is_complete) = (0_u64, 0_u64, true);
+            let mut done = 0_u64;
+            let mut total = 0_u64;
+            let mut is_complete = true;
             for (host, agent, job) in &jobs {
                 let found = restore::ask_agent(agent, None, timeout).await?;
                 if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
@@ -198,6 +212,7 @@ impl<'a> ClusterRestore<'a> {
                         "the agent of {host} has restarted, or has another job; repeat the command"
                     )));
                 }
+
                 for ((shard, _), progress) in job.instances.iter().zip(found.instances) {
                     let plan = self.plan.shards.iter().find(|it| it.shard == *shard);
                     let bytes = plan.map_or(0, |it| it.bytes());
@@ -212,12 +227,14 @@ impl<'a> ClusterRestore<'a> {
                     total = total.saturating_add(bytes);
                 }
             }
+
             let [done, total] = [done, total]
                 .map(|bytes| usize::try_from(bytes.div_ceil(1 << 20)).unwrap_or(usize::MAX));
             if is_complete {
                 drop(bar);
                 return creation.report(&format!("{total} MiB are restored and verified"));
             }
+
             bar.set(done, total, "MiB are restored");
             if !is_interactive() && reported.elapsed() >= REPORT_INTERVAL {
                 reported = Instant::now();
@@ -237,7 +254,8 @@ fn check_fit(
 ) -> Result<PartitionMap, String> {
     let map = PartitionMap::of_layout(&plan.layout)
         .ok_or("the archive is that of an embedded node; restore it with its own program")?;
-    let (archived, planned) = (plan.shards.len(), layout.segments(Role::Primary).len());
+    let archived = plan.shards.len();
+    let planned = layout.segments(Role::Primary).len();
     let counts = format!("the archive has {archived} contents, and the cluster file has {planned}");
     let refusal = if config.archive().is_some_and(|own| own.url == request.from.url) {
         "the new cluster must not write to the archive of its source; change or remove `archive` in the cluster file".to_owned()

@@ -72,6 +72,7 @@ mod tests {
         log.append(&ack(4096)).unwrap();
         log.append(&ack(8192)).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "");
+
         log.flush().unwrap();
         log.append(&ack(9000)).unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
@@ -79,6 +80,7 @@ mod tests {
             text.lines().next().unwrap(),
             r#"{"content":0,"epoch":1,"lsn":4096,"end":4106,"key":"k\"4096","value_crc32":7}"#
         );
+
         log.flush().unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 3);
     }

@@ -49,6 +49,7 @@ pub(crate) async fn load_file(
         progress.inc(1);
         acks.as_ref().map_or(Ok(()), |acks| acks.borrow_mut().append(&ack))
     };
+
     let flush = || acks.as_ref().map_or(Ok(()), |acks| acks.borrow_mut().flush());
     let control = || {
         if stopped.load(Ordering::Relaxed) {
@@ -57,6 +58,7 @@ pub(crate) async fn load_file(
             run::LoadControl::Continue
         }
     };
+
     let began = Instant::now();
     let rate_limiter = RateLimiter::new(options.rate);
     let loading = run::run(client, rows, options.in_flight, rate_limiter, control, on_ack);
@@ -69,9 +71,11 @@ pub(crate) async fn load_file(
             _ = signals.next() => stopped.store(true, Ordering::Relaxed),
         }
     };
+
     // Acknowledged rows belong in the ack log even if the load failed.
     let flushed = flush();
     progress.finish_and_clear();
+
     let result = result?;
     flushed?;
     let seconds = began.elapsed().as_secs_f64();
@@ -82,19 +86,23 @@ pub(crate) async fn load_file(
         "in_doubt": result.in_doubt,
         "left_out": input.first_malformed,
     });
+
     let text = format!(
         "{} of {} rows committed in {seconds:.1} s, {} with a key that an earlier row has, {} in \
          doubt",
         result.acked, input.rows, input.duplicates, result.in_doubt
     );
     output::print_answer(options.json, &summary, &text)?;
+
     if stopped.load(Ordering::Relaxed) {
         let note = "all rows that had been sent are decided".to_owned();
         return Err(Error::Interrupted { left: note });
     }
+
     for line in input.first_malformed.iter().filter(|_| !options.json) {
         output::print_line(format_args!("left out: {line}"))?;
     }
+
     match result.first_error {
         Some(reason) => Err(Error::Partial(format!("the load ended early: {reason}"))),
         None if input.malformed > 0 => {

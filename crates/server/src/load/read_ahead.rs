@@ -13,7 +13,8 @@ const MAX_CHUNKS: usize = 64;
 pub(super) fn start(input: Input) -> Result<impl Iterator<Item = Result<Row, Error>>, Error> {
     let (sender, chunks) = sync_channel(MAX_CHUNKS);
     let read = move || {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         let ended = input.rows().and_then(|rows| {
             for row in rows {
                 let row = row?;
@@ -26,12 +27,15 @@ pub(super) fn start(input: Input) -> Result<impl Iterator<Item = Result<Row, Err
                     }
                 }
             }
+
             Ok(())
         });
         chunk.extend(ended.err().map(Err));
+
         // The load may have ended.
         drop(sender.send(chunk));
     };
+
     match std::thread::Builder::new().name("rows".to_owned()).spawn(read) {
         Ok(_) => Ok(chunks.into_iter().flatten()),
         Err(cause) => Err(Error::system(

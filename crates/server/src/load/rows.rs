@@ -109,19 +109,24 @@ impl Input {
             malformed: 0,
             first_malformed: Vec::new(),
         };
+
         let is_exported =
             |line: &str| line == EXPORT_END_MARK || export::parse_line(line).is_some();
         input.is_export &= input.reader()?.headers().is_ok_and(|it| is_exported(it.as_slice()));
+
         if input.is_export {
             return Ok(input);
         }
+
         let mut reader = input.reader()?;
         let header = reader.headers().map_err(|error| input.malformed(&error))?;
         input.columns = header.iter().map(str::to_owned).collect();
+
         let rows_error = |line, cause| Error::Rows { input: input.name.clone(), line, cause };
         if input.columns.iter().all(String::is_empty) {
             return Err(rows_error(0, "is empty; its first line must name the columns".to_owned()));
         }
+
         let mut seen = HashSet::new();
         if let Some(twice) = input.columns.iter().find(|column| !seen.insert(column.as_str())) {
             return Err(rows_error(1, format!("two columns are called {twice:?}; rename one")));
@@ -133,6 +138,7 @@ impl Input {
                 format!("no column {key:?} for --key; the columns are {columns}"),
             ));
         };
+
         input.key = index;
         let label = |column| format!(",{}:", serde_json::Value::from(column));
         input.labels = input.columns.iter().map(|column| label(column.as_str())).collect();
@@ -141,9 +147,12 @@ impl Input {
     }
 
     fn check(mut self) -> Result<Self, Error> {
-        let (mut keys, mut rows) = (HashSet::new(), 0);
-        let (mut malformed, mut first_malformed) = (0, Vec::new());
+        let mut keys = HashSet::new();
+        let mut rows = 0;
+        let mut malformed = 0;
+        let mut first_malformed = Vec::new();
         let mut reader = self.rows()?;
+
         while let Some(row) = reader.read(Rows::checked_key) {
             match row {
                 Ok(key) => {
@@ -159,9 +168,11 @@ impl Input {
                 Err(error) => return Err(error.into()),
             }
         }
+
         self.rows = rows;
         self.duplicates = rows - keys.len() as u64;
-        (self.malformed, self.first_malformed) = (malformed, first_malformed);
+        self.malformed = malformed;
+        self.first_malformed = first_malformed;
         Ok(self)
     }
 
@@ -200,6 +211,7 @@ impl Input {
                         "it has to be read twice, so put the rows into a file",
                     ));
                 }
+
                 file.seek(SeekFrom::Start(offset)).map_err(unreadable)?;
                 Box::new(file)
             }
@@ -310,11 +322,13 @@ impl Rows<'_> {
                 .map(|(key, value)| Row { key, value })
                 .ok_or_else(|| self.input.error_at(self.record.position(), cause.to_owned()));
         }
+
         let key = self.record.get(self.input.key).unwrap_or_default();
         if key.len() > MAX_KEY_BYTES {
             let cause = format!("has {} bytes, a key {MAX_KEY_BYTES} at most", key.len());
             return Err(self.error_in(self.input.key, &cause));
         }
+
         let text = self.record.as_slice();
         let has_escapes = text.bytes().any(|byte| matches!(byte, ..b' ' | b'"' | b'\\'));
         let mut object = Vec::with_capacity(self.input.frame_bytes + text.len());
@@ -330,10 +344,12 @@ impl Rows<'_> {
                 object.push(b'"');
             }
         }
+
         // Each label starts with a comma.
         if let Some(first) = object.first_mut() {
             *first = b'{';
         }
+
         object.push(b'}');
         if object.len() > MAX_VALUE_BYTES {
             let largest = self.record.iter().enumerate().max_by_key(|(_, value)| value.len());
@@ -404,6 +420,7 @@ mod tests {
             b"\xEF\xBB\xBFk",
             br#"{"key":"a","value":"b"}"#,
         ];
+
         for (key, value) in parts.into_iter().flat_map(|key| parts.map(|value| (key, value))) {
             let text =
                 format!("{}\n{}\n", export::to_line(key, value), export::to_json(key, value));
@@ -467,6 +484,7 @@ mod tests {
             error.contains("none.csv: cannot be read") && error.contains("check the path"),
             "{error}"
         );
+
         let error = Input::open(dir.path(), "k", false).unwrap_err().to_string();
         assert!(error.contains("is not a regular file"), "{error}");
     }

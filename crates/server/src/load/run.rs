@@ -106,16 +106,19 @@ pub(crate) async fn run(
         report: LoadReport::default(),
         on_ack,
     };
+
     match client.bucket_owners().await {
         Ok(owners) => loader.owners = owners,
         Err(error) => loader.report.first_error = Some(error.to_string()),
     }
+
     let began = Instant::now();
     let mut unreadable = None;
     for (number, row) in (1_u64..).zip(rows) {
         if number.is_multiple_of(ROWS_PER_YIELD) {
             tokio::task::yield_now().await;
         }
+
         let row = match row {
             Ok(row) => row,
             Err(error) => {
@@ -123,26 +126,32 @@ pub(crate) async fn run(
                 break;
             }
         };
+
         // The rows of a write that failed stay open, and no further result may come.
         while loader.is_writing()
             && (loader.open_rows >= in_flight || loader.open_bytes >= MAX_OPEN_BYTES)
         {
             loader.wait_result(&control).await?;
         }
+
         let wait = rate_limiter.next_delay(began.elapsed());
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
+
         while let Ok(result) = loader.finished.try_recv() {
             loader.handle_result(result, &control).await?;
         }
+
         if loader.is_stopped(&control) {
             break;
         }
+
         loader.open_rows += 1;
         loader.open_bytes += row.value.len();
         loader.add(row).await;
     }
+
     while loader.is_writing() {
         loader.wait_result(&control).await?;
     }
@@ -170,6 +179,7 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
         if queue.is_writing || queue.rows.is_empty() || !self.refused.is_empty() {
             return;
         }
+
         queue.is_writing = true;
         let mut bytes = 0_usize;
         let fits = |row: &&Row| {
@@ -178,6 +188,7 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
         };
         let count = queue.rows.iter().take(MAX_ROWS_PER_WRITE).take_while(fits).count().max(1);
         let rows: Vec<_> = queue.rows.drain(..count).collect();
+
         let put = |row: &Row| Change::Put { key: row.key.clone(), value: row.value.clone() };
         let changes = rows.iter().map(put).collect();
         let write = self.client.begin(changes).await;
@@ -204,11 +215,13 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
         if let Some(queue) = self.queues.get_mut(&shard) {
             queue.is_writing = false;
         }
+
         match result {
             Ok(positions) => {
                 self.report.acked += positions.len() as u64;
                 self.open_rows -= rows.len();
                 self.open_bytes -= rows.iter().map(|row| row.value.len()).sum::<usize>();
+
                 for (position, row) in positions.into_iter().zip(rows) {
                     let CommitPosition { shard, epoch, lsn, end } = position;
                     let key = String::from_utf8_lossy(&row.key).into_owned();
@@ -224,6 +237,7 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
                 if matches!(error, ClientError::InDoubt(_)) {
                     self.report.in_doubt += rows.len() as u64;
                 }
+
                 self.fail(match (&error, &rows[..]) {
                     (ClientError::Refused(_), [row]) => {
                         format!("row {:?} was {error}", String::from_utf8_lossy(&row.key))
@@ -232,12 +246,15 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
                 });
             }
         }
+
         if self.is_stopped(control) {
             return Ok(());
         }
+
         if !self.refused.is_empty() && !self.is_writing() {
             self.distribute().await;
         }
+
         self.write_next(shard).await;
         Ok(())
     }
@@ -255,9 +272,11 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
             Ok(_) => return self.fail(refusal),
             Err(error) => return self.fail(error.to_string()),
         }
+
         // The refused rows are older than those that still wait.
         let mut rows = std::mem::take(&mut self.refused);
         rows.extend(std::mem::take(&mut self.queues).into_values().flat_map(|queue| queue.rows));
+
         for row in rows {
             self.add(row).await;
         }

@@ -39,6 +39,7 @@ fn describe(page: &mut Page, inventory: &Inventory) {
         .iter()
         .map(|it| Row::new([it.start(), it.end()].map(|it| it.to_string().into())))
         .collect();
+
     let point = |RestorePoint { name, cut, .. }: &RestorePoint| {
         let is_sound = inventory.plan(&Target::Name(name.clone())).is_ok();
         let lsns: Vec<_> = cut.positions.values().map(|it| Lsn(it.lsn).to_string()).collect();
@@ -50,6 +51,7 @@ fn describe(page: &mut Page, inventory: &Inventory) {
         ])
         .bad_if(!is_sound)
     };
+
     let shard = |it: ShardSummary| {
         Row::new([
             Cell::Signed(it.shard.into()),
@@ -60,18 +62,22 @@ fn describe(page: &mut Page, inventory: &Inventory) {
             it.snapshots.last().map_or(0, |(_, bytes)| *bytes).into(),
         ])
     };
+
     if moments.is_empty() {
         page.line("No moment can be restored for all contents");
     }
+
     page.rows("restorable", "Restorable moments", MOMENTS, moments);
     page.rows("points", "Restore points", POINTS, inventory.points().iter().map(point).collect());
     page.rows("contents", "Contents", SHARDS, inventory.shards().map(shard).collect());
+
     for name in inventory.unfinished_points() {
         page.line(format!(
             "the restore point {name} is unfinished, and retains log. Unless it is being created, \
              run `outrigger backup delete {name}`"
         ));
     }
+
     for shard in inventory.missing_shards() {
         page.line(missing_manifest(shard));
     }
@@ -89,17 +95,23 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     if is_deep && !Inventory::read(&archive)?.is_key_value() {
         return Err(super::not_key_value());
     }
-    let (bar, mut objects, mut bytes) = (ProgressBar::new_spinner(), 0_u64, 0_u64);
+
+    let bar = ProgressBar::new_spinner();
+    let mut objects = 0_u64;
+    let mut bytes = 0_u64;
     let mut found = outrigger_archive::verify(&archive, &mut |more| {
-        (objects, bytes) = (objects + 1, bytes.saturating_add(more));
+        objects = objects + 1;
+        bytes = bytes.saturating_add(more);
         bar.set_message(format!("{} are verified", HumanBytes(bytes)));
     })?;
+
     bar.set_message("restoring the snapshots");
     let restores = if is_deep {
         found.replay_all(super::scratch_dir()?.path(), &outrigger_kv::open_store)?
     } else {
         0
     };
+
     bar.finish_and_clear();
     let row = |finding: &ArchiveError| match finding {
         ArchiveError::Corrupt { object, cause } => {
@@ -107,6 +119,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         }
         other => Row::new([Cell::Missing("-"), other.to_string().into()]).bad_if(true),
     };
+
     let mut page = Page::default();
     let counts = [
         (("Objects", "objects"), objects),
@@ -115,6 +128,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         (("Findings", "findings"), found.findings.len() as u64),
     ];
     page.facts("verified", "Verified", counts.map(|(label, count)| (label, count.into())).into());
+
     if source.client.json || !found.findings.is_empty() {
         page.rows(
             "findings",
@@ -123,12 +137,14 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
             found.findings.iter().map(row).collect(),
         );
     }
+
     describe(&mut page, &found.sound);
     if !found.findings.is_empty() && found.sound.missing_shards().next().is_none() {
         page.line("If the cluster runs, `outrigger backup snapshot` makes later moments restorable again.");
         page.line("With --accept-losses, `outrigger state` then stops reporting these findings.");
         page.line("`outrigger restore --nearest` uses only the sound objects.");
     }
+
     page.print(source.client.json)?;
     if source.from.is_none() && found.lost().next().is_some() {
         // `state` must not stay green. The request has room for the first thousand objects.
@@ -138,11 +154,13 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
 }
 
 pub(super) fn snapshot(source: &Source, accepts_losses: bool) -> Result<(), Error> {
-    let (archive, began) = (source.open()?, Instant::now());
+    let archive = source.open()?;
+    let began = Instant::now();
     let inventory = Inventory::read(&archive)?;
     if let Some(shard) = inventory.missing_shards().next() {
         return Err(Error::refused(missing_manifest(shard)));
     }
+
     source.change(ArchiveChange::RequestSnapshots)?;
     while Inventory::read(&archive)?.shards().any(|it| it.wants_snapshot) {
         if began.elapsed() >= source.client.timeouts.stall() {
@@ -151,6 +169,7 @@ pub(super) fn snapshot(source: &Source, accepts_losses: bool) -> Result<(), Erro
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+
     if accepts_losses {
         source.change(ArchiveChange::AcceptLosses)?;
     }

@@ -18,7 +18,8 @@ pub(super) async fn of_change(
     after: &ArchiveSettings,
 ) -> Option<Page> {
     let before = before?;
-    let (old, new) = (&before.options, &after.options);
+    let old = &before.options;
+    let new = &after.options;
     let is_shorter = is_shorter(new, old);
     let old_url = before.location.as_ref().map(|location| &location.url);
     let mut plan = Page::default();
@@ -29,15 +30,18 @@ pub(super) async fn of_change(
         ));
         return Some(plan);
     };
+
     if !is_shorter && old_url == Some(&location.url) {
         return None;
     }
+
     // An archive that the cluster returns to may have been written with a longer retention.
     let archive = if old_url == Some(&location.url) {
         Ok(super::relay(client, client.timeouts.response()).into_archive())
     } else {
         Archive::open_with_timeout(location, client.timeouts.response())
     };
+
     let options = new.clone();
     let read = detached(move || {
         let mut inventory = Inventory::read(&archive?)?;
@@ -45,16 +49,19 @@ pub(super) async fn of_change(
         inventory.apply_retention(&options, Time::now());
         Ok((now, history(&inventory)))
     });
+
     // Only the hosts have to reach a new archive, so a plan must do without.
     let preview = read.await.ok();
     let may_lose = preview.as_ref().map_or(before.was_shortened, |(now, later)| now != later);
     if !is_shorter && !may_lose {
         return None;
     }
+
     plan.line(format!("plan: keep {} in {}", new.retention(), location.url));
     if is_shorter {
         plan.line(format!("until now: {}", old.retention()));
     }
+
     plan.line("older history is deleted for good, except what restore points need");
     match preview {
         Some((now, later)) => plan.line(format!("now: {now}")).line(format!("afterwards: {later}")),
@@ -84,6 +91,7 @@ pub(super) fn of_deletion(inventory: &Inventory, name: &str) -> Option<Page> {
         }
         None => return None,
     };
+
     let mut plan = Page::default();
     plan.line(text);
     Some(plan)

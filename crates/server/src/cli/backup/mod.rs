@@ -172,12 +172,16 @@ impl Backup {
             Self::Follow(follow) => process::runtime()?.block_on(follow.run())?,
             Self::Create { name, dry_run, client } => {
                 Target::check_name(&name)?;
-                let (request, runtime) = (Request::CreateRestorePoint(name), process::runtime()?);
+                let request = Request::CreateRestorePoint(name);
+                let runtime = process::runtime()?;
                 runtime.block_on(dry_run.stop(&client, request.change()))?;
-                let (address, limit) = (&client.address.coordinator, client.timeouts.stall());
+
+                let address = &client.address.coordinator;
+                let limit = client.timeouts.stall();
                 let answer =
                     runtime.block_on(admin_rpc::ask(&client.cluster, address, &request, limit))?;
                 let Answer::Done { text } = answer else { return Err(answer_error(answer)) };
+
                 let warning = verification_warning(&runtime.block_on(settings::report(&client))?);
                 return client.print_outcome(&text, warning.as_slice());
             }
@@ -201,6 +205,7 @@ impl Backup {
             Self::Get { key, state } => state.print_row(&key)?,
             Self::Export { shard, state } => state.export(shard)?,
         }
+
         Ok(Verdict::Good)
     }
 }

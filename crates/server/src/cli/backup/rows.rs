@@ -38,6 +38,7 @@ impl PastState {
         let mut inventory = Inventory::for_restore(&archive, self.nearest)?;
         inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
         only_shard.inspect(|shard| inventory.retain_shard(*shard));
+
         let plan = inventory.plan(&self.to)?;
         if self.nearest {
             print_error(format_args!(
@@ -51,6 +52,7 @@ impl PastState {
                 plan.time
             ));
         }
+
         let map = PartitionMap::of_layout(&plan.layout).filter(|_| plan.layout.is_key_value);
         let map = map.ok_or_else(super::not_key_value)?;
         let buckets = Buckets::from_partition_map(&map).map_err(|_| super::not_key_value())?;
@@ -58,12 +60,15 @@ impl PastState {
     }
 
     pub(super) fn print_row(&self, key: &str) -> Result<(), Error> {
-        let (reader, from, mut found) = (self.open(None)?, kv::row_key(key.as_bytes()), None);
+        let reader = self.open(None)?;
+        let from = kv::row_key(key.as_bytes());
+        let mut found = None;
         let range = KeyRange { to: Some([&*from, &[0]].concat().into()), from };
         reader.read(reader.owner(key.as_bytes()), &range, |_, value| {
             found = Some(value.to_vec());
             Ok(())
         })?;
+
         match found.ok_or_else(|| Error::Partial(format!("no row {key:?} at {}", self.to)))? {
             value if self.source.client.json => {
                 print_json(&export::to_json(key.as_bytes(), &value))
@@ -73,7 +78,8 @@ impl PastState {
     }
 
     pub(super) fn export(&self, shard: Option<i32>) -> Result<(), Error> {
-        let (reader, mut lines) = (self.open(shard)?, Lines::new());
+        let reader = self.open(shard)?;
+        let mut lines = Lines::new();
         for shard in shard.map_or_else(|| reader.plan.layout.shards.clone(), |one| [one].into()) {
             reader.read(shard, &kv::row_range(), |key, value| {
                 if self.source.client.json {
@@ -110,6 +116,7 @@ impl Reader {
             &outrigger_kv::open_store,
             &mut |_| {},
         )?;
+
         let failed = |error| Error::at(dir.path(), error);
         for pair in store.snapshot(range).map_err(failed)? {
             let (key, value) = pair.map_err(failed)?;

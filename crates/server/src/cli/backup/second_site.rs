@@ -32,10 +32,11 @@ pub(in crate::cli) struct Follow {
 
 impl Follow {
     pub(super) async fn run(self) -> Result<(), Error> {
-        let (client, location) =
-            (&self.client, Location { url: self.url, key_file: self.key_file });
+        let client = &self.client;
+        let location = Location { url: self.url, key_file: self.key_file };
         location.check()?;
         read_source(client, &location).await?;
+
         let plan = format!("plan: follow the same source at {}", location.url);
         self.confirm.plan(Page::default().line(plan), client, "Follow it there?").await?;
         change(client, |follow| Some(FollowSettings { location, ..follow })).await?;
@@ -61,6 +62,7 @@ impl Promote {
         let Some(FollowSettings { location, mode, .. }) = &before.settings.follow else {
             return Err(Error::refused("this cluster follows no archive"));
         };
+
         let failure = before.shards.iter().flat_map(|it| &it.follow.failure).find(|it| !it.is_over);
         let source = read_source(client, location).await;
         let skips_rest =
@@ -71,6 +73,7 @@ impl Promote {
             Some(cause) => return Err(needs_force(cause)),
             None => Some(source.map_err(needs_force)?),
         };
+
         if let Some(first) = seen.as_ref().filter(|it| it.stopped_at.is_none()) {
             let _bar = WaitProgress::new("watching whether the source still runs", !client.json);
             let began = Instant::now();
@@ -79,6 +82,7 @@ impl Promote {
                 check_silent(client, location, Some(first)).await.map_err(needs_force)?;
             }
         }
+
         let mut plan = Page::default();
         plan.line(format!("plan: stop following {} for good", location.url));
         if skips_rest {
@@ -89,6 +93,7 @@ impl Promote {
         } else if let Some(obstacle) = &obstacle {
             plan.line(format!("the archive is read only in part: {obstacle}"));
         }
+
         let stopped_at = seen.as_ref().and_then(|it| it.stopped_at);
         plan.line(stopped_at.map_or(
             "the last commits of the source may be lost, and later ones never arrive here".into(),
@@ -106,7 +111,9 @@ impl Promote {
             Some(FollowSettings { mode, ..follow })
         })
         .await?;
-        let (mut reached, mut moved) = (None, Instant::now());
+
+        let mut reached = None;
+        let mut moved = Instant::now();
         let time = loop {
             let now = report(client).await?;
             match now.followed_until() {
@@ -121,15 +128,19 @@ impl Promote {
                     )));
                 }
             }
+
             sleep(POLL_INTERVAL).await;
         };
+
         let silence = check_silent(client, location, seen.as_ref()).await;
         change(client, |_| None).await?;
         let done = format!(
             "this cluster is independent, and has every commit of its source before {time}"
         );
         silence.map_err(|it| Error::Partial(format!("{done}. Later ones may be lost: {it}")))?;
-        let (time, is_lossless) = (time.to_string(), stopped_at.is_some());
+
+        let time = time.to_string();
+        let is_lossless = stopped_at.is_some();
         let json = json!({ "done": done, "complete_until": time, "lossless": is_lossless });
         print_answer(client.json, &json, &done)
     }

@@ -51,7 +51,8 @@ pub(in crate::cli) async fn report(client: &AdminClient) -> Result<ArchiveReport
 impl Configure {
     pub(super) async fn run(self) -> Result<(), Error> {
         let client = &self.client;
-        let (address, max_wait) = (&client.address.coordinator, client.timeouts.stall());
+        let address = &client.address.coordinator;
+        let max_wait = client.timeouts.stall();
         let before = archive::report(&client.cluster, address, client.timeouts.response()).await?;
         let before = before.map(|report| report.settings);
         let ArchiveSettings { location, mut options, follow, was_shortened } =
@@ -67,22 +68,26 @@ impl Configure {
                 });
             }
         };
+
         options.interval = self.interval.unwrap_or(options.interval);
         options.keep = self.keep.unwrap_or(options.keep);
         options.keep_snapshots = self.keep_snapshots.unwrap_or(options.keep_snapshots);
         options.verify_interval = self.verify_interval.unwrap_or(options.verify_interval);
         options.check().and_then(|()| location.iter().try_for_each(Location::check))?;
         archive::check_free(location.clone(), client.state().await?.cluster).await?;
+
         let was_shortened = was_shortened
             || before.as_ref().is_some_and(|it| history_loss::is_shorter(&options, &it.options));
         let wanted = ArchiveSettings { location, options, follow, was_shortened };
         if let Some(plan) = history_loss::of_change(client, before.as_ref(), &wanted).await {
             self.confirm.plan(&plan, client, "Change the archive?").await?;
         }
+
         let plan =
             |to: &Location| format!("archive to {}; keep {}", to.url, wanted.options.retention());
         self.confirm.dry_run.stop(client, wanted.location.as_ref().map(plan)).await?;
         client.execute(&wanted.replacing(before.as_ref())).await?;
+
         let mut done =
             archive::wait_restorable(&client.cluster, address, max_wait, !client.json).await?;
         if wanted.location.is_some() {

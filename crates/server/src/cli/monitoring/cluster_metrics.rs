@@ -34,15 +34,18 @@ fn record(state: &ClusterState) {
     let votes = state.vote_count();
     set("outrigger_cluster_voters", &[], votes.voters as u64);
     set("outrigger_cluster_votes", &[], votes.voting as u64);
+
     for host in &state.hosts {
         set("outrigger_host_up", &[("host", host.host.name.clone())], host.agent_connected);
     }
+
     for pair in pairs(state) {
         let labels = [("content", pair.shard.to_string())];
         set("outrigger_content_available", &labels, pair.is_available());
         if let Some(shard) = pair.state {
             set("outrigger_content_epoch", &labels, shard.epoch.number);
         }
+
         for replica in pair.remaining() {
             let labels = [
                 ("content", pair.shard.to_string()),
@@ -67,6 +70,7 @@ fn record_archive(report: &ArchiveReport) {
         let since = failure.map_or(0, |it| it.since.0 / 1_000_000);
         set("outrigger_archive_last_error_timestamp_seconds", &labels, since);
     };
+
     if report.settings.location.is_some() {
         record_use("written", report.restorable_until(), report.archive_failure());
         set("outrigger_archive_lost_objects", &[], verified.lost_objects);
@@ -79,6 +83,7 @@ fn record_archive(report: &ArchiveReport) {
             set(name, &[], time.unwrap_or_default().0 / 1_000_000);
         }
     }
+
     if report.settings.follow.is_some() {
         record_use("followed", report.followed_until(), report.follow_failure());
     }

@@ -122,6 +122,7 @@ fn content(pair: &Pair<'_>, rates: &Rates) -> Content {
         _ if pair.is_served_by_mirror() => (Level::Warning, "switched"),
         _ => (Level::Ok, "ok"),
     };
+
     let lag_bytes = pair.mirrors().map(ReplicaEntry::lag_bytes).max();
     let rate = pair.primary().and_then(|it| rates.of_instances.get(&it.id()));
     Content { id: pair.shard.0, level, condition, lag_bytes, commits_per_second: rate.copied() }
@@ -134,6 +135,7 @@ fn host(host: &HostState, replicas: &[&ReplicaEntry<'_>]) -> Host {
         (true, false) => Level::Warning,
         (true, true) => Level::Ok,
     };
+
     let reports = here().filter(|it| it.is_alive()).filter_map(|it| it.status);
     let disks = reports.filter_map(|it| Some((it.free_bytes?, it.usage?.disk_bytes)));
     let (free_bytes, disk_bytes) = disks.min().unzip();
@@ -150,6 +152,7 @@ fn replica(replica: &ReplicaEntry<'_>) -> Replica {
         _ if replica.is_recovering() => Some("recovering".to_owned()),
         _ => Some(if replica.is_alive() { "left out" } else { "down" }.to_owned()),
     };
+
     Replica {
         content: replica.shard.0,
         host: replica.host().to_owned(),

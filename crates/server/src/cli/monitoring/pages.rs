@@ -56,17 +56,20 @@ fn start(options: &PageOptions<'_>) -> Result<(), Box<dyn std::error::Error>> {
         None if options.is_plaintext_allowed => Transport::Plaintext,
         None => Transport::Loopback,
     };
+
     let metrics = process_metrics::install()?;
     let site = Arc::new(Site { metrics, rates: Mutex::default(), port_offset, has_status_page });
     let runtime = outrigger_node::process::runtime()?;
     let names = HostNames::new([listen, options.advertise, options.names].concat());
     let page = Arc::clone(&site);
     let pages = Arc::new(Pages { names, page: Box::new(move |path| page.page(path)) });
+
     for address in listen {
         let address = page_address(address, port_offset)
             .ok_or_else(|| format!("{address} plus `metrics_port_offset` is no port; lower it"))?;
         runtime.spawn(serve_on(address, transport.clone(), Arc::clone(&pages)));
     }
+
     let run = move || runtime.block_on(site.keep_sampling());
     std::thread::Builder::new().name("pages".to_owned()).spawn(run)?;
     Ok(())
@@ -89,6 +92,7 @@ async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
             }
             Err(_) => {}
         }
+
         sleep(INTERVAL).await;
     }
 }
@@ -180,11 +184,13 @@ impl Site {
             .hosts
             .iter()
             .filter_map(|it| target(&it.host.agent_addresses, json!({ "host": it.host.name })));
+
         // An embedder's program has metrics of its own, or none.
         let is_ours = state.hosts.iter().all(|it| it.host.program.is_empty());
         let instances = state.instances.iter().filter(|it| is_ours && it.row.shard != CATALOG);
         let instances = instances.filter_map(|it| {
-            let (content, dbid) = (it.row.shard.to_string(), it.dbid.to_string());
+            let content = it.row.shard.to_string();
+            let dbid = it.dbid.to_string();
             let labels = json!({ "host": it.row.host, "content": content, "dbid": dbid });
             target(&it.row.addresses, labels)
         });

@@ -53,8 +53,10 @@ pub(super) fn render(recorder: &PrometheusHandle) -> String {
             gauge!(name).set(value as f64);
         }
     }
+
     // The counters of the `metrics` facade have no fractions.
-    let (name, cpu) = ("process_cpu_seconds_total", clock_gettime(ClockId::ProcessCPUTime));
+    let name = "process_cpu_seconds_total";
+    let cpu = clock_gettime(ClockId::ProcessCPUTime);
     format!(
         "{}# HELP {name} processor time that the process has used\n# TYPE {name} counter\n\
          {name} {}.{:09}\n\n",

@@ -39,9 +39,12 @@ impl Rates {
         let totals = replicas().filter_map(|it| Some((it.instance, it.usage?))).collect();
         let before = std::mem::replace(&mut self.totals, totals);
         let Some(began) = self.recorded_at.replace(at).filter(|began| *began < at) else { return };
+
         let seconds = (at - began).as_secs_f64();
-        let (mut commits, mut micros) = (0_u64, 0_u64);
+        let mut commits = 0_u64;
+        let mut micros = 0_u64;
         self.of_instances.clear();
+
         for (instance, now) in &self.totals {
             let Some(old) = before.get(instance) else { continue };
             // The totals of an instance that was restarted have begun again.
@@ -50,12 +53,14 @@ impl Rates {
             commits = commits.saturating_add(new);
             micros = micros.saturating_add(now.commit_micros.saturating_sub(old.commit_micros));
         }
+
         self.samples.push_back(Sample {
             seconds,
             commits_per_second: commits as f64 / seconds,
             latency_micros: micros.checked_div(commits),
             lag_bytes: replicas().map(|it| it.lag_bytes).max().unwrap_or(0),
         });
+
         if self.samples.len() > SAMPLES {
             self.samples.pop_front();
         }

@@ -46,7 +46,8 @@ impl Screen {
     }
 
     pub(super) const fn press(&mut self, key: Key) {
-        let (tab, line) = (self.tab, self.first_line);
+        let tab = self.tab;
+        let line = self.first_line;
         (self.tab, self.first_line) = match key {
             Key::Right | Key::Char('\t') => ((tab + 1) % TABS.len(), 0),
             Key::Left | Key::BackTab => ((tab + TABS.len() - 1) % TABS.len(), 0),
@@ -63,6 +64,7 @@ impl Screen {
         let heights = [Constraint::Length(2), Constraint::Fill(1), Constraint::Length(1)];
         let [head, body, foot] = Layout::vertical(heights).areas(frame.area());
         frame.render_widget(Paragraph::new(self.head(now)), head);
+
         let mut lines = self.body();
         self.first_line = self.first_line.min(lines.len().saturating_sub(1));
         let lines = lines.split_off(self.first_line);
@@ -79,6 +81,7 @@ impl Screen {
 
     fn head(&self, now: Instant) -> Vec<Line<'static>> {
         const SILENT: &str = "No coordinator answers";
+
         let age = |at: &Instant| now.duration_since(*at).as_secs();
         let (level, headline, summary) = match (&self.latest, &self.error) {
             (Some((at, it)), None) => {
@@ -102,15 +105,18 @@ impl Screen {
         let error = self.error.iter().flat_map(|text| text.lines());
         let mut lines: Vec<_> = error.map(|line| Line::from(line.to_owned())).collect();
         let Some((_, overview)) = &self.latest else { return lines };
+
         for Operation { title, step, percent, .. } in &overview.operations {
             lines.push(format!("Running: {title}: {step} ({percent}%)").into());
         }
+
         let Overview { assessment, contents, hosts, replicas, .. } = overview;
         let contents = self.table(CONTENTS, contents.iter().map(|it| content_row(it, replicas)));
         let hosts = self.table(HOSTS, hosts.iter().map(|it| host_row(it, replicas)));
         let history = overview.history.iter().map(|event| (Level::Ok, event.clone()));
         let history = self.table(["Time (UTC)", "Event"], history);
         let archive = overview.archive_text.lines().skip(1).map(|it| Line::from(it.to_owned()));
+
         let mut problems = Vec::new();
         for finding in &assessment.findings {
             problems.push(Line::styled(finding.what.clone(), self.style(assessment.level)));
@@ -119,9 +125,11 @@ impl Screen {
                     .extend(cell.text().lines().map(|it| Line::from(format!("  {name}: {it}"))));
             }
         }
+
         if problems.is_empty() {
             problems.push("No problems".into());
         }
+
         for (tab, section) in (1..).zip([contents, hosts, problems, archive.collect(), history]) {
             if self.tab == 0 || self.tab == tab {
                 lines.push(Line::default());
@@ -167,6 +175,7 @@ fn content_row(content: &Content, replicas: &[Replica]) -> (Level, [String; 6]) 
         let all = replicas.iter().filter(|it| it.content == content.id);
         all.filter(|it| it.is_primary == is_primary).map(place).collect::<Vec<_>>().join(", ")
     };
+
     let name = if content.id == CATALOG.0 { "catalog".to_owned() } else { content.id.to_string() };
     let lag = or_dash(content.lag_bytes.map(HumanBytes));
     let rate = or_dash(content.commits_per_second.map(f64::round));

@@ -33,6 +33,7 @@ fn the_overview_names_the_acting_primary_and_what_is_going_on() {
     let levels =
         [healthy(), failed_over(), double_fault()].map(|state| overview(&state).assessment.level);
     assert_eq!(levels, [Level::Ok, Level::Warning, Level::Critical]);
+
     for (state, row) in [
         (healthy(), "Cluster sales is healthy"),
         (failed_over(), "0 sdw2 sdw1 (down) 4.00 KiB - single copy"),
@@ -40,7 +41,8 @@ fn the_overview_names_the_acting_primary_and_what_is_going_on() {
         // A replica that runs without being in sync is no mirror to count on.
         (catching_up(), "sdw1 connected 0 1 1 - coordinator"),
     ] {
-        let (mut screen, now) = (Screen::default(), Instant::now());
+        let mut screen = Screen::default();
+        let now = Instant::now();
         screen.update(now, Ok(overview(&state)));
         let text = draw(&mut screen, now, 80, 24);
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -50,20 +52,26 @@ fn the_overview_names_the_acting_primary_and_what_is_going_on() {
 
 #[test]
 fn rates_count_neither_the_past_of_an_instance_nor_its_restart() {
-    let (mut state, mut rates, start) = (healthy(), Rates::default(), Instant::now());
+    let mut state = healthy();
+    let mut rates = Rates::default();
+    let start = Instant::now();
     let reports = [(0, None), (1, Some(9000)), (3, Some(9500)), (3, Some(9500)), (4, Some(7))];
+
     for (second, commits) in reports {
         let usage = commits.map(|it| Usage { commits: it, commit_micros: it * 80, disk_bytes: 0 });
         with_replica(&mut state, 2, |primary| primary.usage = usage);
         rates.record(start + Duration::from_secs(second), &state);
     }
+
     let found = rates.samples.iter().map(|it| (it.commits_per_second, it.latency_micros));
     assert_eq!(Vec::from_iter(found), [(0.0, None), (250.0, Some(80)), (0.0, None)]);
 }
 
 #[test]
 fn the_live_views_show_running_operations() {
-    let (mut state, mut screen, now) = (healthy(), Screen::default(), Instant::now());
+    let mut state = healthy();
+    let mut screen = Screen::default();
+    let now = Instant::now();
     let operation = serde_json::json!({
         "id": 7, "title": "expand", "administrator": "ann", "submitted_at": 0, "step": "move rows",
         "completed_steps": 1, "total_steps": 4, "waits": [], "replicas": [], "failures": [],
@@ -71,6 +79,7 @@ fn the_live_views_show_running_operations() {
     });
     state.operations.push(serde_json::from_value(operation).unwrap());
     assert_eq!(serde_json::json!(overview(&state))["operations"][0]["administrator"], "ann");
+
     screen.update(now, Ok(overview(&state)));
     assert!(screen.text(now).contains("expand: move rows (25%)"));
 }
@@ -85,10 +94,12 @@ fn the_history_is_in_words() {
 
 #[test]
 fn top_does_not_call_a_cluster_healthy_that_does_not_answer() {
-    let (mut screen, now) = (Screen::default(), Instant::now());
+    let mut screen = Screen::default();
+    let now = Instant::now();
     screen.update(now, Ok(overview(&healthy())));
     assert!(draw(&mut screen, now, 80, 24).contains("healthy"));
     assert!(draw(&mut screen, now + Duration::from_secs(5), 80, 24).contains("5 s ago"));
+
     screen.update(now, Err("connection refused".to_owned()));
     let text = draw(&mut screen, now + Duration::from_secs(7), 80, 24);
     assert!(["7 s old", "connection refused", "sdw2"].iter().all(|it| text.contains(it)), "{text}");
@@ -97,10 +108,12 @@ fn top_does_not_call_a_cluster_healthy_that_does_not_answer() {
 
 #[test]
 fn top_reaches_the_last_row_on_a_small_terminal() {
-    let (mut screen, now) = (Screen::default(), Instant::now());
+    let mut screen = Screen::default();
+    let now = Instant::now();
     screen.update(now, Ok(overview(&healthy())));
     draw(&mut screen, now, 1, 1);
     assert!(!draw(&mut screen, now, 40, 6).contains("standby"));
+
     for key in [Key::Right, Key::Right, Key::PageDown] {
         screen.press(key);
     }

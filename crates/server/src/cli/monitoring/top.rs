@@ -59,6 +59,7 @@ impl Top {
         std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
             io::stdin().keys().map_while(Result::ok).try_for_each(|key| pressed.send(key))
         })?;
+
         let (answered, mut answers) = unbounded_channel();
         let mut polling = std::pin::pin!(self.poll(answered));
         let mut screen = Screen::new(Colours::of_stdout());
@@ -89,11 +90,14 @@ impl Top {
         let mut rates = Rates::default();
         self.ask(&mut rates).await?;
         sleep(Duration::from_secs_f64(self.interval)).await;
+
         let overview = self.ask(&mut rates).await?;
         if self.client.json {
             return print_json(&overview);
         }
-        let (mut screen, now) = (Screen::default(), Instant::now());
+
+        let mut screen = Screen::default();
+        let now = Instant::now();
         screen.update(now, Ok(overview));
         print_line(format_args!("{}", screen.text(now)))
     }
@@ -110,6 +114,7 @@ impl Top {
                 (at, tokio::try_join!(client.state(), diagnostics, history))
             });
         }
+
         let mut errors = BTreeMap::new();
         while let Some(Ok((at, answer))) = asked.join_next().await {
             match answer {
@@ -120,6 +125,7 @@ impl Top {
                 Err(error) => drop(errors.insert(at, error)),
             }
         }
+
         // The standby's answer says what to do, so no address hides another one.
         let all = errors.into_values().reduce(|all, other| match (all, other) {
             (Error::Library(all), Error::Library(other)) => {

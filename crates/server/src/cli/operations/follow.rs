@@ -62,11 +62,13 @@ impl Report {
         if outcome == Some(Outcome::Done) {
             self.page.remark("notes", done);
         }
+
         if client.json && id != OperationId::default() {
             let outcome = outcome.map_or("running".to_owned(), |it| it.to_string());
             let facts = vec![(("", "id"), id.0.into()), (("", "outcome"), outcome.into())];
             self.page.facts("operation", "", facts);
         }
+
         self.page.print(client.json)?;
         Ok(Verdict::good_if(self.is_good))
     }
@@ -120,15 +122,19 @@ impl Follow {
             Some(id) if self.no_wait => OperationState { id, ..OperationState::default() },
             Some(id) => self.watch(client, id).await?,
         };
-        let (id, mut page) = (operation.id, replicas_page(client, &operation).await);
+
+        let id = operation.id;
+        let mut page = replicas_page(client, &operation).await;
         for warning in &operation.warnings {
             page.remark("warnings", format!("warning: {warning}"));
         }
+
         let waits = operation.waits.iter().filter(|_| operation.outcome.is_none());
         let stalls = waits.map(|wait| format!("no progress: {}", wait.text));
         for failure in operation.failures.iter().cloned().chain(stalls) {
             page.remark("failed", failure);
         }
+
         let goes_on =
             format!("operation {id} goes on; `outrigger operations` follows or cancels it");
         match operation.outcome {
@@ -136,6 +142,7 @@ impl Follow {
             Some(Outcome::Done) => &mut page,
             Some(outcome) => page.line(format!("operation {id}: {outcome}")),
         };
+
         let is_good = self.no_wait || operation.outcome == Some(Outcome::Done);
         Ok(Report { operation, page, is_good })
     }
@@ -148,22 +155,28 @@ impl Follow {
         if !client.json {
             print_line(format_args!("following operation {id}; it goes on if you interrupt this"))?;
         }
+
         let has_bar = !(client.json || self.no_progress || self.sequential);
         let bar = WaitProgress::new("waiting for the coordinator", has_bar);
-        let (mut seen, mut lines, mut progressed) = (BTreeSet::new(), Vec::new(), Instant::now());
+        let mut seen = BTreeSet::new();
+        let mut lines = Vec::new();
+        let mut progressed = Instant::now();
         let mut blocked_since = None;
+
         loop {
             let lost = || Error::Partial(format!("the catalog no longer has operation {id}"));
             let found = list(client).await;
             let found =
                 found.and_then(|all| all.into_iter().find(|it| it.id == id).ok_or_else(lost));
             let was_blocked_since = blocked_since.take();
+
             if let Ok(operation) = &found {
                 match operation.outcome {
                     Some(Outcome::ContinuedAs(next)) => id = next,
                     Some(_) => return found,
                     None => bar.set_percent(operation.percent(), step_text(operation)),
                 }
+
                 let waits = operation.waits.iter();
                 // A process that exits again and again returns to positions that it has had.
                 let position = waits.clone().map(|it| it.position).fold(0, u64::wrapping_add);
@@ -173,14 +186,17 @@ impl Follow {
                 if waits.len() > 0 && waits.clone().all(|wait| wait.is_blocked) {
                     blocked_since = was_blocked_since.or(Some(Instant::now()));
                 }
+
                 let before =
                     std::mem::replace(&mut lines, waits.map(|it| it.text.clone()).collect());
                 for line in lines.iter().filter(|line| self.sequential && !before.contains(line)) {
                     print_error(format_args!("{line}"));
                 }
             }
+
             let is_blocked =
                 blocked_since.is_some_and(|at| at.max(progressed).elapsed() >= BLOCKED_TIMEOUT);
+
             // An error is waited out too, because another coordinator may be taking over.
             if is_blocked || progressed.elapsed() >= client.timeouts.stall() {
                 return found;
@@ -203,11 +219,13 @@ pub(super) fn step_text(operation: &OperationState) -> String {
 
 /// Lists the replicas that an operation has brought in sync.
 async fn replicas_page(client: &AdminClient, operation: &OperationState) -> Page {
-    let (mut page, mut rows) = (Page::default(), Vec::new());
+    let mut page = Page::default();
+    let mut rows = Vec::new();
     if operation.replicas.is_empty() {
         return page;
     }
     let Ok(state) = client.state().await else { return page };
+
     for result in &operation.replicas {
         let found = state.instances.iter().find(|it| it.row.instance == result.instance);
         let Some(instance) = found else { continue };
@@ -225,6 +243,7 @@ async fn replicas_page(client: &AdminClient, operation: &OperationState) -> Page
             moved_bytes.map_or(Cell::Missing("-"), Cell::from),
         ]));
     }
+
     page.rows("recovered", "Instances that have come in sync:", REPLICAS, rows);
     for caveat in state.caveats {
         page.remark("caveats", format!("warning: {}; see `outrigger state -e`", caveat.text));

@@ -49,12 +49,14 @@ enum Verb {
 
 impl Operations {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let (client, mut page) = (&self.client, Page::default());
+        let client = &self.client;
+        let mut page = Page::default();
         let all = follow::list(client).await?;
         let find = |id| {
             let unknown = || Error::refused(format!("the catalog has no operation {id}"));
             all.iter().find(|it| it.id == OperationId(id)).ok_or_else(unknown)
         };
+
         match self.verb.unwrap_or(Verb::List) {
             Verb::List => add_table(&mut page, "", &all).print(client.json)?,
             Verb::Follow { id } => {
@@ -69,6 +71,7 @@ impl Operations {
                 client.print_done(&client.execute(&Request::Cancel(*id)).await?)?;
             }
         }
+
         Ok(Verdict::Good)
     }
 }

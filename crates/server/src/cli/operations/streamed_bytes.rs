@@ -26,6 +26,7 @@ pub(super) async fn streamed_bytes(
     if replica.shard == CATALOG || primary.instance == replica.instance {
         return None;
     }
+
     let target = RpcTarget {
         addresses: primary.addresses.clone(),
         cluster: state.cluster,

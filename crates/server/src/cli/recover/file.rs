@@ -50,12 +50,14 @@ pub(in crate::cli) fn parse(text: &str) -> Result<Vec<Entry>, (usize, String)> {
         if line.is_empty() {
             continue;
         }
+
         let entry = parse_entry(number, line).map_err(|cause| (number, cause))?;
         for other in &entries {
             if other.failed == entry.failed {
                 let cause = format!("names the same instance as line {}", other.line);
                 return Err((number, cause));
             }
+
             let taken = entry.target.as_ref().is_some_and(|target| {
                 other.target.as_ref() == Some(target) || other.failed == *target
             });
@@ -64,8 +66,10 @@ pub(in crate::cli) fn parse(text: &str) -> Result<Vec<Entry>, (usize, String)> {
                 return Err((number, format!("names the same place as line {}", other.line)));
             }
         }
+
         entries.push(entry);
     }
+
     Ok(entries)
 }
 
@@ -74,12 +78,14 @@ fn parse_entry(line: usize, text: &str) -> Result<Entry, String> {
     let (Some(first), second, None) = (parts.next(), parts.next(), parts.next()) else {
         return Err("has more than two places; paths must not contain blanks".to_owned());
     };
+
     let (mode, first) = match first.split_once('|') {
         Some(("I" | "i", rest)) => (RecoverMode::Auto, rest),
         Some(("D" | "d", rest)) => (RecoverMode::Differential, rest),
         Some(("F" | "f", rest)) => (RecoverMode::Full, rest),
         _ => (RecoverMode::Auto, first),
     };
+
     let failed = parse_location(first)?;
     let target = second.map(parse_location).transpose()?;
     match target {
@@ -101,6 +107,7 @@ fn parse_location(text: &str) -> Result<Location, String> {
         [host, address, port, data_dir] => (Some(host.to_owned()), address, port, data_dir),
         _ => return Err(format!("{text:?}: give [HOST|]ADDRESS|PORT|DATADIR")),
     };
+
     let port = port.parse().map_err(|_| format!("{text:?}: {port:?} is not a port"))?;
     if address.is_empty() || !data_dir.starts_with('/') {
         return Err(format!(

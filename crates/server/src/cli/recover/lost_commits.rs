@@ -34,8 +34,10 @@ mod tests {
     #[test]
     fn a_plan_names_a_replica_whose_commits_would_be_deleted() {
         let mut state = sample_clusters::healthy();
-        let (kind, text) = (CaveatKind::HasLostCommits, "it has commits".to_owned());
+        let kind = CaveatKind::HasLostCommits;
+        let text = "it has commits".to_owned();
         state.caveats.push(Caveat { kind, dbid: Dbid(4), since_micros: 0, text });
+
         let warns = |dbid| {
             let mut plan = Page::default();
             warn_of_lost_commits(&mut plan, &state, [Dbid(dbid)].into_iter());

@@ -74,6 +74,7 @@ impl Recover {
         if self.rebalance {
             return self.rebalance(state).await;
         }
+
         self.check_names(&state)?;
         let plan = Plan::new(&self, &state)?;
         if let Some(path) = &self.output {
@@ -84,18 +85,22 @@ impl Recover {
             self.client.print_done(&format!("{}: written; nothing was changed", path.display()))?;
             return Ok(Verdict::Good);
         }
+
         for warning in &plan.warnings {
             print_error(format_args!("warning: {warning}"));
         }
+
         let client = &self.client;
         if plan.is_empty() {
             client.print_done("No segments to recover")?;
             return Ok(Verdict::Good);
         }
+
         if plan.changes_something() || self.confirm.dry_run.is_set {
             check_data_dirs(client, &state, &plan.hosts, &plan.rows).await?;
             self.confirm.plan(&plan.page(&state), client, "Recover these segments?").await?;
         }
+
         claim_agents(client, &state, &plan.hosts).await?;
         let report = self.follow.run(client, plan.into_task(self.max_rate.unwrap_or(0))).await?;
         let done = match report.operation.replicas.len() {
@@ -112,10 +117,12 @@ impl Recover {
             let cause = format!("there is no content {shard}; `outrigger state` lists them");
             return Err(Error::Option { option: "--content", cause });
         }
+
         let mut known: Vec<_> = state.hosts.iter().map(|at| at.host.name.clone()).collect();
         if let Some(path) = &self.client.address.file {
             known.extend(hosts_from_file(path)?.1.into_iter().map(|(_, host)| host.name));
         }
+
         self.onto
             .iter()
             .find(|host| !known.contains(host))
@@ -129,6 +136,7 @@ impl Recover {
             self.client.print_done("every instance has its preferred role")?;
             return Ok(Verdict::Good);
         }
+
         let mut plan = Page::default();
         for pair in &switched {
             let way = if pair.is_synchronized() {
@@ -138,6 +146,7 @@ impl Recover {
             };
             plan.line(format!("content {}: {way}", pair.shard));
         }
+
         self.confirm.plan(&plan, &self.client, "Rebalance these segments?").await?;
         let report = self.follow.run(&self.client, Task::Rebalance).await?;
         report.print(&self.client, "every instance has its preferred role")

@@ -72,15 +72,18 @@ impl Plan {
         if recover.input.is_none() && recover.onto.is_empty() {
             plan.standby = Self::from_failed(recover, &catalog).items.pop();
         }
+
         let mut known = Vec::new();
         if let Some(path) = &recover.client.address.file {
             known = hosts_from_file(path)?.1;
         }
+
         if !recover.onto.is_empty() {
             let retried = plan.take_failed_replacements(recover, &pairs);
             plan.place_onto(recover, state, &known)?;
             plan.items.extend(retried);
         }
+
         plan.make_rows(recover, state, known)?;
         Ok(plan)
     }
@@ -92,6 +95,7 @@ impl Plan {
             (_, true) => RecoverMode::Differential,
             _ => RecoverMode::Auto,
         };
+
         let mut items = Vec::new();
         for pair in pairs.iter().filter(|pair| recover.shard.is_none_or(|at| at == pair.shard.0)) {
             // A primary that nobody can replace is started again. It is left out if a file is
@@ -110,6 +114,7 @@ impl Plan {
         let text = std::fs::read_to_string(path)
             .map_err(|cause| Error::file("cannot be read", path, cause))?;
         let entries = file::parse(&text).map_err(|(line, cause)| wrong(line, cause))?;
+
         let mut plan = Self::default();
         for entry in entries {
             let replicas = pairs
@@ -126,6 +131,7 @@ impl Plan {
                     "it acts as primary; only mirrors can be recovered".to_owned(),
                 ));
             }
+
             let Some(mut item) = item(pair, replica, entry.mode) else { continue };
             if let Some(target) = entry.target {
                 let host = target.host.clone().unwrap_or_else(|| {
@@ -133,6 +139,7 @@ impl Plan {
                         replicas.clone().find(|(_, other)| other.address() == target.address);
                     same.map_or(target.address.clone(), |(_, other)| other.host().to_owned())
                 });
+
                 let place = InstanceLocation {
                     host,
                     address: target.address,
@@ -145,8 +152,10 @@ impl Plan {
                 plan.warnings.push(format!("line {}: it is in sync; nothing to do", entry.line));
                 continue;
             }
+
             plan.items.push(item);
         }
+
         Ok(plan)
     }
 
@@ -157,9 +166,11 @@ impl Plan {
         let taken = self.items.extract_if(.., |item| failed.contains(&item.instance));
         let (retried, abandoned) = taken.partition(|item| recover.onto.contains(&item.place.host));
         self.abandoned = abandoned;
+
         for item in &mut self.items {
             if self.abandoned.iter().any(|newer| newer.shard == item.shard) {
-                (item.target, item.in_progress) = (None, false);
+                item.target = None;
+                item.in_progress = false;
             }
         }
         retried
@@ -186,9 +197,11 @@ impl Plan {
                 ),
             });
         }
+
         for extra in recover.onto.iter().skip(failed.len()) {
             self.warnings.push(format!("host {extra} is not needed"));
         }
+
         for (from, onto) in failed.iter().zip(&recover.onto) {
             let host = layout
                 .host(onto)
@@ -200,12 +213,14 @@ impl Plan {
                 .filter(|item| item.place.host == *from && item.target.is_none())
                 .map(|item| item.dbid)
                 .collect();
+
             let moved = recovery_target(&layout, &dbids, host).map_err(Error::refused)?;
             for item in self.items.iter_mut().filter(|item| dbids.contains(&item.dbid)) {
                 let placed = moved.layout.instance(item.dbid);
                 item.target = placed.map(|placed| (placed.location.clone(), None));
             }
         }
+
         Ok(())
     }
 
@@ -224,6 +239,7 @@ impl Plan {
         if moves.is_empty() {
             return Ok(());
         }
+
         let mut layout = existing_layout(state);
         let names: BTreeSet<&str> = moves.iter().map(|one| one.to.host.as_str()).collect();
         let (planned, rows): (Vec<_>, Vec<_>) =
@@ -233,6 +249,7 @@ impl Plan {
         layout.hosts.extend(fresh);
         move_mirrors(&layout, &moves).map_err(Error::refused)?;
         self.hosts = new_hosts(state, rows);
+
         let mut made = Vec::new();
         for item in &mut self.items {
             if let Some((place, instance @ None)) = &mut item.target {
@@ -241,6 +258,7 @@ impl Plan {
                 made.push(Instance { max_rate_bytes: recover.max_rate.unwrap_or(0), ..row });
             }
         }
+
         self.rows = with_dbids(state, made);
         Ok(())
     }
@@ -258,19 +276,23 @@ impl Plan {
         let mut plan = ReplicaPlan { max_rate_bytes, ..ReplicaPlan::default() };
         plan.removed = self.abandoned.iter().map(|item| item.instance).collect();
         plan.hung = self.hung().map(|item| item.instance).collect();
+
         let mut recovered = BTreeMap::new();
         for item in self.items.iter().chain(&self.standby) {
             let Some((_, Some(new))) = item.target else {
                 recovered.insert(item.instance, item.mode);
                 continue;
             };
+
             plan.replaced.push(Replacement { old: item.instance, new });
             if self.rows.iter().all(|(_, row)| row.instance != new) {
                 recovered.entry(new).or_default();
             }
         }
+
         plan.recovered = recovered.into_iter().collect();
-        (plan.added.hosts, plan.added.rows) = (self.hosts, self.rows);
+        plan.added.hosts = self.hosts;
+        plan.added.rows = self.rows;
         plan.into()
     }
 
@@ -288,17 +310,21 @@ impl Plan {
                 "content {shard}: the failed replacement dbid {dbid} on {host} is removed"
             ));
         }
+
         if let Some(Item { place, .. }) = &self.standby {
             page.line(format!("the standby on {} is started again", place.host));
         }
+
         for Item { dbid, .. } in self.hung() {
             page.line(format!("dbid {dbid} runs, but counts as dead; its process is restarted"));
         }
+
         let count = self.items.len();
         for (at, item) in self.items.iter().enumerate() {
             page.line(format!("Recovery {} of {count}", at + 1)).rule();
             page.facts("", "", facts(item)).rule();
         }
+
         warn_of_lost_commits(&mut page, state, self.items.iter().map(|item| item.dbid));
         page
     }
@@ -316,12 +342,14 @@ impl Plan {
                 RecoverMode::Differential => "D",
                 RecoverMode::Full => "F",
             };
+
             let target = item.target.as_ref();
             let target =
                 target.map_or(String::new(), |(to, _)| format!(" {}", file::format_place(to)));
             let place = file::format_place(&item.place);
             text.push_str(&format!("{mark}{letter}|{place}{target}\n"));
         }
+
         text
     }
 }
@@ -374,6 +402,7 @@ fn facts(item: &Item) -> Vec<Fact> {
         (None, RecoverMode::Differential) => "Differential",
         (None, RecoverMode::Auto) => "Incremental",
     };
+
     let mut facts: Vec<Fact> = vec![
         (("Synchronization mode", "mode"), mode.into()),
         (("Failed instance host", "failed_host"), item.place.host.as_str().into()),
@@ -381,6 +410,7 @@ fn facts(item: &Item) -> Vec<Fact> {
         (("Failed instance directory", "failed_datadir"), item.place.data_dir.as_str().into()),
         (("Failed instance port", "failed_port"), u64::from(item.place.port).into()),
     ];
+
     if let Some(source) = &item.source {
         facts.extend([
             (("Recovery Source instance host", "source_host"), source.host.as_str().into()),
@@ -395,6 +425,7 @@ fn facts(item: &Item) -> Vec<Fact> {
             (("Recovery Source instance port", "source_port"), u64::from(source.port).into()),
         ]);
     }
+
     match &item.target {
         None => facts.push((("Recovery Target", "target"), "in-place".into())),
         Some((to, _)) => facts.extend([
@@ -404,6 +435,7 @@ fn facts(item: &Item) -> Vec<Fact> {
             (("Recovery Target instance port", "target_port"), u64::from(to.port).into()),
         ]),
     }
+
     if item.in_progress {
         facts.push((("Already in progress", "begun"), true.into()));
     }

@@ -50,6 +50,7 @@ pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
             ),
         ]
     };
+
     if let Some(location) = &report.settings.location {
         let mut facts = facts(
             &location.url,
@@ -58,7 +59,9 @@ pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
             report.shards.iter().map(|it| it.archive.lag_bytes).sum(),
             report.archive_failure(),
         );
-        let (options, verified) = (&report.settings.options, &report.verification);
+
+        let options = &report.settings.options;
+        let verified = &report.verification;
         facts.extend([
             (("Oldest restorable moment", "restorable_from"), time(verified.restorable_from)),
             (("Last verified", "verified_at"), time(verified.verified_at)),
@@ -69,6 +72,7 @@ pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
         ]);
         page.rule().facts("archive", "Archive", facts);
     }
+
     if let Some(follow) = &report.settings.follow {
         let label = ("Has every commit before", "complete_until");
         let lag = report.shards.iter().map(|it| it.follow.lag_bytes).sum();
@@ -95,6 +99,7 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
         let lasting = failure.filter(|it| !it.is_over).map(|it| (it.since, it.cause.clone()));
         lasting.or_else(|| is_late.then(|| (moment.unwrap_or(report.since), silence.to_owned())))
     };
+
     let archive = report.settings.location.as_ref().and_then(|location| {
         let silence = "an upload is slow or hangs, a first snapshot is not complete, or a content is down";
         let (since, reason) =
@@ -103,6 +108,7 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
         let url = location.url.clone();
         Some(Problem { what: "archiving fails or lags", url, since, reason, next })
     });
+
     let follow = report.settings.follow.as_ref().and_then(|follow| {
         let silence = "the source is down or does not archive, or this site is too slow";
         let (since, reason) =
@@ -117,7 +123,9 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
             next,
         })
     });
-    let (verified, url) = (&report.verification, report.settings.location.as_ref());
+
+    let verified = &report.verification;
+    let url = report.settings.location.as_ref();
     let problem = |what, Failure { since, cause, .. }, next| {
         Some(Problem { what, url: url?.url.clone(), since, reason: cause, next })
     };
@@ -126,6 +134,7 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
                     loss with `outrigger backup snapshot --accept-losses`";
         problem("the archive has lost objects, and moments with them", loss, next)
     });
+
     // A store that fails stops the uploads too, and those report it sooner.
     let unverified = unverified(report).cloned();
     let next = "let the coordinator list and read every object, with every key that was used";
@@ -160,6 +169,7 @@ mod tests {
         report.settings.location = Some(Location::new("file:///backups"));
         report.now = Time(1_000_000_000);
         report.shards[0].archive.restorable_until = Some(report.now);
+
         for (other, count) in
             [(Some(Time(990_000_000)), 0), (Some(Time(900_000_000)), 1), (None, 1)]
         {
@@ -170,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_second_site_is_late_only_by_the_interval_of_its_source() {
-        let (now, shards) = (Time(1_000_000_000), vec![ShardReport::default()]);
+        let now = Time(1_000_000_000);
+        let shards = vec![ShardReport::default()];
         let mut report = ArchiveReport { now, shards, ..ArchiveReport::default() };
         report.settings.follow = Some(FollowSettings {
             location: Location::new("file:///backups"),
@@ -178,6 +189,7 @@ mod tests {
             mode: FollowMode::Follow,
         });
         report.shards[0].follow.complete_until = Some(Time(800_000_000));
+
         for (seconds, count) in [(5, 1), (300, 0)] {
             report.shards[0].follow.source_interval = Duration::from_secs(seconds);
             assert_eq!(problems(&report).len(), count, "{seconds}");
@@ -194,9 +206,11 @@ mod tests {
         report.verification.failure = failure(now);
         assert!(found(&report).is_empty());
         assert!(verification_warning(&report).is_none());
+
         report.verification.failure = failure(Time(0));
         assert_eq!(found(&report), ["the archive cannot be verified"]);
         assert!(verification_warning(&report).is_some());
+
         report.failure = failure(now);
         assert_eq!(found(&report), ["archiving fails or lags"]);
     }

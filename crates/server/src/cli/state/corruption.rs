@@ -31,15 +31,18 @@ pub(super) async fn findings(client: &RpcClient, state: &ClusterState) -> Vec<Fi
             instance: replica.id(),
             role: Role::Operator,
         };
+
         let place = replica.place();
         let client = client.clone();
         asked.spawn(async move { (place, timeout(STATUS_TIMEOUT, ask(&client, &target)).await) });
     }
+
     let mut found = Vec::new();
     while let Some(answer) = asked.join_next().await {
         let Ok((place, Ok(Ok(ranges)))) = answer else { continue };
         found.extend(ranges.into_iter().map(|range| describe(&place, range)));
     }
+
     found.sort_by(|a, b| a.place.cmp(&b.place));
     found
 }

@@ -28,6 +28,7 @@ fn head(state: &ClusterState) -> Vec<Fact> {
         ClusterRunState::Stopped => "Stopped",
         ClusterRunState::ShutDown { .. } => "Shut down automatically",
     };
+
     let mut facts = vec![
         (("Cluster", "id"), state.cluster.to_string().into()),
         (("Cluster state", "state"), run_state.into()),
@@ -36,6 +37,7 @@ fn head(state: &ClusterState) -> Vec<Fact> {
     if let ClusterRunState::ShutDown { reason } = &state.run_state {
         facts.push((("Why", "why"), reason.as_str().into()));
     }
+
     let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);
     if let Some(pair) = catalog.filter(|pair| !pair.replicas.is_empty()) {
         if let Some(coordinator) = pair.primary() {
@@ -66,11 +68,13 @@ pub(super) fn brief(state: &ClusterState) -> Page {
     let total: usize = pairs.iter().map(|pair| pair.replicas.len()).sum();
     facts.push((("Total segment instance count from metadata", "instances"), count(total)));
     page.facts("cluster", "", facts).rule();
+
     let of = |preferred: bool| -> Vec<&ReplicaEntry<'_>> {
         let replicas = pairs.iter().flat_map(|pair| &pair.replicas);
         replicas.filter(|replica| replica.prefers_primary() == preferred).collect()
     };
     page.facts("primaries", "Primary Segment Status", counts(&of(true))).rule();
+
     let mirrors = of(false);
     let acting = mirrors.iter().filter(|replica| replica.is_primary()).count();
     let mut facts = counts(&mirrors);
@@ -112,6 +116,7 @@ fn shards(pairs: &[Pair<'_>]) -> Vec<Row> {
             .filter(|replica| !replica.is_being_removed())
             .map(ReplicaEntry::lag_bytes)
             .max();
+
         Row::new([
             Cell::Signed(i64::from(pair.shard.0)),
             primary.map_or(nothing(), |replica| replica.host().into()),
@@ -154,19 +159,23 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
         (("Preferred role", "preferred_role"), word(replica.prefers_primary()).into()),
         (("Mirror status", "mirror_status"), mirror_status(pair, replica).into()),
     ];
+
     if let Some(ProcessState::Rebuilding { done_bytes, total_bytes }) = replica.process() {
         facts.push((("Recovery type", "recovery_type"), recovery_type(replica).into()));
         facts.push((("Recovered bytes", "recovered_bytes"), (*done_bytes).into()));
         facts.push((("Bytes to recover", "total_bytes"), (*total_bytes).into()));
     }
+
     if let Some(status) = replica.status {
-        let (durable, applied) = (status.durable, status.applied);
+        let durable = status.durable;
+        let applied = status.applied;
         let at = |lsn| {
             if status.is_reachable || replica.is_primary() { Cell::Lsn(lsn) } else { unknown() }
         };
         facts.push((("Flush Location", "durable_lsn"), at(durable)));
         facts.push((("Commit Location", "commit_lsn"), at(status.commit)));
         facts.push((("Replay Location", "applied_lsn"), at(applied)));
+
         if !replica.is_primary() {
             let known = status.is_reachable;
             let bytes = |bytes: u64| if known { bytes.into() } else { unknown() };
@@ -180,21 +189,25 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
             ));
         }
     }
+
     let pid = match replica.process() {
         Some(ProcessState::Running { pid }) => u64::from(*pid).into(),
         Some(_) => Cell::Missing("Not found"),
         None => unknown(),
     };
     facts.push((("PID", "pid"), pid));
+
     let configured = if replica.status_letter() == 'u' { "Up" } else { "Down" };
     facts.push((("Configuration reports status as", "config_status"), configured.into()));
     facts.push((("Database status", "status"), replica.health_text().into()));
     facts.push((("In sync", "in_sync"), replica.in_sync().into()));
     facts.push((("Excluded until recovered", "held"), replica.is_excluded().into()));
+
     if let Some(state) = pair.state {
         facts.push((("Epoch", "epoch"), state.epoch.number.into()));
         facts.push((("Configuration version", "version"), state.version.0.into()));
     }
+
     facts.push((("In-sync set", "in_sync_set"), pair.in_sync_set().into()));
     facts.push((("Status of the content", "note"), pair.note().into()));
     facts
@@ -209,6 +222,7 @@ fn mirror_status(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> &'static str {
             (_, false) => "Not In Sync",
         };
     }
+
     match replica.stream_state() {
         Some("backup") if recovery_type(replica) == "differential" => {
             "Copying what differs from primary"
@@ -231,6 +245,7 @@ pub(super) fn standby(state: &ClusterState) -> Page {
         page.rule().line("-pg_stat_replication").rule().remark("notes", "No entries found.");
         return page;
     };
+
     let (pid, status) = match standby.process() {
         Some(ProcessState::Running { pid }) => {
             (Cell::from(u64::from(*pid)), Cell::from("Standby host passive"))
@@ -242,6 +257,7 @@ pub(super) fn standby(state: &ClusterState) -> Page {
         None if standby.is_alive() => (Cell::Missing("Unknown"), "Standby host passive".into()),
         None => (Cell::Missing("Unknown"), "Status could not be determined".into()),
     };
+
     let facts = vec![
         (("Standby address", "address"), standby.address().into()),
         (("Standby host", "host"), standby.host().into()),
@@ -252,10 +268,12 @@ pub(super) fn standby(state: &ClusterState) -> Page {
     ];
     page.facts("standby", "Standby coordinator details", facts).rule();
     page.line("-pg_stat_replication").rule();
+
     let Some((status, stream)) = standby.status.zip(standby.stream_state()) else {
         page.remark("notes", "No entries found.");
         return page;
     };
+
     let sync = if status.in_sync { "sync" } else { "not in sync" };
     let facts = vec![
         (("WAL Sender State", "sender_state"), stream.into()),

@@ -60,6 +60,7 @@ impl Finding {
         if !self.effects.is_empty() {
             facts.push((("Means", "effects"), Cell::Lines(self.effects.clone())));
         }
+
         facts.push((("Next", "next"), self.next.as_str().into()));
         facts
     }
@@ -82,17 +83,20 @@ impl Assessment {
         others: Vec<Finding>,
         now: SystemTime,
     ) -> Self {
-        let (pairs, archive) = (pairs(state), ArchiveReport::of(diagnostics));
+        let pairs = pairs(state);
+        let archive = ArchiveReport::of(diagnostics);
         let mut findings = Evidence { state, diagnostics, pairs: &pairs, now }.findings();
         for Problem { what, url, since, reason, next } in archive.iter().flat_map(archive::problems)
         {
             let since = Some(moment(UNIX_EPOCH + Duration::from_micros(since.0), now));
             findings.push(Finding { since, ..finding(what, url, reason, next) });
         }
+
         findings.extend(others);
         findings.extend(diagnostics.certificates.iter().filter_map(|(host, end)| {
             certificate(&format!("host {host}"), &end.clone().into(), now)
         }));
+
         let data = || pairs.iter().filter(|pair| pair.shard != CATALOG);
         let unserved = contents(data().filter(|pair| !pair.takes_writes()));
         let worst = single_copies(data()).or_else(|| Some(findings.first()?.what.clone()));
@@ -106,6 +110,7 @@ impl Assessment {
             (None, Some(worst)) => (Level::Warning, format!("needs attention: {worst}")),
             (None, None) => (Level::Ok, "is healthy".into()),
         };
+
         let follows = archive.is_some_and(|report| report.settings.follow.is_some());
         let kind = if follows { ", a read-only second site," } else { "" };
         Self { level, verdict: format!("Cluster {}{kind} {verdict}", state.name), findings }
@@ -140,7 +145,10 @@ pub(super) fn finding(
     why: impl Into<String>,
     next: impl Into<String>,
 ) -> Finding {
-    let (what, place, why, next) = (what.into(), place.into(), why.into(), next.into());
+    let what = what.into();
+    let place = place.into();
+    let why = why.into();
+    let next = next.into();
     Finding { what, place, why, next, ..Finding::default() }
 }
 
@@ -159,10 +167,12 @@ impl Evidence<'_> {
         found.extend(self.coordinator_disk());
         found.extend(state.hosts.iter().filter_map(|host| self.host(host)));
         found.extend(state.votes.iter().filter_map(|vote| self.vote(vote)));
+
         if let Some(cluster) = self.cluster() {
             found.push(cluster);
             return found;
         }
+
         let data = || self.pairs.iter().filter(|pair| pair.shard != CATALOG);
         found.extend(data().filter_map(|pair| self.shard(pair)));
         found.extend(self.instances());
@@ -209,14 +219,17 @@ impl Evidence<'_> {
         for Pair { shard, .. } in hit().filter(|pair| pair.is_below_min_in_sync()) {
             effects.push(format!("content {shard} takes no writes; {ONE_DISK}"));
         }
+
         effects.extend(single_copies(hit()));
         for pair in hit().filter(|pair| pair.is_changing()) {
             effects.push(format!("content {}: {}", pair.shard, pair.note()));
         }
+
         if let Some(contents) = contents(hit().filter(|pair| pair.is_served_by_mirror())) {
             let back = "once in sync, `outrigger recover -r` switches back";
             effects.push(format!("mirrors have taken over {contents}; {back}"));
         }
+
         effects.extend(has(CATALOG).then(|| "no standby can replace the coordinator".to_owned()));
         effects
     }
@@ -228,6 +241,7 @@ impl Evidence<'_> {
         let lacks_vote =
             !host.agent_connected && self.state.votes.iter().any(|it| it.host == *name);
         let votes = lacks_vote.then(|| self.state.vote_count().to_string());
+
         // A recovery that is given up stops one instance, which must not hide the loss of its host.
         let mut rows = here.iter().flat_map(|it| it.instance).map(|it| &it.row);
         let may_be_off = self.is_stopped(name) && !rows.any(|it| it.desired_state.should_run());
@@ -237,12 +251,14 @@ impl Evidence<'_> {
             found.effects.extend(self.effects(&here).into_iter().chain(votes));
             return Some(self.explain(&Subject::Instance(here.last()?.dbid()?), found));
         }
+
         if host.agent_connected {
             let next = "if a newer coordinator exists, use that one; otherwise move agent-0 and \
                         agent-1 out of the agent's directory, and `systemctl reload outrigger-agent`";
             let why = host.refusal.as_ref()?;
             return Some(finding("an agent refuses this coordinator", place, why, next));
         }
+
         let start = format!("on {name}: `systemctl start outrigger-agent`");
         let mut found = if self.is_away(name) {
             let replace = match here.iter().map(|it| it.shard).max() {
@@ -250,6 +266,7 @@ impl Evidence<'_> {
                 Some(CATALOG) => "remove-standby".to_owned(),
                 Some(_) => "recover -p NEWHOST --cluster FILE.toml".to_owned(),
             };
+
             let next = format!(
                 "{start}, then `outrigger recover`; if the host is lost: `outrigger {replace}`"
             );
@@ -277,6 +294,7 @@ impl Evidence<'_> {
                 format!("start its agent, or `outrigger votes --take {host}`")
             }
         };
+
         let what = self.state.vote_count().to_string();
         let found = finding(what, format!("host {host}"), status_text(vote.status), next);
         Some(self.explain(&Subject::Vote(host.clone()), found))
@@ -327,6 +345,7 @@ impl Evidence<'_> {
             let next = format!("{WAIT}; if it lasts, check the votes and the coordinator's disk");
             pair.is_changing().then_some(("has a change in progress", next))?
         };
+
         let place = list(pair.replicas.iter().map(ReplicaEntry::label));
         let found = finding(format!("content {shard} {what}"), place, pair.note(), next);
         Some(self.explain(&Subject::Shard(shard), found))
@@ -343,6 +362,7 @@ impl Evidence<'_> {
                 None => groups.push((key, found, vec![replica])),
             }
         }
+
         let merge = |(_, found, replicas): (_, Finding, Vec<&ReplicaEntry<'_>>)| {
             let place = replicas.iter().map(|it| it.place()).collect::<Vec<_>>().join("; ");
             let what = match replicas.len() {
@@ -355,7 +375,8 @@ impl Evidence<'_> {
     }
 
     fn instance(&self, replica: &ReplicaEntry<'_>) -> Option<Finding> {
-        let (host, is_standby) = (replica.host(), replica.shard == CATALOG);
+        let host = replica.host();
+        let is_standby = replica.shard == CATALOG;
         let name = match (is_standby, replica.is_primary()) {
             (true, true) => return None,
             (true, false) => "the standby coordinator".to_owned(),
@@ -368,6 +389,7 @@ impl Evidence<'_> {
                 Some(ProcessState::Exited { .. }) => format!("remove the cause on {host}, then "),
                 _ => String::new(),
             };
+
             let replace = "`outrigger remove-standby`, then `outrigger init-standby --host HOST`";
             let next = match (is_standby, replica.process()) {
                 (true, Some(ProcessState::Running { .. })) => {
@@ -376,6 +398,7 @@ impl Evidence<'_> {
                 (true, _) => format!("{first}`outrigger start`; or {replace}"),
                 (false, _) => format!("{first}`outrigger recover`"),
             };
+
             let runs = matches!(replica.process(), Some(ProcessState::Running { .. }))
                 && replica.condition() != InstanceCondition::Dead;
             match (runs, replica.in_sync() && !is_standby) {

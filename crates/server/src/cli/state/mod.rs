@@ -102,7 +102,9 @@ impl State {
         if state.is_err() {
             without_coordinator::print(&client, client.address.agents()).await?;
         }
-        let (state, now) = (state?, SystemTime::now());
+
+        let state = state?;
+        let now = SystemTime::now();
         if !is_same_cluster(&client, &state, &client.address.agents()).await? {
             crate::output::print_error(format_args!(
                 "warning: none of the agents that were named answers for cluster {}, which is \
@@ -110,6 +112,7 @@ impl State {
                 state.cluster
             ));
         }
+
         let mut others = Vec::new();
         if view.problems || view.segments {
             others = corruption::findings(&client.cluster, &state).await;
@@ -117,12 +120,14 @@ impl State {
         if let Some(expiry) = client.cluster.certificates.expiry() {
             others.extend(findings::certificate("the directory of --tls", &expiry, now));
         }
+
         // Only administrators may ask for these.
         let diagnostics = client.diagnostics().await;
         let unchecked = if diagnostics.is_some() { "" } else { " (its archive was not checked)" };
         let diagnostics = diagnostics.unwrap_or_default();
         let mut assessment = Assessment::new(&state, &diagnostics, others, now);
         assessment.verdict.push_str(unchecked);
+
         let (mut page, wrong) = view.page(&state, &assessment);
         let is_general = view.problems || view.segments || view.name() == "brief";
         if is_general {
@@ -131,6 +136,7 @@ impl State {
         if is_general && !state.operations.is_empty() {
             super::operations::add_table(page.rule(), "Running operations", &state.operations);
         }
+
         if client.json {
             print_json(&as_json(&state, view, &assessment, &page, wrong))?;
         } else {
@@ -144,6 +150,7 @@ impl State {
             print_line(format_args!("{}", Colours::of_stdout().paint(style, &line)))?;
             page.print(false)?;
         }
+
         Ok(Verdict::good_if(!wrong))
     }
 }
@@ -164,11 +171,13 @@ fn as_json(
     object.insert("verdict".to_owned(), json!(found.verdict));
     object.insert("coordinator_epoch".to_owned(), json!(state.coordinator_epoch));
     object.insert("wrong".to_owned(), json!(wrong));
+
     for (key, value) in page.json() {
         // The counts also have a block of this name, which would hide the cluster's id.
         let key = if key == "cluster" { "overview".to_owned() } else { key };
         object.insert(key, value);
     }
+
     if view.name() == "brief" {
         object.insert("contents".to_owned(), shards_json::to_json(state));
         let expanding = state

@@ -44,7 +44,8 @@ const RECOVERING: &[Label] = &[
 ];
 
 pub(super) fn page(state: &ClusterState, assessment: &Assessment) -> Page {
-    let (mut page, pairs) = (Page::default(), data_pairs(state));
+    let mut page = Page::default();
+    let pairs = data_pairs(state);
     if !assessment.is_wrong() {
         page.remark("notes", "All segments are running normally");
     } else if matches!(state.run_state, ClusterRunState::ShutDown { .. })
@@ -52,14 +53,17 @@ pub(super) fn page(state: &ClusterState, assessment: &Assessment) -> Page {
     {
         page.remark("banners", "DATABASE IS PROBABLY UNAVAILABLE");
     }
+
     assessment.add_findings(&mut page);
-    let (mut switched, mut unsynchronized) = (Vec::new(), Vec::new());
+    let mut switched = Vec::new();
+    let mut unsynchronized = Vec::new();
     for pair in &pairs {
         let Some(primary) = pair.primary() else { continue };
         for mirror in pair.mirrors().filter(|it| !it.is_being_removed()) {
             if pair.roles_are_switched() {
                 switched.push(row(primary, [mirror.host().into(), port(mirror)]));
             }
+
             if !mirror.in_sync() {
                 let is_known = primary.is_alive() && mirror.is_alive();
                 let lag = if is_known { mirror.lag_bytes().into() } else { UNKNOWN };
@@ -68,10 +72,12 @@ pub(super) fn page(state: &ClusterState, assessment: &Assessment) -> Page {
             }
         }
     }
+
     let replicas = || pairs.iter().flat_map(|pair| &pair.replicas);
     let down = replicas().filter(|it| it.is_down()).map(down_row).collect();
     let recovering = replicas().filter(|it| it.is_recovering()).map(recovery_row).collect();
     let downed = "Downed Segments (may include segments where status could not be retrieved)";
+
     for (key, title, columns, rows) in [
         ("roles_switched", "Segments with Primary and Mirror Roles Switched", SWITCHED, switched),
         ("unsynchronized_pairs", "Unsynchronized Segment Pairs", UNSYNCHRONIZED, unsynchronized),
@@ -82,6 +88,7 @@ pub(super) fn page(state: &ClusterState, assessment: &Assessment) -> Page {
             page.rule().rows(key, title, columns, rows);
         }
     }
+
     page
 }
 
@@ -120,6 +127,7 @@ fn recovery_row(replica: &ReplicaEntry<'_>) -> Row {
         (_, Some(status)) => (status.durable.0, status.durable.0.saturating_add(status.lag_bytes)),
         _ => (0, 0),
     };
+
     let kilobytes = |bytes: u64| Cell::from(bytes / 1024);
     let percent = percent(done, total).map_or(UNKNOWN, |percent| format!("{percent}%").into());
     row(replica, [recovery_type(replica).into(), kilobytes(done), kilobytes(total), percent])

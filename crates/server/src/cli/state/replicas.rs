@@ -57,6 +57,7 @@ fn pair(state: &ClusterState, shard: ShardId) -> Pair<'_> {
             status: statuses.iter().find(|status| status.instance == instance.row.instance),
         })
         .collect();
+
     let known: Vec<InstanceId> = replicas.iter().map(ReplicaEntry::id).collect();
     let unlisted = statuses.iter().filter(|status| !known.contains(&status.instance));
     replicas.extend(unlisted.map(|status| ReplicaEntry {
@@ -244,6 +245,7 @@ impl ReplicaEntry<'_> {
             return self.is_primary()
                 || (!ended && self.status.is_some_and(|status| status.is_reachable));
         }
+
         self.condition() != InstanceCondition::Dead
             && self.status.is_some_and(|status| status.is_reachable)
     }
@@ -336,6 +338,7 @@ impl ReplicaEntry<'_> {
         if !self.is_alive() {
             return None;
         }
+
         self.status.map(|status| match (status.in_sync, status.durable) {
             (true, _) => "streaming",
             (false, Lsn::ZERO) => "startup",

@@ -50,10 +50,12 @@ pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
         .flat_map(|pair| pair.replicas.iter().map(move |replica| (pair, replica)))
         .filter(|(_, replica)| !replica.prefers_primary() && !replica.is_being_removed())
         .collect();
+
     if made.is_empty() {
         page.remark("notes", "Mirroring is not configured");
         return (page, false);
     }
+
     let kind = mirroring(state).map_or(Cell::Missing("Not recorded"), |kind| {
         let mut word = kind.to_string();
         if let Some(first) = word.get_mut(..1) {
@@ -61,10 +63,14 @@ pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
         }
         word.into()
     });
+
     page.line("Current GPDB mirror list and status");
     page.facts("mirroring", "", vec![(("Type", "type"), kind)]).rule();
-    let (mut acting, mut failed, mut behind) = (0_usize, 0_usize, 0_usize);
+    let mut acting = 0_usize;
+    let mut failed = 0_usize;
+    let mut behind = 0_usize;
     let mut rows = Vec::new();
+
     for (pair, replica) in &made {
         let synced = pair.is_synchronized();
         let status = if replica.is_primary() {
@@ -76,6 +82,7 @@ pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
             failed += 1;
             "Failed"
         };
+
         behind += usize::from(!synced);
         let data = if synced { "Synchronized" } else { "Not In Sync" };
         let cells =
@@ -83,6 +90,7 @@ pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
         let row = Row::new(cells.into_iter().chain([data.into()]));
         rows.push(row.bad_if(status != "Passive" || !synced));
     }
+
     page.rows("mirrors", "", MIRRORS, rows).rule();
     let warnings = [
         (acting, "configured as mirror(s) are acting as primaries"),
@@ -114,6 +122,7 @@ fn map_row(pair: &Pair<'_>) -> Row {
         .replicas
         .iter()
         .find(|replica| replica.prefers_primary() && !replica.is_being_removed());
+
     let mirror = pair
         .replicas
         .iter()
@@ -129,11 +138,13 @@ fn map_row(pair: &Pair<'_>) -> Row {
         (_, Some(mirror)) if is_good(mirror) => "Primary Active, Mirror Available",
         (_, Some(_)) => "Primary Active, Mirror Failed",
     };
+
     let data = match (mirror, pair.is_synchronized()) {
         (None, _) => nothing(),
         (_, true) => "Synchronized".into(),
         (_, false) => "Not In Sync".into(),
     };
+
     let cells = [status.into(), data].into_iter().chain(place(primary)).chain(place(mirror));
     let well = status == "Primary Active, Mirror Available" && pair.is_synchronized();
     Row::new(cells).bad_if(!well && mirror.is_some())
@@ -157,6 +168,7 @@ pub(super) fn configured(state: &ClusterState) -> (Page, bool) {
             (("# of down segments, from configuration table", "down"), count(down.len())),
         ],
     );
+
     if !down.is_empty() {
         let row = |replica: &&ReplicaEntry<'_>| {
             Row::new([replica.host().into(), replica.data_dir().into(), port(replica)])

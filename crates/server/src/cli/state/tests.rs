@@ -52,12 +52,14 @@ fn a_failover_shows_switched_roles_the_lost_segment_and_the_pair_out_of_sync() {
     let found = problems_of(&state);
     let switched = &found["roles_switched"][0];
     assert_eq!((&switched["primary"], &switched["mirror"]), (&"sdw2".into(), &"sdw1".into()));
+
     let pair = &found["unsynchronized_pairs"][0];
     assert_eq!(pair["remaining_bytes"], Value::Null, "the lag of a lost replica is unknown");
     let down = &found["downed_segments"][0];
     assert_eq!((&down["segment"], &down["config_status"]), (&"sdw1".into(), &"Down".into()));
     assert!(down["status"].as_str().unwrap().contains("until it is recovered"), "{down}");
     assert!(found.get("segments_in_recovery").is_none());
+
     let text = problems::page(&state, &assess(&state)).text();
     assert!(text.contains("Segments with Primary and Mirror Roles Switched"), "{text}");
     assert!(text.contains("Unknown") && !text.contains("UNAVAILABLE"), "{text}");
@@ -68,6 +70,7 @@ fn silent_addresses_and_remaining_slot_time_are_shown() {
     let mut state = sample_clusters::catching_up();
     let address = "10.0.1.2:6000".to_owned();
     sample_clusters::instance(&mut state, 2).unreachable_addresses = vec![address.clone()];
+
     let late = state.shards.iter_mut().flat_map(|shard| &mut shard.replicas);
     late.filter(|replica| !replica.in_sync).for_each(|replica| replica.slot_left_ms = Some(61_500));
     let found = problems_of(&state);
@@ -107,6 +110,7 @@ fn a_shard_without_a_usable_instance_raises_a_banner() {
     assert_eq!(found["banners"][0], "DATABASE IS PROBABLY UNAVAILABLE");
     assert_eq!(assess(&state).verdict, "Cluster sales is failing: no writes to content 0");
     assert_finds(&state, "durable to");
+
     // The catalog never marks the acting primary as down, but its condition is shown.
     let down = found["downed_segments"].as_array().unwrap();
     let primary = down.iter().find(|row| row["segment"] == "sdw2").unwrap();
@@ -154,6 +158,7 @@ fn a_lagging_standby_is_a_problem() {
         replica.lag_bytes = 512;
     });
     assert_finds(&state, "the standby coordinator");
+
     let shown = json(&details::standby(&state));
     assert_eq!(shown["replication"]["sync_state"], "not in sync");
     assert_eq!(
@@ -168,9 +173,11 @@ fn the_standby_table_says_if_there_is_no_standby() {
     assert!(shown.contains("Standby status") && shown.contains("Standby host passive"), "{shown}");
     assert!(shown.contains("Sync state") && shown.contains("= sync"), "{shown}");
     assert!(shown.contains("Flush Location") && shown.contains("0/40000000"), "{shown}");
+
     let none = details::standby(&sample_clusters::without_standby()).text();
     assert!(none.contains("Standby coordinator instance not configured"), "{none}");
     assert!(none.contains("No entries found."), "{none}");
+
     let mut state = sample_clusters::healthy();
     sample_clusters::instance(&mut state, 6).process = Some(ProcessState::Stopped);
     let down = details::standby(&state).text();
@@ -200,9 +207,11 @@ fn mirrors_are_listed_with_the_configured_layout() {
     assert_eq!(shown["mirrors"].as_array().unwrap().len(), 2);
     assert_eq!(shown["mirrors"][0]["status"], "Passive");
     assert_eq!(shown["mirrors"][0]["data_status"], "Synchronized");
+
     let mut state = sample_clusters::healthy();
     state.settings = vec![("mirroring".to_owned(), 3)];
     assert_eq!(json(&tables::mirrors(&state).0)["mirroring"]["type"], "Spread");
+
     state.settings.clear();
     assert_eq!(json(&tables::mirrors(&state).0)["mirroring"]["type"], Value::Null, "never guessed");
 }
@@ -248,6 +257,7 @@ fn the_map_uses_preferred_roles() {
         (&over["pairs"][0]["primary"], &over["pairs"][0]["bad"]),
         (&"sdw1".into(), &true.into())
     );
+
     let back = json(&tables::map(&sample_clusters::catching_up()));
     assert_eq!(back["pairs"][0]["status"], "Mirror Active, Primary Available");
 }
@@ -257,9 +267,11 @@ fn configured_counts_follow_the_catalog() {
     let (page, wrong) = tables::configured(&sample_clusters::healthy());
     assert!(!wrong && page.text().contains("# of up segments, from configuration table"));
     assert_eq!(json(&page)["segments"]["up"], 4);
+
     let (page, wrong) = tables::configured(&sample_clusters::failed_over());
     assert!(wrong);
     assert_eq!(json(&page)["down_segments"][0]["segment"], "sdw1");
+
     // In a double fault the catalog still marks the acting primary as up, and this table repeats
     // it.
     assert_eq!(json(&tables::configured(&sample_clusters::double_fault()).0)["segments"]["up"], 3);
@@ -285,6 +297,7 @@ fn counts_use_preferred_roles() {
         (&1.into(), &1.into())
     );
     assert_eq!(shown["primaries"]["processes_missing"], 1);
+
     let summary = shown["summary"].as_array().unwrap();
     assert_eq!(
         (&summary[0]["primary"], &summary[0]["in_sync_set"]),
@@ -300,6 +313,7 @@ fn each_segment_is_shown_with_epoch_in_sync_set_and_bytes_left() {
     assert_eq!((&old["lag_bytes"], &old["epoch"]), (&4096.into(), &2.into()));
     assert_eq!((&old["role"], &old["preferred_role"]), (&"Mirror".into(), &"Primary".into()));
     assert_eq!((&old["mirror_status"], &old["in_sync_set"]), (&"Catchup".into(), &"dbid 4".into()));
+
     let shown = json(&details::detailed(&sample_clusters::rebuilding()));
     let old = shown["segments"].as_array().unwrap().iter().find(|one| one["dbid"] == 2).unwrap();
     assert_eq!(old["mirror_status"], "Copying files from primary");
@@ -317,6 +331,7 @@ fn every_view_renders_every_cluster() {
         View { configured: true, ..View::default() },
         View { ports: true, ..View::default() },
     ];
+
     let worlds = [
         sample_clusters::healthy(),
         sample_clusters::failed_over(),
@@ -327,6 +342,7 @@ fn every_view_renders_every_cluster() {
         sample_clusters::without_standby(),
         sample_clusters::without_agents(),
     ];
+
     for state in &worlds {
         for view in views {
             let (page, wrong) = view.page(state, &assess(state));
@@ -335,6 +351,7 @@ fn every_view_renders_every_cluster() {
             assert_eq!(shown["cluster"], state.cluster.to_string());
             assert_eq!(shown["wrong"], wrong);
         }
+
         let shown = super::as_json(
             state,
             View::default(),

@@ -25,6 +25,7 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
         // A script gets another kind of object only if it asks for it.
         return Ok(());
     };
+
     let mut rows = Vec::new();
     for (host, instances) in &survey.hosts {
         rows.extend(instances.iter().flatten().map(|instance| row(host, instance)));
@@ -35,6 +36,7 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
             rows.push(Row::new(cells).bad_if(true));
         }
     }
+
     let mut page = Page::default();
     page.remark("banners", "NO COORDINATOR ANSWERS");
     page.rule().rows("processes", "Processes according to the agents", PROCESSES, rows);
@@ -52,6 +54,7 @@ async fn find_agents(client: &AdminClient, coordinators: &str) -> Option<HostSur
         agent_addresses: vec![format!("{host}:{USUAL_AGENT_PORT}")],
         ..Host::default()
     });
+
     let survey = HostSurvey::ask(&client.cluster, hosts.collect()).await;
     // The agents of another cluster on the same hosts have their coordinator at another port.
     let is_ours = survey
@@ -70,7 +73,9 @@ fn row(host: &Host, instance: &InstanceInventory) -> Row {
         ProcessState::Stopped => "stopped".to_owned(),
         ProcessState::Removed => "removed".to_owned(),
     };
-    let (dbid, content) = (u64::from(instance.dbid.0), i64::from(instance.spec.shard.0));
+
+    let dbid = u64::from(instance.dbid.0);
+    let content = i64::from(instance.spec.shard.0);
     Row::new([host.name.as_str().into(), dbid.into(), Cell::Signed(content), process.into()])
         .bad_if(matches!(instance.process, ProcessState::Exited { .. }))
 }

@@ -16,9 +16,12 @@ fn after_reboot() -> ClusterState {
     let mut state = healthy();
     for dbid in [3, 4] {
         with_replica(&mut state, dbid, |it| {
-            (it.role, it.in_sync, it.excluded) = (Role::Mirror, false, true);
+            it.role = Role::Mirror;
+            it.in_sync = false;
+            it.excluded = true;
         });
     }
+
     with_replica(&mut state, 5, |it| it.role = Role::Primary);
     state
 }
@@ -71,11 +74,13 @@ fn a_host_in_maintenance_is_one_finding() {
         instance(&mut state, dbid).row.desired_state = DesiredState::Down;
         with_replica(&mut state, dbid, |it| it.is_reachable = false);
     }
+
     for is_on in [true, false] {
         state.hosts.iter_mut().for_each(|it| it.agent_connected = is_on || it.host.name != "sdw2");
         let steps = Vec::from_iter(assess(&state).findings.into_iter().map(|it| it.next));
         assert_eq!(steps, ["`outrigger start --host sdw2`"]);
     }
+
     // A recovery that was given up stops only its own instance, and must not hide a lost host.
     instance(&mut state, 3).row.desired_state = DesiredState::Up;
     assert_eq!(assess(&state).findings[0].what, "host sdw2 does not answer");
@@ -86,6 +91,7 @@ fn nothing_looks_healthy_while_only_the_archive_is_broken() {
     let failure = Some(Failure { cause: "denied".to_owned(), since: Time(0), is_over: false });
     let mut report = ArchiveReport { failure, ..ArchiveReport::default() };
     report.settings.location = Some(Location::new("file:///backups"));
+
     let found = with_archive(&report);
     assert_eq!(found.verdict, "Cluster sales needs attention: archiving fails or lags");
     for view in
@@ -98,7 +104,8 @@ fn nothing_looks_healthy_while_only_the_archive_is_broken() {
 
 #[test]
 fn a_second_site_says_that_it_is_read_only() {
-    let (mut report, location) = (ArchiveReport::default(), Location::new("file:///backups"));
+    let mut report = ArchiveReport::default();
+    let location = Location::new("file:///backups");
     let source = serde_json::from_str(r#"{"layout": 1, "shards": {}}"#).unwrap();
     report.settings.follow = Some(FollowSettings { location, source, mode: Default::default() });
     let found = with_archive(&report);

@@ -20,8 +20,10 @@ fn observe(states: &[&ClusterState]) -> (Journal, Vec<String>) {
 
 #[test]
 fn a_failover_is_reported_once_with_a_cause_that_arrives_after_it() {
-    let (mut early, late) = (failed_over(), failed_over());
+    let mut early = failed_over();
+    let late = failed_over();
     instance(&mut early, 2).process = None;
+
     let (_, lines) = observe(&[&healthy(), &early, &late, &late, &late, &late]);
     let expected = [
         "content 0: failover from dbid 2 (sdw1:6000) to dbid 4 (sdw2:8000): signal 9",
@@ -54,6 +56,7 @@ fn a_primary_without_a_connection_is_named_before_and_after_its_replacement() {
     let mut page = Page::default();
     findings::add(&mut page, &before, &Diagnostics::default());
     assert!(page.text().contains("has no connection to the coordinator"), "{}", page.text());
+
     let mut after = before.clone();
     let new = instance(&mut after, 4).row.instance;
     with_replica(&mut after, 4, |_| {}).primary = new;
@@ -63,9 +66,11 @@ fn a_primary_without_a_connection_is_named_before_and_after_its_replacement() {
 
 #[test]
 fn a_primary_that_answers_again_right_after_its_replacement_has_still_failed() {
-    let (before, mut after) = (healthy(), healthy());
+    let before = healthy();
+    let mut after = healthy();
     let [old, new] = [2, 4].map(|dbid| instance(&mut after, dbid).row.instance);
     after.shards.iter_mut().filter(|at| at.primary == old).for_each(|at| at.primary = new);
+
     for (replaced_at, expected) in [(100_000, "failover from"), (60_000_000, "switchover from")] {
         let mut journal = Journal::default();
         journal.observe(before.clone(), 0);
@@ -73,6 +78,7 @@ fn a_primary_that_answers_again_right_after_its_replacement_has_still_failed() {
         journal.record_death(new, 0);
         journal.observe(after.clone(), replaced_at);
         journal.observe(before.clone(), replaced_at + 1);
+
         let notices = journal.observe(before.clone(), replaced_at + 1_000_000);
         assert!(notices[0].text.contains(expected), "{notices:?}");
         assert!(notices[1].text.contains("switchover from"), "{notices:?}");
@@ -92,11 +98,13 @@ fn every_problem_has_a_finding_with_a_time() {
     let mut silent = healthy();
     with_replica(&mut silent, 4, |replica| replica.is_reachable = false);
     super::assert_finds(&silent, "runs, but is not connected");
-    let (rebuilding, double) = (sample_clusters::rebuilding(), sample_clusters::double_fault());
+
+    let rebuilding = sample_clusters::rebuilding();
+    let double = sample_clusters::double_fault();
     for state in [healthy(), failed_over(), catching_up(), rebuilding, double, silent] {
         let incidents = observe(&[&healthy(), &state]).0.incidents();
-        let (found, mut page) =
-            (Diagnostics { incidents, ..Diagnostics::default() }, Page::default());
+        let found = Diagnostics { incidents, ..Diagnostics::default() };
+        let mut page = Page::default();
         assert_eq!(findings::add(&mut page, &state, &found), state != healthy());
         assert!(!page.text().contains("unknown"), "{}", page.text());
     }
@@ -111,7 +119,9 @@ fn a_machine_that_was_paused_is_not_blamed_on_its_disk() {
         instance(&mut state, 2).is_silent = symptom == "dead: no heartbeat";
         state
     };
-    let (silent, disk) = ("dead: no heartbeat", "dead: its disk does not complete writes");
+
+    let silent = "dead: no heartbeat";
+    let disk = "dead: its disk does not complete writes";
     let full = &*format!("{disk}, because it is full");
     for (first, then, expected) in [(silent, disk, silent), (disk, full, full)] {
         let incidents = observe(&[&healthy(), &seen_as(first), &seen_as(then)]).0.incidents();

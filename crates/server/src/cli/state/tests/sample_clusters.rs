@@ -27,6 +27,7 @@ fn row(shard: i32, dbid: u16, host: &str, primary: bool) -> InstanceState {
             (base + shard, format!("/data/{host}/{kind}/gpseg{shard}"))
         }
     };
+
     InstanceState {
         dbid: Dbid(dbid),
         row: Instance {
@@ -83,6 +84,7 @@ pub(in crate::cli) fn healthy() -> ClusterState {
         row(1, 5, "sdw1", false),
         row(-1, 6, "sdw2", false),
     ];
+
     let shard = |shard: i32| {
         let rows: Vec<_> = instances.iter().filter(|at| at.row.shard.0 == shard).collect();
         ShardState {
@@ -97,6 +99,7 @@ pub(in crate::cli) fn healthy() -> ClusterState {
             note: "ok".to_owned(),
         }
     };
+
     let host = |name: &str, number: u8| HostState {
         host: Host {
             name: name.to_owned(),
@@ -107,6 +110,7 @@ pub(in crate::cli) fn healthy() -> ClusterState {
         agent_connected: true,
         refusal: None,
     };
+
     ClusterState {
         name: "sales".to_owned(),
         cluster: ClusterId(5),
@@ -146,6 +150,7 @@ fn mark_dead(state: &mut ClusterState, dbid: u16) {
         replica.lag_bytes = 4096;
         replica.durable = Lsn(END - 4096);
     });
+
     let instance = instance(state, dbid);
     instance.condition = InstanceCondition::Dead;
     instance.health_text = "dead: refused".to_owned();
@@ -166,6 +171,7 @@ pub(in crate::cli) fn failed_over() -> ClusterState {
         replica.in_sync = false;
         replica.excluded = true;
     });
+
     let shard = with_replica(&mut state, 4, |replica| replica.role = Role::Primary);
     shard.primary = InstanceId(4);
     shard.epoch.number = 2;
@@ -181,6 +187,7 @@ pub(in crate::cli) fn catching_up() -> ClusterState {
         replica.is_reachable = true;
     });
     shard.note = "dbid 2 catching up".to_owned();
+
     let old = instance(&mut state, 2);
     old.process = Some(ProcessState::Running { pid: 300 });
     old.condition = InstanceCondition::Other;
@@ -194,7 +201,9 @@ pub(in crate::cli) fn rebuilding() -> ClusterState {
     with_replica(&mut state, 2, |replica| replica.excluded = false);
     let old = instance(&mut state, 2);
     old.row.desired_state = DesiredState::Rebuild(Rebuild::Full);
-    let (done, total) = (1_164_848 << 10, 1_371_715 << 10);
+
+    let done = 1_164_848 << 10;
+    let total = 1_371_715 << 10;
     old.process = Some(ProcessState::Rebuilding { done_bytes: done, total_bytes: total });
     old.condition = InstanceCondition::Other;
     old.health_text = "rebuilding".to_owned();
@@ -217,10 +226,12 @@ pub(in crate::cli) fn without_mirrors() -> ClusterState {
     for shard in state.shards.iter_mut().filter(|shard| shard.shard.0 >= 0) {
         shard.replicas.truncate(1);
     }
+
     for instance in &mut state.instances {
         instance.segment_status =
             instance.segment_status.map(|at| SegmentStatus { mode: 'n', ..at });
     }
+
     state.settings = vec![("mirroring".to_owned(), 1)];
     state
 }
