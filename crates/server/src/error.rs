@@ -187,15 +187,14 @@ impl Error {
 
     /// Returns the message to print, or `None` if nobody reads it.
     pub fn message(&self) -> Option<String> {
+        if matches!(self, Self::OutputClosed | Self::DryRun) {
+            return None;
+        }
+
         // The cause may have several lines.
-        (!matches!(self, Self::OutputClosed | Self::DryRun)).then(|| {
-            let text = self.to_string();
-            text.lines()
-                .map(str::trim)
-                .filter(|line| !line.is_empty())
-                .collect::<Vec<_>>()
-                .join("; ")
-        })
+        let text = self.to_string();
+        let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+        Some(lines.join("; "))
     }
 
     /// Returns the exit code of the process.

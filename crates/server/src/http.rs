@@ -91,8 +91,10 @@ impl Response {
 pub(crate) async fn bind(address: &str, transport: &Transport) -> io::Result<TcpListener> {
     let found: Vec<SocketAddr> = lookup_host(address).await?.collect();
     match transport {
-        Transport::Tls(file) => drop(Certificate::read(file)?),
-        Transport::Loopback if !found.iter().all(|at| at.ip().is_loopback()) => {
+        Transport::Tls(file) => {
+            Certificate::read(file)?;
+        }
+        Transport::Loopback if !found.iter().all(|address| address.ip().is_loopback()) => {
             let text = "this is not a loopback address; set `metrics_tls` to a certificate file, \
                         or set `metrics_plaintext = true`";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
@@ -142,24 +144,29 @@ impl Certificate {
     fn read(file: &Path) -> io::Result<Self> {
         let failed = |cause| io::Error::other(format!("{}: {cause}", file.display()));
         let pem = private::read_key(file).map_err(|cause| failed(cause.to_string()))?;
-        let parse = || -> Result<Self, Box<dyn std::error::Error>> {
-            let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>()?;
-            let key = PrivateKeyDer::from_pem_slice(&pem)?;
-            #[expect(deprecated, reason = "the provider that the cluster's connections use")]
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
-            let builder = ServerConfig::builder_with_provider(provider);
-            let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
-            let acceptor = Arc::new(builder.with_single_cert(chain, key)?).into();
-            Ok(Self { acceptor, own: CertificateDer::from_pem_slice(&pem)? })
-        };
+
         let advice = "`metrics_tls` needs a PEM file with a certificate and its key";
-        parse().map_err(|cause| failed(format!("{cause}; {advice}")))
+        Self::parse(&pem).map_err(|cause| failed(format!("{cause}; {advice}")))
+    }
+
+    fn parse(pem: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
+        let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
+        let key = PrivateKeyDer::from_pem_slice(pem)?;
+
+        #[expect(deprecated, reason = "the provider that the cluster's connections use")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(chain, key)?;
+
+        Ok(Self { acceptor: Arc::new(config).into(), own: CertificateDer::from_pem_slice(pem)? })
     }
 
     fn is_valid_for(&self, name: &str) -> bool {
-        let parsed = ParsedCertificate::try_from(&self.own).ok();
-        let both = parsed.zip(ServerName::try_from(name).ok());
-        both.is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
+        let Ok(own) = ParsedCertificate::try_from(&self.own) else { return false };
+        let Ok(name) = ServerName::try_from(name) else { return false };
+        verify_server_name(&own, &name).is_ok()
     }
 }
 

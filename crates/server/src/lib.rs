@@ -57,7 +57,7 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
             if let Error::Library(error) = &error
                 && let Some(report) = outrigger_cluster::daemon::exit_report::requested(error)
             {
-                // Without an agent that reads it, nobody misses it.
+                // The report is only for the agent, so it does not matter if that has exited.
                 drop(output::print_json(&report));
             }
 

@@ -21,6 +21,11 @@ impl<S> Filter<S> for RepeatLimit {
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         let metadata = event.metadata();
         let module = metadata.target();
+        let is_exempt = [outrigger_cluster::EVENT_TARGET, module_path!()].contains(&module);
+        if is_exempt || *metadata.level() > Level::INFO {
+            return true;
+        }
+
         let place = metadata.line();
         let report = move |suppressed: u64| {
             tracing::warn!(
@@ -30,8 +35,6 @@ impl<S> Filter<S> for RepeatLimit {
                 "suppressed repetitions of a line; see above"
             );
         };
-        *metadata.level() > Level::INFO
-            || [outrigger_cluster::EVENT_TARGET, module_path!()].contains(&module)
-            || self.0.lock().entry(metadata.callsite()).or_default().admit(report)
+        self.0.lock().entry(metadata.callsite()).or_default().admit(report)
     }
 }

@@ -56,8 +56,10 @@ impl Timeouts {
 /// # Errors
 /// The text is no number in this range.
 pub fn parse_seconds(text: &str) -> Result<f64, String> {
-    let found: Option<f64> = text.parse().ok();
-    found.filter(|found| (0.1..=3600.0).contains(found)).ok_or_else(|| "0.1 to 3600".to_owned())
+    match text.parse() {
+        Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(seconds),
+        _ => Err("0.1 to 3600".to_owned()),
+    }
 }
 
 /// Options and requests of every command that talks to a coordinator.
@@ -66,7 +68,7 @@ pub(super) struct AdminClient {
     pub(super) address: Context,
     pub(super) timeouts: Timeouts,
     pub(super) json: bool,
-    /// It keeps to the cluster that answered first.
+    /// The caller keeps to the cluster that answered first.
     pub(super) cluster: Caller,
     dry_run: DryRun,
 }
@@ -139,7 +141,10 @@ impl AdminClient {
     /// Returns the name for a plan. The coordinator is asked, because an address may lead to
     /// another cluster than the user thinks.
     pub(super) async fn name(&self) -> String {
-        self.state().await.map_or_else(|_| self.address.label(), |state| state.name)
+        match self.state().await {
+            Ok(state) => state.name,
+            Err(_) => self.address.label(),
+        }
     }
 
     /// Repeats a request while the coordinator is not ready for it, within the time of an answer.
@@ -212,7 +217,9 @@ impl AdminClient {
     /// Prints what was done, and what keeps it from being a success.
     pub(super) fn print_outcome(&self, text: &str, warnings: &[String]) -> Result<Verdict, Error> {
         print_answer(self.json, &json!({ "done": text, "warnings": warnings }), text)?;
-        warnings.iter().for_each(|it| print_error(format_args!("warning: {it}")));
+        for warning in warnings {
+            print_error(format_args!("warning: {warning}"));
+        }
         Ok(Verdict::good_if(warnings.is_empty()))
     }
 

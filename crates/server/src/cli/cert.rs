@@ -37,7 +37,8 @@ pub(super) struct Cert {
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
     /// Days until the new certificates expire
-    #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = value_parser!(u32).range(1..=3650))]
+    #[arg(long, value_name = "DAYS", default_value_t = 365)]
+    #[arg(value_parser = value_parser!(u32).range(1..=3650))]
     days: u32,
     /// Revoke all certificates of a party: host-NAME, operator-NAME, client-NAME or reader-NAME
     #[arg(long, value_name = "PARTY")]

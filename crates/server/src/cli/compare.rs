@@ -43,41 +43,38 @@ impl Compare {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let state = self.client.state().await?;
         let pairs = data_pairs(&state);
-        let named = |pair: &&Pair<'_>| self.shard.is_none_or(|at| at == pair.shard.0);
+        let named = |pair: &&Pair<'_>| self.shard.is_none_or(|wanted| wanted == pair.shard.0);
         let pairs: Vec<_> = pairs.iter().filter(named).collect();
-        if let (Some(shard), true) = (self.shard, pairs.is_empty()) {
+        if let Some(shard) = self.shard
+            && pairs.is_empty()
+        {
             return Err(Error::refused(format!("there is no content {shard}")));
         }
 
         let mut rows = Vec::new();
         let mut remarks = Vec::new();
-        let mut wrong = false;
         for pair in pairs {
             let Some(primary) = pair.primary() else { continue };
             for mirror in pair.mirrors().filter(|replica| !replica.is_being_removed()) {
                 let names = [primary.name(), mirror.name()];
-                let one = target(&state, primary);
-                let other = target(&state, mirror);
+                let targets = [&target(&state, primary), &target(&state, mirror)];
                 let patience = self.client.timeouts.response();
-                let found =
-                    compare(&self.client.cluster, Comparison::new(), [&one, &other], patience)
-                        .await;
-                let summary = match &found {
-                    Ok(ComparisonReport { difference: None, .. }) => None,
-                    Ok(ComparisonReport { difference: Some(difference), .. }) => {
-                        Some(difference.describe([&names[0], &names[1]]))
-                    }
-                    Err(error) => Some(error.to_string()),
-                };
-                wrong |= summary.is_some();
+                let report =
+                    compare(&self.client.cluster, Comparison::new(), targets, patience).await;
 
-                let result = match (&found, &summary) {
-                    (_, None) => "equal",
-                    (Ok(_), _) => "different",
-                    (Err(_), _) => "not compared",
+                let result = match &report {
+                    Ok(ComparisonReport { difference: None, .. }) => "equal",
+                    Ok(ComparisonReport { difference: Some(difference), .. }) => {
+                        let difference = difference.describe([&names[0], &names[1]]);
+                        remarks.push(format!("content {}: {difference}", pair.shard));
+                        "different"
+                    }
+                    Err(error) => {
+                        remarks.push(format!("content {}: {error}", pair.shard));
+                        "not compared"
+                    }
                 };
-                rows.push(row(pair.shard, &names, found.ok().as_ref(), result));
-                remarks.extend(summary.map(|summary| format!("content {}: {summary}", pair.shard)));
+                rows.push(row(pair.shard, &names, report.as_ref().ok(), result));
             }
         }
 
@@ -88,12 +85,12 @@ impl Compare {
             page.rows("compared", "", COMPARED, rows);
         }
 
-        for remark in remarks {
+        for remark in &remarks {
             page.remark("differences", remark);
         }
 
         page.print(self.client.json)?;
-        Ok(Verdict::good_if(!wrong))
+        Ok(Verdict::good_if(remarks.is_empty()))
     }
 }
 
@@ -114,8 +111,8 @@ fn row(
     result: &str,
 ) -> Row {
     let [primary, mirror] = names;
-    let cell = |of: &dyn Fn(&ComparisonReport) -> Option<Cell>| {
-        report.and_then(of).unwrap_or(Cell::Missing("-"))
+    let cell = |value_of: &dyn Fn(&ComparisonReport) -> Option<Cell>| {
+        report.and_then(value_of).unwrap_or(Cell::Missing("-"))
     };
     Row::new([
         Cell::Signed(i64::from(shard.0)),

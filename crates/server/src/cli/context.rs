@@ -90,7 +90,8 @@ impl ClusterOptions {
         }
 
         if !self.agent.is_empty() {
-            context.agents = self.agent.into_iter().map(|at| (at.clone(), vec![at])).collect();
+            context.agents =
+                self.agent.into_iter().map(|address| (address.clone(), vec![address])).collect();
         }
         Ok(Context { tls: self.tls.or(context.tls), ..context })
     }
@@ -106,7 +107,7 @@ impl Context {
         let context = Self::from_file(named)?;
         // All administrators share the file, so it names no certificate.
         let saved = Self::load(&context.free_name()).or_else(|_| Self::load(&context.name));
-        Ok(Self { tls: saved.ok().filter(Self::is_usable).and_then(|it| it.tls), ..context })
+        Ok(Self { tls: saved.ok().filter(Self::is_usable).and_then(|saved| saved.tls), ..context })
     }
 
     /// Returns the certificate that is saved for a cluster at these addresses.
@@ -115,12 +116,13 @@ impl Context {
     }
 
     fn has_any(&self, addresses: &str) -> bool {
-        addresses.split(',').any(|address| self.coordinator.split(',').any(|it| it == address))
+        addresses.split(',').any(|address| self.coordinator.split(',').any(|own| own == address))
     }
 
     /// Returns the first of NAME, NAME-2 and so on that is not another cluster's context.
     pub(super) fn free_name(&self) -> String {
-        let is_own = |name: &str| Self::load(name).is_ok_and(|it| it.has_any(&self.coordinator));
+        let is_own =
+            |name: &str| Self::load(name).is_ok_and(|saved| saved.has_any(&self.coordinator));
         let numbered = (2..u32::MAX).map(|number| format!("{}-{number}", self.name));
         let mut names = std::iter::once(self.name.clone()).chain(numbered);
         names.find(|name| !path_of(name).exists() || is_own(name)).unwrap_or_default()
@@ -141,13 +143,15 @@ impl Context {
 
     /// Returns this context with the name and the addresses that the coordinator reports.
     fn with_state(&self, state: &ClusterState) -> Self {
-        let catalog = state.shards.iter().find(|it| it.shard == CATALOG);
+        let catalog = state.shards.iter().find(|shard| shard.shard == CATALOG);
         let mut rows: Vec<_> =
-            state.instances.iter().filter(|it| it.row.shard == CATALOG).collect();
-        rows.sort_by_key(|it| catalog.is_none_or(|shard| shard.primary != it.row.instance));
+            state.instances.iter().filter(|instance| instance.row.shard == CATALOG).collect();
+        rows.sort_by_key(|instance| {
+            catalog.is_none_or(|shard| shard.primary != instance.row.instance)
+        });
 
-        let places: Vec<_> = rows.iter().map(|it| it.row.addresses.join(",")).collect();
-        let hosts = state.hosts.iter().map(|it| it.host.clone());
+        let places: Vec<_> = rows.iter().map(|instance| instance.row.addresses.join(",")).collect();
+        let hosts = state.hosts.iter().map(|member| member.host.clone());
         Self {
             name: state.name.clone(),
             coordinator: places.join(","),
@@ -158,13 +162,12 @@ impl Context {
 
     /// Keeps the saved context true when the standby moves, or hosts come and go.
     pub(super) fn refresh(&self, state: &ClusterState) {
-        // It is read again, because the options of this command must not be saved.
-        if let Some(name) = &self.saved_as
-            && let Ok(saved) = Self::load(name)
-            && let present = saved.with_state(state)
-            && (present.name == saved.name && !present.coordinator.is_empty())
-            && present != saved
-        {
+        // The context is read again, because the options of this command must not be saved.
+        let Some(name) = &self.saved_as else { return };
+        let Ok(saved) = Self::load(name) else { return };
+
+        let present = saved.with_state(state);
+        if present.name == saved.name && !present.coordinator.is_empty() && present != saved {
             // A context that is read-only still works as it is.
             drop(present.save(name));
         }
@@ -194,14 +197,19 @@ impl Context {
             let cause = format!("is neither a cluster file nor a saved context: {cause}");
             Error::path(name, cause, "see `outrigger context list`")
         })?;
-        let context = toml::from_str(&text)
-            .map_err(|it| Error::path(path, it.message(), "correct or remove this context"))?;
+        let context = toml::from_str(&text).map_err(|error| {
+            Error::path(path, error.message(), "correct or remove this context")
+        })?;
         Ok(Self { saved_as: Some(name.to_owned()), ..context })
     }
 
     /// Checks a context that nobody has asked for, and whose certificate must not fail a command.
     fn is_usable(&self) -> bool {
-        let Some(dir) = self.tls.as_ref().filter(|dir| !dir.exists()) else { return true };
+        let Some(dir) = &self.tls else { return true };
+        if dir.exists() {
+            return true;
+        }
+
         let name = self.saved_as.as_ref().unwrap_or(&self.name);
         let dir = dir.display();
         print_error(format_args!("warning: context {name} is ignored, because {dir} is gone"));
@@ -215,9 +223,13 @@ impl Context {
 
     /// Saves this as the current context, and returns a message about that.
     pub(super) fn make_current(self, name: &str) -> Result<String, Error> {
-        let old = Self::load(name).ok().filter(|old| old.coordinator != self.coordinator);
-        let old = old.map(|old| format!(", no longer {}", old.coordinator)).unwrap_or_default();
-        let done = format!("the current context is {name}: {}{old}", self.coordinator);
+        let mut done = format!("the current context is {name}: {}", self.coordinator);
+        if let Ok(old) = Self::load(name)
+            && old.coordinator != self.coordinator
+        {
+            done.push_str(&format!(", no longer {}", old.coordinator));
+        }
+
         self.save(name)?;
         write(&directory().join(CURRENT), name)?;
         Ok(match env::var("OUTRIGGER_CLUSTER").or(env::var("OUTRIGGER_COORDINATOR")) {
@@ -228,8 +240,11 @@ impl Context {
 }
 
 fn directory() -> PathBuf {
-    let named = env::var_os("XDG_CONFIG_HOME").filter(|it| !it.is_empty()).map(PathBuf::from);
-    named.unwrap_or_else(|| env::home_dir().unwrap_or("/".into()).join(".config")).join("outrigger")
+    let config_home = match env::var_os("XDG_CONFIG_HOME") {
+        Some(dir) if !dir.is_empty() => PathBuf::from(dir),
+        _ => env::home_dir().unwrap_or("/".into()).join(".config"),
+    };
+    config_home.join("outrigger")
 }
 
 fn path_of(name: &str) -> PathBuf {
@@ -249,8 +264,10 @@ fn write(path: &Path, text: &str) -> Result<(), Error> {
 }
 
 fn parse_name(name: &str) -> Result<String, &'static str> {
-    let is_valid = outrigger_net::peer_identity::is_valid_name(name);
-    is_valid.then(|| name.to_owned()).ok_or("use letters, digits, '.', '_' and '-'")
+    if !outrigger_net::peer_identity::is_valid_name(name) {
+        return Err("use letters, digits, '.', '_' and '-'");
+    }
+    Ok(name.to_owned())
 }
 
 #[derive(Debug, Args)]
@@ -286,9 +303,13 @@ impl Contexts {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let Self { verb, dry_run, client } = self;
         let (name, context) = match &verb {
-            Verb::List => return list().print(client.json).map(|()| Verdict::Good),
+            Verb::List => {
+                list().print(client.json)?;
+                return Ok(Verdict::Good);
+            }
             Verb::Save(Named { name }) => {
-                (name, client.address.with_state(&process::runtime()?.block_on(client.state())?))
+                let state = process::runtime()?.block_on(client.state())?;
+                (name, client.address.with_state(&state))
             }
             Verb::Use(Named { name }) | Verb::Delete(Named { name }) => {
                 (name, Context::load(name)?)
@@ -318,8 +339,12 @@ fn list() -> Page {
 
     let rows = files.iter().filter_map(|file| {
         let name = file.to_str()?.strip_suffix(".toml")?;
-        let addresses = Context::load(name).map_or_else(|it| it.to_string(), |it| it.coordinator);
-        Some(Row::new([name.into(), (current().as_deref() == Some(name)).into(), addresses.into()]))
+        let addresses = match Context::load(name) {
+            Ok(context) => context.coordinator,
+            Err(error) => error.to_string(),
+        };
+        let is_current = current().as_deref() == Some(name);
+        Some(Row::new([name.into(), is_current.into(), addresses.into()]))
     });
     Page::default().rows("contexts", "", COLUMNS, rows.collect()).clone()
 }

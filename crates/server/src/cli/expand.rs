@@ -54,10 +54,12 @@ impl Expand {
             return self.finish(ClusterSpec::default()).await;
         }
 
-        let mirroring = match (before.segments(Role::Mirror).is_empty(), self.spread) {
-            (true, false) => Mirroring::None,
-            (_, true) => Mirroring::Spread,
-            (false, false) => Mirroring::Group,
+        let mirroring = if self.spread {
+            Mirroring::Spread
+        } else if before.segments(Role::Mirror).is_empty() {
+            Mirroring::None
+        } else {
+            Mirroring::Group
         };
 
         let after = expand(&before, &fresh, mirroring).map_err(Error::refused)?;

@@ -85,6 +85,7 @@ impl Group {
         let runtime = process::runtime()?;
         let state = runtime.block_on(GroupState::read(&self.peers, caller.tls()))?;
         let plan = |steps: String| self.dry_run.stop_for("", &steps, self.json);
+
         let done = match self.verb {
             Verb::State => return print_state(&state, self.json),
             Verb::Init => {
@@ -121,10 +122,12 @@ impl Group {
                 format!("{address}: {}", runtime.block_on(state.force_primary(&address, limit))?)
             }
             Verb::AddNode { address, witness, read_replica } => {
-                let kind = match (witness, read_replica) {
-                    (true, _) => MemberKind::Witness,
-                    (_, true) => MemberKind::ReadReplica,
-                    _ => MemberKind::Replica,
+                let kind = if witness {
+                    MemberKind::Witness
+                } else if read_replica {
+                    MemberKind::ReadReplica
+                } else {
+                    MemberKind::Replica
                 };
 
                 plan(format!("add {address} to the group"))?;
@@ -137,6 +140,7 @@ impl Group {
                 format!("{address} was removed from the group")
             }
         };
+
         Page::default().remark("notes", done).print(self.json)?;
         Ok(Verdict::Good)
     }
@@ -148,9 +152,29 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
     for (address, report) in &state.nodes {
         let problem = problem(state, address, report);
         rows.push(row(state, address, report.as_ref().ok()).bad_if(problem.is_some()));
-        warnings.extend(problem.map(|problem| format!("{address} {problem}")));
+        if let Some(problem) = problem {
+            warnings.push(format!("{address} {problem}"));
+        }
+    }
+    warnings.extend(group_warnings(state));
+
+    let mut page = Page::default();
+    page.rows("nodes", "", COLUMNS, rows);
+    if let Some(group) = state.newest.group() {
+        page.remark("notes", format!("the id of this group is {group}"));
+        page.remark("notes", format!("its `min_in_sync` is {}", state.newest.min_in_sync));
+    }
+    for warning in &warnings {
+        page.remark("warnings", warning);
     }
 
+    page.print(json)?;
+    Ok(Verdict::good_if(warnings.is_empty()))
+}
+
+/// Returns what is wrong with the group as a whole: its majority, its primary and its copies.
+fn group_warnings(state: &GroupState) -> Vec<String> {
+    let mut warnings = Vec::new();
     let members = &state.newest.voters;
     let floor = state.newest.min_in_sync;
     let voting = state.reports().filter(|node| members.contains(&node.address)).count();
@@ -184,7 +208,8 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
     let copies = state.reports().filter(is_copy).count();
     if state.newest.is_forced {
         warnings.push(format!(
-            "the primary was forced, so writes need only one disk until {floor} replicas are in sync"
+            "the primary was forced, so writes need only one disk until {floor} replicas are \
+             in sync"
         ));
     } else if copies < floor {
         warnings.push(format!(
@@ -192,19 +217,7 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
         ));
     }
 
-    let mut page = Page::default();
-    page.rows("nodes", "", COLUMNS, rows);
-    if let Some(group) = state.newest.group() {
-        page.remark("notes", format!("the id of this group is {group}"));
-        page.remark("notes", format!("its `min_in_sync` is {floor}"));
-    }
-
-    for warning in &warnings {
-        page.remark("warnings", warning);
-    }
-
-    page.print(json)?;
-    Ok(Verdict::good_if(warnings.is_empty()))
+    warnings
 }
 
 /// Returns what is wrong with a node, and what to do.
@@ -213,6 +226,11 @@ fn problem(
     address: &String,
     report: &Result<NodeReport, String>,
 ) -> Option<String> {
+    let is_member = state.newest.members.contains(address);
+    let is_read_replica = state.newest.read_replicas.contains(address);
+    let is_voter = state.newest.voters.contains(address);
+    let is_out_of_sync = state.newest.replicas.get(address) == Some(&false);
+
     match report {
         Err(cause) if state.newest.group().is_none() => {
             Some(format!("does not answer: {cause}; a founding needs every peer, so start it"))
@@ -227,30 +245,23 @@ fn problem(
             node.group().unwrap_or_default()
         )),
         Ok(NodeReport { trouble: Some(cause), .. }) => Some(format!("needs attention: {cause}")),
-        Ok(node) if !state.newest.members.contains(address) && node.group().is_none() => {
+        Ok(node) if !is_member && node.group().is_none() => {
             Some(format!("is no member; add it with `outrigger group add-node {address}`"))
         }
         Ok(NodeReport { waiting: Some(reason), .. }) => Some(format!("is waiting: {reason}")),
-        Ok(_) if !state.newest.members.contains(address) => {
+        Ok(_) if !is_member => {
             Some("is no member; shut it down if it was removed, or else add it".to_owned())
         }
         Ok(node) if node.role == NodeRole::Starting => Some("is starting; wait for it".to_owned()),
-        Ok(_)
-            if state.newest.read_replicas.contains(address)
-                && state.newest.voters.contains(address) =>
-        {
-            Some(
-                "is half removed; finish that with `remove-node`, or undo it with `add-node`"
-                    .into(),
-            )
-        }
-        Ok(_)
-            if state.newest.replicas.get(address) == Some(&false)
-                && !state.newest.read_replicas.contains(address) =>
-        {
+        Ok(_) if is_read_replica && is_voter => Some(
+            "is half removed; finish that with `remove-node`, or undo it with `add-node`".into(),
+        ),
+        Ok(_) if is_out_of_sync && !is_read_replica => {
             Some("is not in sync, so it cannot take over; it catches up by itself".to_owned())
         }
-        Ok(node) => node.snapshot_refused.as_ref().map(|it| format!("recycles no log: {it}")),
+        Ok(node) => {
+            node.snapshot_refused.as_ref().map(|reason| format!("recycles no log: {reason}"))
+        }
     }
 }
 

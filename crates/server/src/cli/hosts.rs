@@ -29,9 +29,9 @@ pub(super) fn hosts_from_file(
 
 /// Returns those of these hosts that are not in the catalog.
 pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<tables::Host>) -> Vec<tables::Host> {
-    let known = |name: &str| state.hosts.iter().any(|at| at.host.name == name);
+    let known = |name: &str| state.hosts.iter().any(|member| member.host.name == name);
     // A file that only lists hosts must not make them run another program than the others.
-    let program = state.hosts.first().map(|at| at.host.program.clone()).unwrap_or_default();
+    let program = state.hosts.first().map(|member| member.host.program.clone()).unwrap_or_default();
     let new = hosts.into_iter().filter(|host| !known(&host.name));
     new.map(|host| tables::Host { program: program.clone(), ..host }).collect()
 }
@@ -59,13 +59,14 @@ pub(super) async fn is_same_cluster(
     state: &ClusterState,
     named: &[tables::Host],
 ) -> Result<bool, Error> {
-    let listed: Vec<_> = state.hosts.iter().flat_map(|at| &at.host.agent_addresses).collect();
+    let listed: Vec<_> =
+        state.hosts.iter().flat_map(|member| &member.host.agent_addresses).collect();
     let mut has_member = named.is_empty() || listed.is_empty();
     let mut asked = JoinSet::new();
     for host in named {
         // A copy may have one address of its original, so only the others say who it is.
         let mut addresses = host.agent_addresses.clone();
-        addresses.retain(|at| !listed.contains(&at));
+        addresses.retain(|address| !listed.contains(&address));
 
         if addresses.is_empty() {
             has_member = true;
@@ -81,18 +82,17 @@ pub(super) async fn is_same_cluster(
         });
     }
 
-    for answer in asked.join_all().await {
-        let reason = match answer {
-            (address, _, Some(reason)) => format!("at {address}, {reason}"),
-            (address, cluster, _) if ![state.cluster, ClusterId::default()].contains(&cluster) => {
-                format!("the agent at {address} belongs to cluster {cluster}")
-            }
-            (_, cluster, _) => {
-                has_member |= cluster == state.cluster;
-                continue;
-            }
-        };
-        return Err(other_cluster(client, state, &reason));
+    for (address, cluster, stays_out) in asked.join_all().await {
+        if let Some(reason) = stays_out {
+            return Err(other_cluster(client, state, &format!("at {address}, {reason}")));
+        }
+
+        if cluster == state.cluster {
+            has_member = true;
+        } else if cluster != ClusterId::default() {
+            let reason = format!("the agent at {address} belongs to cluster {cluster}");
+            return Err(other_cluster(client, state, &reason));
+        }
     }
 
     Ok(has_member)
@@ -114,7 +114,7 @@ pub(super) async fn check_file_is_of_cluster(
 ) -> Result<(), Error> {
     let Some(path) = path else { return Ok(()) };
     let mut hosts: Vec<_> = hosts_from_file(path)?.1.into_iter().map(|(_, row)| row).collect();
-    hosts.retain(|host| state.hosts.iter().any(|at| at.host.name == host.name));
+    hosts.retain(|host| state.hosts.iter().any(|member| member.host.name == host.name));
     check_same_cluster(client, state, &hosts).await
 }
 
@@ -159,7 +159,7 @@ pub(super) async fn check_data_dirs(
     new_hosts: &[tables::Host],
     rows: &[(Dbid, tables::Instance)],
 ) -> Result<(), Error> {
-    for host in state.hosts.iter().map(|at| &at.host).chain(new_hosts) {
+    for host in state.hosts.iter().map(|member| &member.host).chain(new_hosts) {
         let here = rows.iter().filter(|(_, row)| row.host == host.name);
         let dirs: Vec<_> = here.map(|(_, row)| (row.instance, row.data_dir.clone())).collect();
         if !dirs.is_empty() {
@@ -179,14 +179,10 @@ pub(super) async fn claim_agents(
     hosts: &[tables::Host],
 ) -> Result<(), Error> {
     if !hosts.is_empty() {
-        let known = state.hosts.iter().filter(|at| at.agent_connected).map(|at| &at.host);
-        super::network_check::check(
-            &client.cluster,
-            &known.chain(hosts).cloned().collect::<Vec<_>>(),
-            &[],
-            client.timeouts.stall(),
-        )
-        .await?;
+        let known =
+            state.hosts.iter().filter(|member| member.agent_connected).map(|member| &member.host);
+        let all: Vec<_> = known.chain(hosts).cloned().collect();
+        super::network_check::check(&client.cluster, &all, &[], client.timeouts.stall()).await?;
     }
 
     for host in hosts {

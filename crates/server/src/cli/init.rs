@@ -87,9 +87,12 @@ impl Init {
     pub(super) fn run(self, request: Option<RestoreRequest>) -> Result<Verdict, Error> {
         let (config, layout) = plan_cluster(&self.file)?;
         let mut context = Context::from_file(&self.file)?;
-        context.tls = self.tls.or_else(|| request.as_ref().and_then(|_| context.saved_tls()));
-
+        context.tls = self.tls;
+        if context.tls.is_none() && request.is_some() {
+            context.tls = context.saved_tls();
+        }
         let caller = Caller::load(context.tls.as_deref())?;
+
         let follow = config.follow().map(|from| RestoreRequest {
             from,
             to: Target::Latest,
@@ -195,19 +198,20 @@ const fn role(placed: &PlacedInstance) -> &'static str {
 fn notes(layout: &Layout) -> Vec<String> {
     let voters = layout.hosts.len();
     let has_standby = layout.replica(CATALOG, Role::Mirror).is_some();
-    let few = (has_standby && voters < MIN_VOTERS).then(|| {
-        format!(
+
+    let mut notes = Vec::new();
+    if !has_standby {
+        let note =
+            "there is no standby: while the coordinator's host is down, no primary fails over";
+        notes.push(note.to_owned());
+    } else if voters < MIN_VOTERS {
+        notes.push(format!(
             "{voters} hosts are voters for the coordinator: with fewer than {MIN_VOTERS}, \
              activating the standby needs --force; to add a voter without data, add a host with \
              segments = false"
-        )
-    });
-
-    let alone = (!has_standby).then(|| {
-        "there is no standby: while the coordinator's host is down, no primary fails over"
-            .to_owned()
-    });
-    few.into_iter().chain(alone).collect()
+        ));
+    }
+    notes
 }
 
 fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
@@ -233,7 +237,8 @@ fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
     page.rows("instances", "", INSTANCES, instances.collect()).line("");
 
     let row = |hosts: String, effect: String| Row::new([hosts.into(), effect.into()]);
-    let losses = impact.host_losses.iter().map(|it| row(it.host.clone(), takeover_summary(it)));
+    let losses =
+        impact.host_losses.iter().map(|loss| row(loss.host.clone(), takeover_summary(loss)));
     page.rows("losses", "", LOSSES, losses.collect());
     page.line(format!("most acting primaries on a host: {}\n", impact.most_acting_primaries));
 
@@ -259,10 +264,13 @@ fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
 }
 
 fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Result<(), Error> {
-    let ends = plan.shards.iter().map(|it| {
-        let shard = Cell::Signed(it.shard.into());
-        let end = Cell::Lsn(Lsn(it.end.lsn));
-        Row::new([shard, end, it.end.epoch.to_string().into(), it.bytes().into()])
+    let ends = plan.shards.iter().map(|shard| {
+        Row::new([
+            Cell::Signed(shard.shard.into()),
+            Cell::Lsn(Lsn(shard.end.lsn)),
+            shard.end.epoch.to_string().into(),
+            shard.bytes().into(),
+        ])
     });
 
     let mut page = Page::default();
@@ -323,15 +331,19 @@ fn shard_list(shards: &[ShardId]) -> String {
 fn as_json(name: &str, layout: &Layout, impact: &FailureImpact) -> Value {
     let losses = impact.host_losses.iter().map(|loss| {
         let load = loss.load.iter();
-        let load =
-            load.map(|it| json!({ "host": it.host, "before": it.before, "after": it.after }));
+        let load = load
+            .map(|load| json!({ "host": load.host, "before": load.before, "after": load.after }));
         json!({ "lost": loss.host, "acting_primaries": Value::from_iter(load) })
     });
 
-    let alone =
-        impact.fatal_hosts.iter().map(|it| json!({ "hosts": [it.hosts], "contents": it.shards }));
-    let pairs =
-        impact.fatal_pairs.iter().map(|it| json!({ "hosts": it.hosts, "contents": it.shards }));
+    let alone = impact
+        .fatal_hosts
+        .iter()
+        .map(|loss| json!({ "hosts": [loss.hosts], "contents": loss.shards }));
+    let pairs = impact
+        .fatal_pairs
+        .iter()
+        .map(|loss| json!({ "hosts": loss.hosts, "contents": loss.shards }));
     json!({
         "cluster": name,
         "mirroring": layout.mirroring.to_string(),

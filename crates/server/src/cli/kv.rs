@@ -29,7 +29,8 @@ pub(super) struct Kv {
     #[arg(long, global = true, requires = "shard")]
     direct: bool,
     /// Content to ask directly
-    #[arg(long = "content", value_name = "N", global = true, requires = "direct", value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long = "content", value_name = "N", global = true, requires = "direct")]
+    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
     shard: Option<i32>,
     /// Addresses of the content's instances; without them the coordinator is asked for the primary
     #[arg(
@@ -100,7 +101,8 @@ enum Verb {
         key: String,
         /// Rows that may wait for their commits at the same time; those of one content are
         /// committed together
-        #[arg(long, value_name = "N", default_value_t = 16384, value_parser = clap::value_parser!(u32).range(1..=65536))]
+        #[arg(long, value_name = "N", default_value_t = 16384)]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=65536))]
         in_flight: u32,
         /// Leave malformed lines out and report them
         #[arg(long)]
@@ -141,8 +143,10 @@ impl From<SyncArg> for SyncLevel {
 }
 
 fn parse_rate(text: &str) -> Result<f64, String> {
-    let found: Option<f64> = text.parse().ok();
-    found.filter(|found| (0.001..=1e9).contains(found)).ok_or_else(|| "0.001 to 1e9".to_owned())
+    match text.parse() {
+        Ok(rate) if (0.001..=1e9).contains(&rate) => Ok(rate),
+        _ => Err("0.001 to 1e9".to_owned()),
+    }
 }
 
 impl Kv {
@@ -187,7 +191,9 @@ impl Kv {
                     _ = signals.next() => Err(Error::Interrupted {
                         left: "the write is in doubt: read the row, or write it again".to_owned(),
                     }),
-                    written = client.write_with_level(sync.into(), vec![change]) => written.map_err(client_error),
+                    written = client.write_with_level(sync.into(), vec![change]) => {
+                        written.map_err(client_error)
+                    }
                 }
             })?;
 
@@ -232,7 +238,8 @@ impl Kv {
                     u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
                 match read(Request::Read { key: key.clone(), consistency, timeout_millis })? {
                     Answer::Value(Some(value)) if json => {
-                        print_json(&export::to_json(&key, &value)).map(|()| Verdict::Good)
+                        print_json(&export::to_json(&key, &value))?;
+                        Ok(Verdict::Good)
                     }
                     Answer::Value(Some(value)) => {
                         print_bytes(&[&value, &b"\n"[..]].concat())?;

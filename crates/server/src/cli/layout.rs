@@ -41,7 +41,7 @@ pub(super) fn existing_layout(state: &ClusterState) -> Layout {
     let mut hosts: Vec<HostSpec> = state
         .hosts
         .iter()
-        .map(|at| host(&at.host, first.contains_key(at.host.name.as_str())))
+        .map(|member| host(&member.host, first.contains_key(member.host.name.as_str())))
         .collect();
 
     hosts.sort_by_key(|host| match first.get(host.name.as_str()) {
@@ -94,8 +94,8 @@ fn instances(state: &ClusterState) -> Vec<PlacedInstance> {
             None => replica.prefers_primary(),
         };
         let mut add = |replica: Option<&ReplicaEntry<'_>>, role| {
-            if let Some((replica, dbid)) =
-                replica.and_then(|replica| Some((replica, replica.dbid()?)))
+            if let Some(replica) = replica
+                && let Some(dbid) = replica.dbid()
             {
                 placed.push(PlacedInstance {
                     dbid,
@@ -132,7 +132,10 @@ fn primaries_by_host(state: &ClusterState) -> BTreeMap<&str, Vec<(ShardId, &str)
     for row in rows.filter(|row| row.shard != CATALOG && row.preferred_role == Role::Primary) {
         slots.entry(&row.host).or_default().push((row.shard, row.data_dir.as_str()));
     }
-    slots.values_mut().for_each(|slots| slots.sort_unstable());
+
+    for of_host in slots.values_mut() {
+        of_host.sort_unstable();
+    }
     slots
 }
 
@@ -165,6 +168,7 @@ fn directories(state: &ClusterState, slots_per_host: usize) -> Directories {
     let (name, slots) = fullest.map_or(("", &[][..]), |(name, slots)| (name, &slots[..]));
     let primaries: Vec<_> =
         slots.iter().map(|(_, dir)| with_host_placeholder(directory_of(dir), name)).collect();
+
     let rows = state.instances.iter().map(|instance| &instance.row);
     let first_mirror =
         rows.clone().find(|row| row.shard != CATALOG && row.preferred_role == Role::Mirror);
@@ -181,13 +185,13 @@ fn directories(state: &ClusterState, slots_per_host: usize) -> Directories {
         mirrors.truncate(1);
     }
 
-    let one = |mut directories: Vec<String>| {
+    let collapse_equal = |mut directories: Vec<String>| {
         if directories.windows(2).all(|pair| pair[0] == pair[1]) {
             directories.truncate(1);
         }
         directories
     };
-    Directories { primaries: one(primaries), mirrors: one(mirrors) }
+    Directories { primaries: collapse_equal(primaries), mirrors: collapse_equal(mirrors) }
 }
 
 fn directory_of(dir: &str) -> &str {

@@ -98,8 +98,8 @@ impl Start {
             Err(_) => start_coordinators(client, &hosts).await?,
         }
 
-        let mut report =
-            Follow::default().follow(client, submit_start(client, &hosts).await?).await?;
+        let operation = submit_start(client, &hosts).await?;
+        let mut report = Follow::default().follow(client, operation).await?;
         if report.operation.outcome == Some(Outcome::Failed) {
             return Err(Error::refused(report.operation.failures.join("; ")));
         }
@@ -119,7 +119,8 @@ async fn coordinators_on(client: &AdminClient, host: &Host) -> Result<Vec<Instan
     let AgentResponse::Status { mut instances, .. } = answer else {
         return Err(Error::refused(format!("the agent of {} sent no status", host.name)));
     };
-    instances.retain(|it| it.shard == CATALOG && it.process != ProcessState::Removed);
+    instances
+        .retain(|instance| instance.shard == CATALOG && instance.process != ProcessState::Removed);
     Ok(instances)
 }
 
@@ -138,7 +139,11 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
     for host in hosts {
         let started = async {
             let found = coordinators_on(client, host).await?;
-            for dbid in found.iter().filter(|it| !runs(&it.process)).map(|it| it.dbid) {
+            for dbid in found
+                .iter()
+                .filter(|instance| !runs(&instance.process))
+                .map(|instance| instance.dbid)
+            {
                 ask_host(client, host, &AgentRequest::SetRunning { dbid, up: true }).await?;
             }
             Ok::<_, Error>(found.len())
@@ -238,31 +243,40 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
         }
     }
 
-    let hosts = before.hosts.iter().map(|at| at.host.clone()).collect();
+    let hosts = before.hosts.iter().map(|member| member.host.clone()).collect();
     let survey = HostSurvey::ask_within(&client.cluster, hosts, client.timeouts.response()).await;
-    let lacks = survey.unarchived().into_iter().chain(verification_warning(&report));
-    let lacks = lacks.map(|lack| format!("{lack}; see `state -e` after `outrigger start`"));
-    let left = instances_left(&before, &survey).into_iter().map(|name| {
-        format!("{name} may still run without an agent; start its agent, and end that with SIGTERM")
-    });
-    client.print_outcome("the cluster is stopped", &Vec::from_iter(left.chain(lacks)))
+
+    let mut warnings = Vec::new();
+    for name in instances_left(&before, &survey) {
+        warnings.push(format!(
+            "{name} may still run without an agent; start its agent, and end that with SIGTERM"
+        ));
+    }
+    for lack in survey.unarchived().into_iter().chain(verification_warning(&report)) {
+        warnings.push(format!("{lack}; see `state -e` after `outrigger start`"));
+    }
+    client.print_outcome("the cluster is stopped", &warnings)
 }
 
 /// Waits until no coordinator answers, and no agent that can be reached runs one. Returns whether
 /// the coordinator's agent has confirmed an orderly exit.
 async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
-    let acting = state.shards.iter().find(|it| it.shard == CATALOG).map(|it| it.primary);
-    let remains = |it: &InstanceStatus| {
-        runs(&it.process) || (Some(it.instance) == acting && it.process != ProcessState::Stopped)
+    let acting =
+        state.shards.iter().find(|shard| shard.shard == CATALOG).map(|shard| shard.primary);
+    let remains = |instance: &InstanceStatus| {
+        runs(&instance.process)
+            || (Some(instance.instance) == acting && instance.process != ProcessState::Stopped)
     };
-    let rows = state.instances.iter().map(|it| &it.row).filter(|row| row.shard == CATALOG);
-    let hosts = state.hosts.iter().filter(|it| it.agent_connected).map(|it| &it.host);
+    let rows =
+        state.instances.iter().map(|instance| &instance.row).filter(|row| row.shard == CATALOG);
+    let hosts =
+        state.hosts.iter().filter(|member| member.agent_connected).map(|member| &member.host);
 
     let mut is_confirmed = false;
     for host in hosts.filter(|host| rows.clone().any(|row| row.host == host.name)) {
         while let Ok(found) = coordinators_on(client, host).await {
             if !found.iter().any(remains) {
-                is_confirmed |= found.iter().any(|it| Some(it.instance) == acting);
+                is_confirmed |= found.iter().any(|instance| Some(instance.instance) == acting);
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -278,11 +292,12 @@ async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
 /// Returns the segments and the standby that answered `before`, unless they are reported stopped.
 fn instances_left(before: &ClusterState, survey: &HostSurvey) -> Vec<String> {
     let pairs = pairs(before);
-    let replicas = pairs.iter().flat_map(|pair| &pair.replicas).filter(|at| at.is_alive());
-    let replicas = replicas.filter(|at| at.shard != CATALOG || !at.is_primary());
-    let stopped = survey.instances().filter(|it| !runs(&it.process));
-    let stopped = Vec::from_iter(stopped.map(|it| it.spec.instance));
-    replicas.filter(|at| !stopped.contains(&at.id())).map(ReplicaEntry::label).collect()
+    let replicas =
+        pairs.iter().flat_map(|pair| &pair.replicas).filter(|replica| replica.is_alive());
+    let replicas = replicas.filter(|replica| replica.shard != CATALOG || !replica.is_primary());
+    let stopped = survey.instances().filter(|instance| !runs(&instance.process));
+    let stopped = Vec::from_iter(stopped.map(|instance| instance.spec.instance));
+    replicas.filter(|replica| !stopped.contains(&replica.id())).map(ReplicaEntry::label).collect()
 }
 
 impl Restart {
@@ -296,11 +311,8 @@ impl Restart {
         let Some(name) = name.or(self.host.as_ref().map(|host| format!("host {host}"))) else {
             plan.line("plan: stop everything cleanly and start it again");
             self.confirm.plan(&plan, client, "Restart?").await?;
-            return self
-                .follow
-                .run(client, Task::Restart)
-                .await?
-                .print(client, "the cluster is up");
+            let report = self.follow.run(client, Task::Restart).await?;
+            return report.print(client, "the cluster is up");
         };
 
         let mut selected = Vec::new();

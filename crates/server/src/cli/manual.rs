@@ -52,7 +52,8 @@ impl Completions {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut Arguments::command(), "outrigger", &mut script);
-        print_bytes(&script).map(|()| Verdict::Good)
+        print_bytes(&script)?;
+        Ok(Verdict::Good)
     }
 }
 

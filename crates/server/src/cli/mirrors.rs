@@ -139,8 +139,7 @@ struct MoveRequest {
 
 fn parse(text: &str) -> Result<Vec<MoveRequest>, (usize, String)> {
     let mut lines: Vec<MoveRequest> = Vec::new();
-    for (at, line) in text.lines().enumerate() {
-        let number = at + 1;
+    for (number, line) in (1..).zip(text.lines()) {
         let line = line.split('#').next().unwrap_or_default().trim();
         if line.is_empty() {
             continue;
@@ -192,13 +191,14 @@ impl MoveMirrors {
         let text = std::fs::read_to_string(path)
             .map_err(|cause| Error::file("cannot be read", path, cause))?;
         let lines = parse(&text).map_err(|(line, cause)| wrong(line, cause))?;
+
         let state = client.state().await?;
         let layout = existing_layout(&state);
 
         let mut planned = Vec::new();
         for line in &lines {
             match resolve_move(&state, &layout, line).map_err(|cause| wrong(line.number, cause))? {
-                Some(one) => planned.push(one),
+                Some(planned_move) => planned.push(planned_move),
                 None => print_error(format_args!(
                     "warning: {}: line {}: the mirror of content {} is already there",
                     path.display(),
@@ -213,18 +213,18 @@ impl MoveMirrors {
             return Ok(Verdict::Good);
         }
 
-        let fresh = planned.iter().filter(|one| one.replacement.is_none());
+        let fresh = planned.iter().filter(|mirror| mirror.replacement.is_none());
         let moves: Vec<_> =
-            fresh.map(|one| MirrorMove { dbid: one.old, to: one.to.clone() }).collect();
+            fresh.map(|mirror| MirrorMove { dbid: mirror.old, to: mirror.to.clone() }).collect();
         move_mirrors(&layout, &moves).map_err(Error::refused)?;
 
         let mut rows = Vec::new();
         let mut changes = ReplicaPlan::default();
-        for one in &planned {
-            let row = new_row(one.shard, one.preferred, &one.to, &layout)?;
-            let new = one.replacement.unwrap_or(row.instance);
-            changes.replaced.push(Replacement { old: one.old_instance, new });
-            match one.replacement {
+        for mirror in &planned {
+            let row = new_row(mirror.shard, mirror.preferred, &mirror.to, &layout)?;
+            let new = mirror.replacement.unwrap_or(row.instance);
+            changes.replaced.push(Replacement { old: mirror.old_instance, new });
+            match mirror.replacement {
                 Some(_) => changes.recovered.push((new, RecoverMode::Auto)),
                 None => rows.push(row),
             }
@@ -232,10 +232,11 @@ impl MoveMirrors {
 
         let rows = with_dbids(&state, rows);
         check_data_dirs(client, &state, &[], &rows).await?;
+
         let mut plan = Page::default();
         plan.rows("moves", "", MOVES, planned.iter().map(move_row).collect());
         plan.line("each old mirror is deleted once its new one is in sync");
-        warn_of_lost_commits(&mut plan, &state, planned.iter().map(|one| one.old));
+        warn_of_lost_commits(&mut plan, &state, planned.iter().map(|mirror| mirror.old));
         self.confirm.plan(&plan, client, "Move these mirrors?").await?;
 
         let undo_file = write_undo_file(path, &planned)?;
@@ -277,6 +278,7 @@ fn resolve_move(
     };
     let there = mirrors.iter().find(|replica| is_there(place_of(replica)));
     let old = mirrors.iter().find(|replica| !is_there(place_of(replica)));
+
     let Some((old, dbid)) = old.and_then(|replica| Some((replica, replica.dbid()?))) else {
         return match there {
             Some(_) => Ok(None),
@@ -307,23 +309,23 @@ fn other_network(layout: &Layout, pair: &Pair<'_>, addresses: &[String]) -> Stri
     addresses.iter().cycle().nth(index % addresses.len().max(1)).cloned().unwrap_or_default()
 }
 
-fn move_row(one: &PlannedMove) -> Row {
+fn move_row(mirror: &PlannedMove) -> Row {
     Row::new([
-        Cell::Signed(i64::from(one.shard.0)),
-        one.from.host.as_str().into(),
-        u64::from(one.from.port).into(),
-        one.from.data_dir.as_str().into(),
-        one.to.host.as_str().into(),
-        u64::from(one.to.port).into(),
-        one.to.data_dir.as_str().into(),
+        Cell::Signed(i64::from(mirror.shard.0)),
+        mirror.from.host.as_str().into(),
+        u64::from(mirror.from.port).into(),
+        mirror.from.data_dir.as_str().into(),
+        mirror.to.host.as_str().into(),
+        u64::from(mirror.to.port).into(),
+        mirror.to.data_dir.as_str().into(),
     ])
 }
 
 /// Returns the lines of the file that undoes these moves.
 fn undo_lines(planned: &[PlannedMove]) -> String {
-    let line = |one: &PlannedMove| {
-        let from = &one.from;
-        format!("{}|{}|{}|{}\n", one.shard, from.host, from.port, from.data_dir)
+    let line = |mirror: &PlannedMove| {
+        let from = &mirror.from;
+        format!("{}|{}|{}|{}\n", mirror.shard, from.host, from.port, from.data_dir)
     };
     planned.iter().map(line).collect()
 }

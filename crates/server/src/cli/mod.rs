@@ -214,14 +214,22 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Restart(restart) => block_on(restart.run()),
         Verb::Switchover(switchover) => block_on(switchover.run()),
         Verb::Version(version) => block_on(version.run()),
-        Verb::Mirrors(Mirrors::Add(it)) | Verb::AddMirrors(it) => block_on(it.run()),
-        Verb::Mirrors(Mirrors::Move(it)) | Verb::MoveMirrors(it) => block_on(it.run()),
+        Verb::Mirrors(Mirrors::Add(command)) | Verb::AddMirrors(command) => block_on(command.run()),
+        Verb::Mirrors(Mirrors::Move(command)) | Verb::MoveMirrors(command) => {
+            block_on(command.run())
+        }
         Verb::Expand(expand) => block_on(expand.run()),
         Verb::RemoveHost(remove) => block_on(remove.run()),
         Verb::Votes(votes) => block_on(votes.run()),
-        Verb::Standby(Standby::Init(it)) | Verb::InitStandby(it) => block_on(it.run()),
-        Verb::Standby(Standby::Remove(it)) | Verb::RemoveStandby(it) => block_on(it.run()),
-        Verb::Standby(Standby::Activate(it)) | Verb::ActivateStandby(it) => block_on(it.run()),
+        Verb::Standby(Standby::Init(command)) | Verb::InitStandby(command) => {
+            block_on(command.run())
+        }
+        Verb::Standby(Standby::Remove(command)) | Verb::RemoveStandby(command) => {
+            block_on(command.run())
+        }
+        Verb::Standby(Standby::Activate(command)) | Verb::ActivateStandby(command) => {
+            block_on(command.run())
+        }
         Verb::RebuildCatalog(rebuild) => block_on(rebuild.run()),
         Verb::Operations(operations) => block_on(operations.run()),
         Verb::State(state) => block_on(state.run()),

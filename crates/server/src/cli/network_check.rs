@@ -75,7 +75,7 @@ fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Op
     let name = &host.name;
     let viewer = &other.name;
     let of = |view: &NetworkView| {
-        let found = view.addresses.iter().filter(|at| host.addresses.contains(&at.name));
+        let found = view.addresses.iter().filter(|address| host.addresses.contains(&address.name));
         found.cloned().collect::<Vec<_>>()
     };
     let own = of(own);
@@ -89,22 +89,26 @@ fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Op
 
     // With several addresses, instances listen on all that their host has.
     let [address] = host.addresses.as_slice() else { return None };
-    let mut local = own.iter().filter(|at| at.is_local);
+    let mut local = own.iter().filter(|address| address.is_local);
     let Some(listens) = local.clone().next() else {
         let ip = own.first()?.ip;
         return Some(format!(
-            "{ip} is no address of {name}; correct `addresses = [\"{address}\"]` in the cluster file"
+            "{ip} is no address of {name}; correct `addresses = [\"{address}\"]` in the \
+             cluster file"
         ));
     };
 
+    if local.any(|own| seen.iter().any(|seen| seen.ip == own.ip)) {
+        return None;
+    }
+
     let ip = listens.ip;
-    let expected = seen.iter().find(|at| at.ip.is_ipv4() == ip.is_ipv4()).unwrap_or(expected).ip;
-    (!local.any(|at| seen.iter().any(|seen| seen.ip == at.ip))).then(|| {
-        format!(
-            "{address} is {ip} on {name} itself, but {expected} on {viewer}; in /etc/hosts of \
-             {name}, change the line `{ip} {address}` to `{expected} {address}`, or correct {viewer}"
-        )
-    })
+    let expected =
+        seen.iter().find(|address| address.ip.is_ipv4() == ip.is_ipv4()).unwrap_or(expected).ip;
+    Some(format!(
+        "{address} is {ip} on {name} itself, but {expected} on {viewer}; in /etc/hosts of \
+         {name}, change the line `{ip} {address}` to `{expected} {address}`, or correct {viewer}"
+    ))
 }
 
 #[cfg(test)]

@@ -283,8 +283,11 @@ fn grid(columns: &[Label], rows: &[Row], colours: Colours) -> String {
     grid.set_header(columns.iter().map(|(title, _)| *title));
 
     for row in rows {
-        let bad = row.bad.then(|| BAD_ROW_MARK.to_owned());
-        grid.add_row(row.cells.iter().map(Cell::text).chain(bad));
+        let mut cells: Vec<_> = row.cells.iter().map(Cell::text).collect();
+        if row.bad {
+            cells.push(BAD_ROW_MARK.to_owned());
+        }
+        grid.add_row(cells);
     }
 
     let lines = grid.lines().map(|line| format!("  {}", line.trim_end()));

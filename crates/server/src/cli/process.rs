@@ -43,10 +43,15 @@ impl Agent {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config: AgentConfig = config::read(&self.config)?;
         super::data_owner::become_owner(&config.data_dir)?;
-        self.die_with.map_or(Ok(()), daemon::signals::die_with)?;
+        if let Some(parent) = self.die_with {
+            daemon::signals::die_with(parent)?;
+        }
+
         output::log_to_stderr(&config.log)?;
         pages::serve(&page_options(&config));
-        verdict(daemon::agent::run(&config, self.die_with.is_some(), announce)?, SHUT_DOWN)
+
+        let stop = daemon::agent::run(&config, self.die_with.is_some(), announce)?;
+        verdict(stop, SHUT_DOWN)
     }
 }
 
@@ -54,7 +59,8 @@ impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
         let config = self.begin(true)?;
         let router = outrigger_kv::start_router;
-        verdict(daemon::coordinator::run(&config, self.start_mode(), router, announce)?, SHUT_DOWN)
+        let stop = daemon::coordinator::run(&config, self.start_mode(), router, announce)?;
+        verdict(stop, SHUT_DOWN)
     }
 
     pub(super) fn instance(self) -> Result<Verdict, Error> {
@@ -95,7 +101,9 @@ impl Process {
     }
 
     fn prepare(&self, log: &str) -> Result<(), Error> {
-        self.die_with.map_or(Ok(()), daemon::signals::die_with)?;
+        if let Some(parent) = self.die_with {
+            daemon::signals::die_with(parent)?;
+        }
         output::log_to_stderr(log)
     }
 }

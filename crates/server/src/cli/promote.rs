@@ -74,8 +74,10 @@ impl Promote {
             }
             Answer::Promoted { primary, epoch, .. } => {
                 let state = self.client.state().await.ok();
-                let row =
-                    state.iter().flat_map(|it| &it.instances).find(|it| it.row.instance == primary);
+                let row = state
+                    .iter()
+                    .flat_map(|state| &state.instances)
+                    .find(|instance| instance.row.instance == primary);
                 let primary = row.map_or_else(|| primary.to_string(), InstanceState::label);
                 let epoch = epoch.number;
                 print_line(format_args!(

@@ -63,6 +63,7 @@ pub(super) async fn readdress(
     let CatalogBackup { rows: old, voters } =
         backup.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?;
     let new = readdressed(&old, &hosts).map_err(denied)?;
+
     let found = agents.len();
     let all = old.hosts.len();
     if found * 2 <= all || (machines == Machines::Copied && found < all) {
@@ -171,7 +172,7 @@ async fn is_recorded(client: &AdminClient, new: &CatalogState) -> bool {
     let in_use = addresses_in_use(new);
     client.state().await.is_ok_and(|state| {
         let replicas = state.shards.iter().flat_map(|shard| &shard.replicas);
-        replicas.flat_map(|replica| &replica.addresses).all(|at| in_use.contains(at))
+        replicas.flat_map(|replica| &replica.addresses).all(|address| in_use.contains(address))
     })
 }
 
@@ -200,8 +201,10 @@ async fn check_moved(
         neighbours.extend(report?.neighbours);
     }
 
-    neighbours.retain(|it| agents.iter().all(|own| own.machine.incarnation != it.incarnation));
-    match neighbours.into_iter().map(|it| it.address).min() {
+    neighbours.retain(|neighbour| {
+        agents.iter().all(|own| own.machine.incarnation != neighbour.incarnation)
+    });
+    match neighbours.into_iter().map(|neighbour| neighbour.address).min() {
         Some(address) => Err(still_answers(&address)),
         None => Ok(cluster),
     }
@@ -217,7 +220,8 @@ async fn check_instances_gone(
 ) -> Result<(), Error> {
     let in_use = addresses_in_use(new);
     let probe = |row: &Instance| {
-        let addresses = row.addresses.iter().filter(|at| !in_use.contains(*at)).cloned().collect();
+        let addresses =
+            row.addresses.iter().filter(|address| !in_use.contains(*address)).cloned().collect();
         let shard = row.shard;
         let instance = row.instance;
         let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
@@ -228,7 +232,11 @@ async fn check_instances_gone(
         }
     };
     let probes: JoinSet<_> = old.instances.values().map(probe).collect();
-    probes.join_all().await.into_iter().flatten().min().map_or(Ok(()), |at| Err(still_answers(&at)))
+
+    match probes.join_all().await.into_iter().flatten().min() {
+        Some(address) => Err(still_answers(&address)),
+        None => Ok(()),
+    }
 }
 
 fn still_answers(address: &str) -> Error {
@@ -267,12 +275,18 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
         }
     }
 
-    renamed.map_or_else(|| Ok(ClusterId(outrigger_node::data_dir::random()?)), Ok)
+    match renamed {
+        Some(cluster) => Ok(cluster),
+        None => Ok(ClusterId(outrigger_node::data_dir::random()?)),
+    }
 }
 
 /// Returns the specification of a stopped coordinator or standby with its new addresses.
 fn moved(dbid: Dbid, spec: &InstanceSpec, new: &CatalogState) -> Option<(Dbid, InstanceSpec)> {
-    let (_, row) = new.row_of(spec.instance).filter(|(_, row)| row.shard == CATALOG)?;
+    let (_, row) = new.row_of(spec.instance)?;
+    if row.shard != CATALOG || row.desired_state == DesiredState::Removed {
+        return None;
+    }
 
     // The coordinator finds out which of the agents vote.
     let agents = new.hosts.values().map(|host| host.agent_addresses.clone());
@@ -283,7 +297,7 @@ fn moved(dbid: Dbid, spec: &InstanceSpec, new: &CatalogState) -> Option<(Dbid, I
         desired_state: DesiredState::Down,
         ..spec.clone()
     };
-    (row.desired_state != DesiredState::Removed).then_some((dbid, spec))
+    Some((dbid, spec))
 }
 
 fn coordinators(state: &CatalogState) -> Vec<String> {
@@ -411,10 +425,11 @@ impl HostAgent {
             specs,
             catalog_backup: Bytes::new(),
         };
-        self.ask(client, &request).await.map(drop)
+        self.ask(client, &request).await?;
+        Ok(())
     }
 
-    /// Stops these instances, and waits for their end.
+    /// Stops these instances, and waits until they have exited.
     async fn stop(
         &self,
         client: &AdminClient,
@@ -422,17 +437,20 @@ impl HostAgent {
     ) -> Result<(), Error> {
         let mut specs = self.specs.clone();
         specs.retain(|(_, spec)| is_meant(spec) && spec.desired_state != DesiredState::Removed);
-        specs.iter_mut().for_each(|(_, spec)| spec.desired_state = DesiredState::Down);
+        for (_, spec) in &mut specs {
+            spec.desired_state = DesiredState::Down;
+        }
         self.send(client, specs.clone()).await?;
 
         let request = AgentRequest::Watch { known_generation: 0 };
         let started = Instant::now();
-        while let AgentResponse::Status { instances, .. } = self.ask(client, &request).await?
-            && let Some(left) = instances.iter().find(|seen| {
-                matches!(seen.process, ProcessState::Running { .. })
-                    && specs.iter().any(|(dbid, _)| *dbid == seen.dbid)
-            })
-        {
+        while let AgentResponse::Status { instances, .. } = self.ask(client, &request).await? {
+            let running = instances.iter().find(|instance| {
+                matches!(instance.process, ProcessState::Running { .. })
+                    && specs.iter().any(|(dbid, _)| *dbid == instance.dbid)
+            });
+            let Some(left) = running else { break };
+
             if started.elapsed() >= client.timeouts.stall() {
                 let dbid = left.dbid;
                 let host = &self.host.name;

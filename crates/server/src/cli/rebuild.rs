@@ -69,9 +69,12 @@ impl Rebuild {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config = InstanceConfig::read(&self.config)?;
         // A directory that was lost belongs to the owner of its parent.
-        let existing = config.data_dir.ancestors().take(2).find(|dir| dir.exists());
-        existing.map_or(Ok(()), super::data_owner::become_owner)?;
-        self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+        if let Some(existing) = config.data_dir.ancestors().take(2).find(|dir| dir.exists()) {
+            super::data_owner::become_owner(existing)?;
+        }
+        if let Some(parent) = self.die_with {
+            outrigger_cluster::daemon::signals::die_with(parent)?;
+        }
         output::log_to_stderr(&config.agent.log)?;
 
         let dir = &config.data_dir;

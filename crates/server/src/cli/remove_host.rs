@@ -36,5 +36,5 @@ impl RemoveHost {
 }
 
 fn are_voters_hosts(state: &ClusterState) -> bool {
-    state.votes.iter().all(|vote| state.hosts.iter().any(|at| at.host.name == vote.host))
+    state.votes.iter().all(|vote| state.hosts.iter().any(|member| member.host.name == vote.host))
 }

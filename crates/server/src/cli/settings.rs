@@ -36,7 +36,9 @@ fn parse_assignment(text: &str) -> Result<(String, u64), String> {
 impl Settings {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let requests = self.set.into_iter().map(|(key, value)| Request::Set { key, value });
-        self.dry_run.stop(&self.client, requests.clone().filter_map(|it| it.change())).await?;
+        self.dry_run
+            .stop(&self.client, requests.clone().filter_map(|request| request.change()))
+            .await?;
         for request in requests {
             self.client.execute(&request).await?;
         }
@@ -50,7 +52,10 @@ impl Settings {
 fn page(state: &ClusterState) -> Page {
     let cell = |setting: &Setting, number| {
         let text = setting.text(number);
-        text.parse::<u64>().map_or_else(|_| Cell::from(text), Cell::from)
+        match text.parse::<u64>() {
+            Ok(number) => Cell::from(number),
+            Err(_) => Cell::from(text),
+        }
     };
     let row = |setting: &Setting| {
         let value = match settings::number(&state.settings, setting.name) {

@@ -104,9 +104,10 @@ impl InitStandby {
             )));
         }
 
-        let host = state.hosts.iter().find(|at| at.host.name == self.host);
+        let host = state.hosts.iter().find(|member| member.host.name == self.host);
         let host =
             host.ok_or_else(|| Error::refused(format!("there is no host {:?}", self.host)))?;
+
         let from = place_of(coordinator);
         let data_dir = self.data_dir.clone().unwrap_or_else(|| {
             let parts = from.data_dir.split('/');
@@ -126,6 +127,7 @@ impl InitStandby {
         let address = address.cloned().unwrap_or_default();
         let place =
             InstanceLocation { host: self.host.clone(), address, port: from.port, data_dir };
+
         let taken = pairs(state).into_iter().flat_map(|pair| pair.replicas).find(|replica| {
             replica.host() == place.host
                 && (replica.port() == place.port || replica.data_dir() == place.data_dir)
@@ -141,7 +143,7 @@ impl InitStandby {
         }
 
         let row = new_row(CATALOG, Role::Mirror, &place, &existing_layout(state))?;
-        // It starts empty and streams the whole log, because the catalog is small.
+        // The standby starts empty and streams the whole log, because the catalog is small.
         Ok(Instance { desired_state: DesiredState::New, ..row })
     }
 }
@@ -159,8 +161,8 @@ impl RemoveStandby {
 
         let mut plan = Page::default();
         plan.line(format!(
-            "plan: stop the standby on host {} and remove its files in {}; without a standby nothing fails \
-             over while the coordinator's host is down",
+            "plan: stop the standby on host {} and remove its files in {}; without a standby \
+             nothing fails over while the coordinator's host is down",
             standby.host(),
             standby.data_dir()
         ));

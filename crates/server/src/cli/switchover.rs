@@ -25,10 +25,12 @@ pub(super) struct Switchover {
 impl Switchover {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let shard = ShardId(self.shard);
-        let mut plan = Page::default();
         let task = self.client.check(Task::Switchover(shard)).await?;
+
+        let mut plan = Page::default();
         plan.line(format!("plan: the primary and the mirror of content {shard} swap their roles"));
         self.confirm.plan(&plan, &self.client, "Switch over?").await?;
+
         let report = self.follow.run(&self.client, task).await?;
         report.print(&self.client, &format!("content {shard} has switched over"))
     }

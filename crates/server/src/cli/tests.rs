@@ -13,7 +13,8 @@ const WITHOUT_ANSWER: &str = "agent,coordinator,instance,completions,man-pages";
 
 /// Returns the visible commands below `parent` with their full names, each before its own verbs.
 fn tree(parent: &Command, prefix: &str) -> Vec<(String, Command)> {
-    let verbs = parent.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
+    let verbs =
+        parent.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help");
     let branches = verbs.flat_map(|verb| {
         let name = format!("{prefix}{}", verb.get_name());
         let below = tree(verb, &format!("{name} "));
@@ -29,14 +30,14 @@ fn built() -> Command {
 }
 
 fn has_option(command: &Command, long: &str) -> bool {
-    command.get_arguments().any(|it| it.get_long() == Some(long))
+    command.get_arguments().any(|option| option.get_long() == Some(long))
 }
 
 #[test]
 fn every_change_has_a_dry_run_and_every_answer_has_json() {
     let mut missing = Vec::new();
     for (name, verb) in tree(&built(), "") {
-        let is_in = |list: &str| list.split(',').any(|it| it == name);
+        let is_in = |list: &str| list.split(',').any(|listed| listed == name);
         if verb.is_subcommand_required_set() || is_in(WITHOUT_ANSWER) {
             continue;
         }
@@ -58,11 +59,12 @@ fn every_change_has_a_dry_run_and_every_answer_has_json() {
 fn the_help_has_daily_verbs_first_and_daemons_last() {
     let help = command().render_help().to_string();
     let groups: Vec<_> =
-        help.split("\n\n").skip(2).take_while(|it| !it.starts_with("Options")).collect();
+        help.split("\n\n").skip(2).take_while(|section| !section.starts_with("Options")).collect();
     assert_eq!(groups.len(), 7, "{help}");
 
-    let has =
-        |group: &str, verbs: &str| verbs.split(' ').all(|it| group.contains(&format!("\n  {it} ")));
+    let has = |group: &str, verbs: &str| {
+        verbs.split(' ').all(|verb| group.contains(&format!("\n  {verb} ")))
+    };
     assert!(has(groups[0], "state top recover switchover backup kv"), "{help}");
     assert!(has(groups[6], "agent coordinator instance"), "{help}");
 }
@@ -81,12 +83,12 @@ fn option_row(option: &Arg) -> String {
     let mut help = option.get_help().unwrap_or_default().to_string();
     if option.get_action().takes_values() {
         let values = option.get_possible_values();
-        let values: Vec<_> = values.iter().map(|it| it.get_name()).collect();
+        let values: Vec<_> = values.iter().map(|value| value.get_name()).collect();
         if !values.is_empty() {
             help += &format!(" [one of: {}]", values.join(", "));
         }
 
-        for value in option.get_default_values().iter().filter(|it| !it.is_empty()) {
+        for value in option.get_default_values().iter().filter(|value| !value.is_empty()) {
             help += &format!(" [default: {}]", value.display());
         }
     }
@@ -105,26 +107,26 @@ fn the_reference_has_every_command_and_option() {
     let page = std::fs::read_to_string(path).unwrap();
     let root = built();
     let is_common = |option: &Arg| {
-        option.get_long().is_some_and(|it| COMMON.contains(&it))
-            || root.get_arguments().any(|it| it.to_string() == option.to_string())
+        option.get_long().is_some_and(|long| COMMON.contains(&long))
+            || root.get_arguments().any(|global| global.to_string() == option.to_string())
     };
     let mut derived = format!("{}## Common options\n\n{HEAD}", page.split("## ").next().unwrap());
 
     let options = root.find_subcommand("stop").unwrap().get_arguments();
-    derived.extend(options.filter(|it| is_common(it)).map(option_row));
+    derived.extend(options.filter(|option| is_common(option)).map(option_row));
     for (name, verb) in tree(&root, "") {
         if !name.contains(' ') {
             derived += &format!("\n## {name}\n\n{HEAD}");
         }
 
-        let common = COMMON.iter().filter(|it| has_option(&verb, it));
-        let common: String = common.map(|it| format!(" `--{it}`")).collect();
+        let common = COMMON.iter().filter(|long| has_option(&verb, long));
+        let common: String = common.map(|long| format!(" `--{long}`")).collect();
         let about = verb.get_about().unwrap_or_default();
         derived += &format!("| **`outrigger {name}`**{common} | {about} |\n");
 
         let is_inherited = |option: &Arg| option.is_global_set() && name.contains(' ');
-        let own = verb.get_arguments().filter(|it| !it.is_hide_set() && !is_common(it));
-        derived.extend(own.filter(|it| !is_inherited(it)).map(option_row));
+        let own = verb.get_arguments().filter(|option| !option.is_hide_set() && !is_common(option));
+        derived.extend(own.filter(|option| !is_inherited(option)).map(option_row));
     }
 
     if std::env::var_os("UPDATE_DOCS").is_some() {

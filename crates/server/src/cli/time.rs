@@ -7,7 +7,7 @@ pub(super) fn utc(micros: u64) -> String {
 
 /// Formats microseconds since 1970 as `20261123180802`, for file names.
 pub(super) fn stamp(micros: u64) -> String {
-    utc(micros).chars().take_while(|it| *it != '.').filter(char::is_ascii_digit).collect()
+    utc(micros).chars().take_while(|letter| *letter != '.').filter(char::is_ascii_digit).collect()
 }
 
 /// Formats a duration in one unit, rounded down: `90 s`, `5 min`, `3 days`.

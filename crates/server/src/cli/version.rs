@@ -25,8 +25,7 @@ pub(super) struct Version {
 impl Version {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let mut page = Page::default();
-        let mut rows = Vec::new();
-        rows.push(row("-", "this command", Ok(Release::own())));
+        let mut rows = vec![row("-", "this command", Ok(Release::own()))];
 
         let asked = self.ask_processes(&mut rows).await;
         let is_complete = rows.iter().all(|row| !row.bad);
@@ -47,22 +46,23 @@ impl Version {
         };
 
         let mut asked = Vec::new();
-        for host in state.hosts.iter().map(|at| &at.host) {
+        for host in state.hosts.iter().map(|member| &member.host) {
             let agent = ask(&host.agent_addresses, CATALOG, agent_id(&host.name));
             asked.push((&host.name, "agent".to_owned(), agent));
-            for it in state.instances.iter().filter(|it| it.row.host == host.name) {
-                let name = format!("dbid {}, content {}", it.dbid, it.row.shard);
+            for instance in state.instances.iter().filter(|instance| instance.row.host == host.name)
+            {
+                let name = format!("dbid {}, content {}", instance.dbid, instance.row.shard);
                 asked.push((
                     &host.name,
                     name,
-                    ask(&it.row.addresses, it.row.shard, it.row.instance),
+                    ask(&instance.row.addresses, instance.row.shard, instance.row.instance),
                 ));
             }
         }
 
         for (host, name, answer) in asked {
-            let answer = answer.await.ok();
-            rows.push(row(host, &name, answer.unwrap_or(Err(RpcError("no answer".to_owned())))));
+            let release = answer.await.unwrap_or_else(|_| Err(RpcError("no answer".to_owned())));
+            rows.push(row(host, &name, release));
         }
         Ok(())
     }

@@ -40,7 +40,7 @@ impl Votes {
 
         for (host, votes) in changes {
             client.execute(&request(host, votes)).await?;
-            let has_vote = |state: &ClusterState| state.votes.iter().any(|at| at.host == *host);
+            let has_vote = |state: &ClusterState| state.votes.iter().any(|vote| vote.host == *host);
             wait_for_voters(client, |state| has_vote(state) == votes).await?;
         }
 

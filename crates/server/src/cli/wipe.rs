@@ -62,11 +62,14 @@ impl Wipe {
 fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error> {
     let mut plan = Page::default();
     let catalog = &survey.backup.rows;
-    let answered = || survey.hosts.iter().filter(|it| it.1.is_some()).map(|it| &it.0);
+    let answered =
+        || survey.hosts.iter().filter(|(_, answer)| answer.is_some()).map(|(host, _)| host);
 
     // An agent may know its host under another name than the file does.
-    let is_same = |one: &Host, other: &Host| one.agent_addresses == other.agent_addresses;
-    if let Some(host) = listed.iter().find(|host| !answered().any(|it| is_same(it, host))) {
+    let is_same = |host: &Host, other: &Host| host.agent_addresses == other.agent_addresses;
+    if let Some(host) =
+        listed.iter().find(|host| !answered().any(|answering| is_same(answering, host)))
+    {
         return Err(Error::refused(format!("the agent of {} is silent; try again", host.name)));
     }
     if !catalog.name.is_empty() && catalog.name != name {
@@ -78,9 +81,10 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
 
     plan.line("plan: delete the cluster with all its rows, for good");
     for (row @ Host { name: host, .. }, instances) in &survey.hosts {
-        let is_listed = listed.iter().any(|it| is_same(it, row));
+        let is_listed = listed.iter().any(|listed| is_same(listed, row));
         let action = if is_listed { "delete" } else { "not in the file: keep" };
-        for instance in instances.iter().flatten().filter(|it| it.process != ProcessState::Removed)
+        for instance in
+            instances.iter().flatten().filter(|instance| instance.process != ProcessState::Removed)
         {
             if !matches!(instance.process, ProcessState::Stopped | ProcessState::Exited { .. }) {
                 return Err(Error::refused(format!("{name} runs on {host}; `outrigger stop` it")));

@@ -25,6 +25,7 @@ impl Story<'_> {
         let spec = self.cluster.spec.clone();
         let url = format!("file://{}/archive", spec.dir.canonicalize()?.display());
         self.load_archived(&url).await?;
+
         let expected: BTreeMap<_, _> = self.rows.iter().cloned().collect();
         let moment = Time::now().to_string();
         let old_id = self.cluster.state().await?.cluster;
@@ -44,6 +45,7 @@ impl Story<'_> {
         let restore = ["restore", "--from", &url, "--to", &moment];
         self.say(format!("\n$ outrigger {} {}", restore.join(" "), self.cluster.file().display()))?;
         self.cluster.create(&restore).await?;
+
         let seconds = began.elapsed().as_secs_f64();
         let new_id = self.cluster.state().await?.cluster;
         let address = self.cluster.coordinators.join(",");
@@ -58,6 +60,7 @@ impl Story<'_> {
             expected.len() - lost,
             expected.len()
         ))?;
+
         let is_good = lost == 0 && extra == 0 && left < expected.len() && new_id != old_id;
         if self.options.json {
             print_json(&json!({
@@ -106,7 +109,10 @@ impl Story<'_> {
             deletions.spawn(client.begin(vec![Change::Delete { key }]).await.wait());
         }
 
-        deletions.join_all().await.into_iter().try_for_each(|it| it.map(drop))?;
+        for deletion in deletions.join_all().await {
+            deletion?;
+        }
+
         let left = self.cluster.scan().await?.len();
         self.say(format!(
             "\nMISTAKE: a third of the rows is deleted on all replicas; {left} of {} are left.",

@@ -50,6 +50,7 @@ impl Story<'_> {
         let failover = summary.killed_at..load.elapsed();
         sleep(LOAD_TIME).await;
         self.show_failover(&load.acks_since(0), &affected, failover, summary)?;
+
         if self.victim.kill.affects_data() {
             self.write_missed_rows(&mut load, &affected).await?;
         }
@@ -59,7 +60,8 @@ impl Story<'_> {
         let joins = self.recover(&joined_before, summary).await?;
         self.rebalance(&load, summary).await?;
         let found = self.prove(&load, log, summary).await?;
-        let missed = joins.iter().map(|(shard, it)| found.compared_bytes(*shard, it.from..it.to));
+        let missed =
+            joins.iter().map(|(shard, join)| found.compared_bytes(*shard, join.from..join.to));
         let missed: Option<u64> = missed.sum();
         summary.divergences_compared = missed.is_some();
         summary.missed_bytes = missed.unwrap_or(0);
@@ -81,7 +83,7 @@ impl Story<'_> {
 
         if self.victim.kill == Kill::Standby {
             summary.detect_ms = Some(millis(began.elapsed()));
-            // The value is the default.
+            // Setting a default value changes nothing, but needs a commit of the catalog.
             self.cluster.run(&["config", "--set", "fts_probe_retries=1"]).await?;
             return self.say("The catalog commits without its standby.");
         }
@@ -106,14 +108,17 @@ impl Story<'_> {
     fn is_excluded(&self, state: &ClusterState) -> bool {
         self.victim.killed.iter().all(|placed| {
             let row = state.instances.iter().find(|row| row.dbid == placed.dbid);
-            row.zip(find_shard(state, placed.shard)).is_some_and(|(row, shard)| {
-                let dead = row.row.instance;
-                let replica = shard.replicas.iter().find(|replica| replica.instance == dead);
-                // The in-sync set may still contain a standby, but it is disconnected.
-                shard.primary != dead
-                    && replica.is_none_or(|replica| {
-                        !replica.in_sync || (shard.shard == CATALOG && !replica.is_reachable)
-                    })
+            let Some(row) = row else { return false };
+            let Some(shard) = find_shard(state, placed.shard) else { return false };
+            let dead = row.row.instance;
+            if shard.primary == dead {
+                return false;
+            }
+
+            // The in-sync set may still contain a standby, but it is disconnected.
+            let replica = shard.replicas.iter().find(|replica| replica.instance == dead);
+            replica.is_none_or(|replica| {
+                !replica.in_sync || (shard.shard == CATALOG && !replica.is_reachable)
             })
         })
     }
@@ -159,11 +164,15 @@ impl Story<'_> {
     async fn joins(&self) -> Result<Joins, Error> {
         let state = self.cluster.state().await?;
         let mut joins = Joins::new();
-        for shard in self.victim.killed.iter().map(|it| it.shard).filter(|it| *it != CATALOG) {
+        for shard in
+            self.victim.killed.iter().map(|placed| placed.shard).filter(|shard| *shard != CATALOG)
+        {
             let primary = acting_replica(&state, shard, Role::Primary);
             let primary = primary.and_then(|primary| self.cluster.layout.instance(primary.dbid));
             let status = self.cluster.status(primary.ok_or("a shard has no primary")?).await?;
-            joins.extend(status.last_join.map(|join| (shard, join)));
+            if let Some(join) = status.last_join {
+                joins.insert(shard, join);
+            }
         }
         Ok(joins)
     }
@@ -201,11 +210,12 @@ impl Story<'_> {
             let joins = self.joins().await?;
             let new = joins.iter().filter(|(shard, join)| before.get(shard) != Some(join));
             let are_known = new.count() == self.victim.killed.len();
-            ensure(are_known, "a primary does not report how its mirror joined").map(|()| joins)
+            ensure(are_known, "a primary does not report how its mirror joined")?;
+            Ok(joins)
         })
         .await?;
 
-        for placed in self.victim.killed.iter().filter(|it| it.role == Role::Primary) {
+        for placed in self.victim.killed.iter().filter(|placed| placed.role == Role::Primary) {
             let truncation = self.cluster.status(placed).await?.last_truncation;
             summary.truncated_bytes += truncation.map_or(0, |truncation| truncation.saved_bytes);
         }
@@ -233,10 +243,12 @@ impl Story<'_> {
             })
         };
 
-        match (was_rebuilt(Rebuild::Full), was_rebuilt(Rebuild::Differential)) {
-            (true, _) => "full",
-            (_, true) => "differential",
-            _ => "incremental",
+        if was_rebuilt(Rebuild::Full) {
+            "full"
+        } else if was_rebuilt(Rebuild::Differential) {
+            "differential"
+        } else {
+            "incremental"
         }
     }
 

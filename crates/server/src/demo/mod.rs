@@ -113,11 +113,13 @@ impl Demo {
             let _within = runtime.enter();
             Signals::new()?
         };
+
         let work_dir = WorkDir::create(self.dir.as_deref(), self.keep)?;
         let cluster = self.plan(work_dir.path())?;
         let victim = Victim::choose(kill, &cluster.layout)?;
         let mut story =
             Story { options: &self, cluster, rows, victim, memory: MemorySampler::start() };
+
         let verdict = runtime.block_on(async {
             let verdict = tokio::select! {
                 biased;
@@ -135,7 +137,9 @@ impl Demo {
                 biased;
                 _ = signals.next() => verdict,
                 stopped = story.cluster.stop_agents() => {
-                    verdict.and_then(|verdict| stopped.map(|()| verdict).map_err(failed))
+                    let verdict = verdict?;
+                    stopped.map_err(failed)?;
+                    Ok(verdict)
                 }
             }
         });

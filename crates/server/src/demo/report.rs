@@ -51,8 +51,8 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn add_load(&mut self, acks: &[Ack], failures: Failures) {
-        [self.commit_p50_us, self.commit_p99_us] =
-            [50, 99].map(|rank| percentile(acks.iter(), rank).unwrap_or_default().as_micros());
+        self.commit_p50_us = percentile(acks.iter(), 50).unwrap_or_default().as_micros();
+        self.commit_p99_us = percentile(acks.iter(), 99).unwrap_or_default().as_micros();
         self.requests_failed = failures.requests;
         self.in_doubt = failures.in_doubt;
         self.first_failure = failures.first;
@@ -76,51 +76,54 @@ impl Summary {
 
     /// Returns what went wrong, if anything did.
     fn failure(&self) -> Option<&'static str> {
-        let checks = [
-            (self.rows_lost == 0, "acknowledged rows are lost"),
-            (self.logs_identical, "the logs of replicas differ"),
-            (self.losses.is_empty(), "the verification has found other problems"),
-            // Without mirrors requests fail, because a part of the data is not served.
-            (self.requests_failed == 0 || !self.has_mirrors(), "requests failed"),
-            (self.out_of_role == 0, "not every instance has its preferred role again"),
-        ];
-        checks.into_iter().find_map(|(holds, reason)| (!holds).then_some(reason))
+        if self.rows_lost > 0 {
+            Some("acknowledged rows are lost")
+        } else if !self.logs_identical {
+            Some("the logs of replicas differ")
+        } else if !self.losses.is_empty() {
+            Some("the verification has found other problems")
+        } else if self.requests_failed > 0 && self.has_mirrors() {
+            // Without mirrors requests must fail, because a part of the data is not served.
+            Some("requests failed")
+        } else if self.out_of_role > 0 {
+            Some("not every instance has its preferred role again")
+        } else {
+            None
+        }
     }
 
     /// Returns why this run could not have shown a loss, if that is so.
     fn inconclusive(&self) -> Option<&'static str> {
         let recovered = self.has_mirrors() && self.kill.affects_data();
-        let checks = [
-            (self.rows_acked > 0 && self.acked_before_kill > 0, "no row was acknowledged"),
-            (self.rows_acked > self.acked_before_kill, "nothing was acknowledged after the kill"),
-            (
-                self.divergences_compared,
-                "the logs were not compared on both sides of the divergence point",
-            ),
-            (
-                self.failover_ms.is_some() || !self.has_mirrors(),
-                "no shard was seen to continue after the kill",
-            ),
-            (
-                self.detect_ms.is_some() || self.kill == Kill::Coordinator,
-                "the kill is not in the coordinator's history",
-            ),
-            (!recovered || self.recover_mode.is_some(), "no replica was recovered"),
-            (
-                !recovered || self.missed_bytes >= MIN_MISSED_BYTES,
-                "the killed replicas missed less than 1 MiB",
-            ),
-        ];
-        checks.into_iter().find_map(|(holds, reason)| (!holds).then_some(reason))
+
+        if self.rows_acked == 0 || self.acked_before_kill == 0 {
+            Some("no row was acknowledged")
+        } else if self.rows_acked <= self.acked_before_kill {
+            Some("nothing was acknowledged after the kill")
+        } else if !self.divergences_compared {
+            Some("the logs were not compared on both sides of the divergence point")
+        } else if self.failover_ms.is_none() && self.has_mirrors() {
+            Some("no shard was seen to continue after the kill")
+        } else if self.detect_ms.is_none() && self.kill != Kill::Coordinator {
+            Some("the kill is not in the coordinator's history")
+        } else if recovered && self.recover_mode.is_none() {
+            Some("no replica was recovered")
+        } else if recovered && self.missed_bytes < MIN_MISSED_BYTES {
+            Some("the killed replicas missed less than 1 MiB")
+        } else {
+            None
+        }
     }
 
     /// Returns the figures that the story does not tell.
     pub(super) fn measurements(&self) -> String {
-        let millis = |value: Option<u64>| value.map_or("-".to_owned(), |it| format!("{it} ms"));
+        let millis =
+            |value: Option<u64>| value.map_or("-".to_owned(), |millis| format!("{millis} ms"));
         let p50 = self.commit_p50_us;
         let p99 = self.commit_p99_us;
         let memory = self.peak_memory_bytes.iter();
-        let memory: Vec<_> = memory.map(|(name, it)| format!("{name} {} MiB", it >> 20)).collect();
+        let memory: Vec<_> =
+            memory.map(|(name, bytes)| format!("{name} {} MiB", bytes >> 20)).collect();
         let lines = [
             ("detected after", millis(self.detect_ms)),
             ("p99 around the kill", millis(self.stall_p99_ms)),

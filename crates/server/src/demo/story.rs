@@ -128,13 +128,15 @@ impl Story<'_> {
         let width = (3 * usize::from(spec.segments_per_host)).max(12);
         self.say(format!("  host  {:width$}  mirrors of", "primaries of"))?;
         for host in &layout.hosts {
-            let here = || layout.instances.iter().filter(|it| it.location.host == host.name);
+            let here =
+                || layout.instances.iter().filter(|placed| placed.location.host == host.name);
             let [primaries, mirrors] = [Role::Primary, Role::Mirror].map(|role| {
-                let data = here().filter(|it| it.shard != CATALOG && it.role == role);
-                list(data.map(|it| it.shard))
+                let data = here().filter(|placed| placed.shard != CATALOG && placed.role == role);
+                list(data.map(|placed| placed.shard))
             });
-            let catalog =
-                here().find(|it| it.shard == CATALOG).map_or("", |it| kind(CATALOG, it.role));
+            let catalog = here()
+                .find(|placed| placed.shard == CATALOG)
+                .map_or("", |placed| kind(CATALOG, placed.role));
             let line =
                 format!("  {:4}  {primaries:width$}  {mirrors:width$}  {catalog}", host.name);
             self.say(line.trim_end())?;
@@ -147,13 +149,16 @@ impl Story<'_> {
     pub(super) fn watch_memory(&self) {
         let Cluster { layout, .. } = &self.cluster;
         for placed in &layout.instances {
-            let pids = self.cluster.instance_processes(placed.dbid);
-            pids.into_iter()
-                .for_each(|pid| self.memory.watch(kind(placed.shard, placed.role), pid));
+            for pid in self.cluster.instance_processes(placed.dbid) {
+                self.memory.watch(kind(placed.shard, placed.role), pid);
+            }
         }
 
-        let agents = (0..layout.hosts.len()).flat_map(|host| self.cluster.agent_processes(host));
-        agents.for_each(|pid| self.memory.watch("agent", pid));
+        for host in 0..layout.hosts.len() {
+            for pid in self.cluster.agent_processes(host) {
+                self.memory.watch("agent", pid);
+            }
+        }
     }
 
     /// Adds writers that store these rows within about `time`, and returns their numbers. Each
@@ -229,7 +234,7 @@ impl Story<'_> {
         let history = self.cluster.history().await?;
         let first = |dbid| history.iter().find(|row| row.dbid == dbid && row.at >= killed_at);
         let times: Option<Vec<_>> = dbids.map(|dbid| Some(first(dbid)?.at)).collect();
-        Ok(times.and_then(|times| times.into_iter().max()).map(|at| (at - killed_at) / 1000))
+        Ok(times.and_then(|times| times.into_iter().max()).map(|time| (time - killed_at) / 1000))
     }
 
     /// Stops the load and the cluster, and looks for every acknowledged row.
@@ -242,17 +247,13 @@ impl Story<'_> {
         load.stop().await;
         let acks = load.take_acks();
         for ack in &acks {
-            let at = ack.position;
-            let key = String::from_utf8_lossy(&ack.key).into_owned();
-            let shard = ack.shard.0;
-            let value_crc32 = ack.value_crc32;
             log.append(&Ack {
-                shard,
-                epoch: at.epoch,
-                lsn: at.lsn,
-                end: at.end,
-                key,
-                value_crc32,
+                shard: ack.shard.0,
+                epoch: ack.position.epoch,
+                lsn: ack.position.lsn,
+                end: ack.position.end,
+                key: String::from_utf8_lossy(&ack.key).into_owned(),
+                value_crc32: ack.value_crc32,
             })?;
         }
 
@@ -279,7 +280,8 @@ pub(super) async fn wait_committed(
     retry(MAX_WAIT, async || {
         let acks = load.acks_since(seen);
         seen += acks.len();
-        waiting.retain(|shard| !acks.iter().any(|it| it.shard == *shard && it.started_at > since));
+        waiting
+            .retain(|shard| !acks.iter().any(|ack| ack.shard == *shard && ack.started_at > since));
         ensure(waiting.is_empty(), "a shard commits nothing")
     })
     .await

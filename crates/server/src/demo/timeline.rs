@@ -17,7 +17,7 @@ pub(super) fn render(commits: &[Duration], killed_at: Duration, pause: Duration)
     // The times are shifted, so that the first bar cannot begin before zero.
     let count = |bar: u32| {
         let span = killed_at + step * bar..killed_at + step * (bar + 1);
-        commits.iter().filter(|at| span.contains(&(**at + step * BARS_BEFORE_KILL))).count()
+        commits.iter().filter(|time| span.contains(&(**time + step * BARS_BEFORE_KILL))).count()
     };
     let most = (0..BARS).map(count).max().unwrap_or(0).max(1);
     let line = |bar: u32| {
@@ -38,7 +38,8 @@ mod tests {
     #[test]
     fn the_timeline_shows_the_end_of_a_pause_of_any_length() {
         for pause in [200, 3_000] {
-            let times = (0..10_000).step_by(10).filter(|at| !(2_000..2_000 + pause).contains(at));
+            let times =
+                (0..10_000).step_by(10).filter(|millis| !(2_000..2_000 + pause).contains(millis));
             let commits: Vec<_> = times.map(Duration::from_millis).collect();
             let text = render(&commits, Duration::from_secs(2), Duration::from_millis(pause));
             let lines: Vec<_> = text.lines().collect();

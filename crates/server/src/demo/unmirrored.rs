@@ -28,6 +28,7 @@ impl Story<'_> {
     ) -> Result<(), Error> {
         let mut load = Load::start(REQUEST_TIMEOUT)?;
         self.start_load(&mut load).await?;
+
         let killed_at = self.kill(&load, summary).await?;
         let reason = retry(MAX_WAIT, async || self.shutdown_reason().await).await?;
         summary.detect_ms = self.detection_millis([WHOLE_CLUSTER].into_iter(), killed_at).await?;
@@ -40,10 +41,13 @@ impl Story<'_> {
         let dir = PathBuf::from(&lost.location.data_dir);
         let moved_dir = dir.with_extension("away");
         move_to(&dir, &moved_dir)?;
-        let refusal = self.cluster.run(&["start"]).await.err();
-        let refusal = refusal.ok_or("the start was not refused although a shard has no replica")?;
+
+        let Err(refusal) = self.cluster.run(&["start"]).await else {
+            return Err("the start was not refused although a shard has no replica".into());
+        };
         self.say(format!("\nWithout its data directory, the start is refused: {refusal}"))?;
         summary.start_refused = Some(refusal.to_string());
+
         move_to(&moved_dir, &dir)?;
         self.cluster.run(&["start"]).await?;
         self.cluster.recover(MAX_WAIT).await?;
@@ -60,9 +64,15 @@ impl Story<'_> {
     /// Returns why the cluster has shut down, once no instance with data is running.
     async fn shutdown_reason(&self) -> Result<String, Error> {
         let state = self.cluster.state().await?;
-        let is_running = state.instances.iter().filter(|it| it.row.shard != CATALOG).any(|it| {
-            matches!(it.process, Some(ProcessState::Running { .. } | ProcessState::Starting))
-        });
+        let is_running =
+            state.instances.iter().filter(|instance| instance.row.shard != CATALOG).any(
+                |instance| {
+                    matches!(
+                        instance.process,
+                        Some(ProcessState::Running { .. } | ProcessState::Starting)
+                    )
+                },
+            );
         match state.run_state {
             ClusterRunState::ShutDown { reason } if !is_running => Ok(reason),
             _ => Err("the cluster is still running".into()),

@@ -48,40 +48,33 @@ impl Victim {
     /// If the cluster has no such instance.
     pub(super) fn choose(kill: Kill, layout: &Layout) -> Result<Self, Error> {
         let has_catalog = |host: &str| {
-            layout.instances.iter().any(|at| at.shard == CATALOG && at.location.host == host)
+            layout
+                .instances
+                .iter()
+                .any(|placed| placed.shard == CATALOG && placed.location.host == host)
         };
         let data_host = layout.hosts.iter().find(|host| !has_catalog(&host.name));
         let refused = |cause: &str| Error::Option { option: "--kill", cause: cause.to_owned() };
-        let last_host = || layout.hosts.last().map(|host| host.name.clone()).unwrap_or_default();
-        let host = data_host.map(|host| host.name.clone());
-        let on = |host: &str, role: Role| {
-            let mut matching = layout
-                .instances
-                .iter()
-                .filter(|at| at.location.host == host && at.role == role && at.shard != CATALOG);
-            matching.next().cloned()
+        let host = data_host.or(layout.hosts.last()).map_or("", |host| &host.name);
+        let on_host = || layout.instances.iter().filter(|placed| placed.location.host == host);
+        let segment =
+            |role| on_host().find(|placed| placed.role == role && placed.shard != CATALOG);
+
+        let killed: Vec<_> = match kill {
+            Kill::Host if data_host.is_none() => {
+                return Err(refused(
+                    "a host without coordinator and standby requires --hosts 3 or more",
+                ));
+            }
+            Kill::Host => on_host().cloned().collect(),
+            Kill::Primary => Vec::from_iter(segment(Role::Primary).cloned()),
+            Kill::Mirror => Vec::from_iter(segment(Role::Mirror).cloned()),
+            Kill::Coordinator => Vec::from_iter(layout.replica(CATALOG, Role::Primary).cloned()),
+            Kill::Standby => Vec::from_iter(layout.replica(CATALOG, Role::Mirror).cloned()),
         };
 
-        let killed = match kill {
-            Kill::Host => {
-                let host = host.ok_or_else(|| {
-                    refused("a host without coordinator and standby requires --hosts 3 or more")
-                })?;
-                layout.instances.iter().filter(|at| at.location.host == host).cloned().collect()
-            }
-            Kill::Primary => {
-                on(&host.unwrap_or_else(last_host), Role::Primary).into_iter().collect::<Vec<_>>()
-            }
-            Kill::Mirror => on(&host.unwrap_or_else(last_host), Role::Mirror).into_iter().collect(),
-            Kill::Coordinator => {
-                layout.replica(CATALOG, Role::Primary).cloned().into_iter().collect()
-            }
-            Kill::Standby => layout.replica(CATALOG, Role::Mirror).cloned().into_iter().collect(),
-        };
-
-        let host = killed.first().map(|at| at.location.host.clone());
-        let host = host.ok_or_else(|| refused("this cluster has none"))?;
-        Ok(Self { kill, host, killed })
+        let Some(first) = killed.first() else { return Err(refused("this cluster has none")) };
+        Ok(Self { kill, host: first.location.host.clone(), killed })
     }
 
     /// Describes the victim for the user.
@@ -95,14 +88,15 @@ impl Victim {
 
     /// Returns the data shards that lose their replica in this role.
     pub(super) fn shards(&self, role: Role) -> Vec<ShardId> {
-        let killed = self.killed.iter().filter(|at| at.shard != CATALOG && at.role == role);
-        killed.map(|at| at.shard).collect()
+        let killed =
+            self.killed.iter().filter(|placed| placed.shard != CATALOG && placed.role == role);
+        killed.map(|placed| placed.shard).collect()
     }
 
     /// Returns the shards whose commits may stall: all of them if none loses a replica.
     pub(super) fn affected(&self, layout: &Layout) -> Vec<ShardId> {
         if self.kill.affects_data() {
-            return self.killed.iter().map(|at| at.shard).collect();
+            return self.killed.iter().map(|placed| placed.shard).collect();
         }
         layout.segments(Role::Primary).iter().map(|placed| placed.shard).collect()
     }

@@ -100,7 +100,9 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
         return Err(error);
     }
 
-    if let (false, Some((lsn, reason))) = (options.json, walk.end_cause()) {
+    if !options.json
+        && let Some((lsn, reason)) = walk.end_cause()
+    {
         print_error(format_args!("the log ends at {lsn} ({}): {reason}", lsn.0));
     }
     Ok(Verdict::Good)

@@ -79,18 +79,18 @@ pub(crate) fn salvage(dir: &Path, out: Option<&Path>, json: bool) -> Result<Verd
     let directory = log_directory(dir)?;
     let mut disk = open(&directory)?;
     let mut records = out.map(|out| RecordFile::create(out, dir)).transpose()?;
+
     let mut failed = None;
-    let found = read(&mut disk, &mut |run, block| match records
-        .as_mut()
-        .map_or(Ok(()), |records| records.add(run, block))
-    {
-        Ok(()) => ControlFlow::Continue(()),
-        Err(error) => {
+    let mut export = |run: &Run, block: &Block| {
+        if let Some(records) = &mut records
+            && let Err(error) = records.add(run, block)
+        {
             failed = Some(error);
-            ControlFlow::Break(())
+            return ControlFlow::Break(());
         }
-    })
-    .map_err(|error| Error::log(&directory, error))?;
+        ControlFlow::Continue(())
+    };
+    let found = read(&mut disk, &mut export).map_err(|error| Error::log(&directory, error))?;
 
     match (records, failed) {
         (Some(records), Some(error)) => return Err(records.failed(error)),
@@ -99,7 +99,8 @@ pub(crate) fn salvage(dir: &Path, out: Option<&Path>, json: bool) -> Result<Verd
     }
 
     let verdict = Verdict::good_if(found.is_complete());
-    match if json { print_json(&as_json(found)) } else { print_text(&directory, &found) } {
+    let printed = if json { print_json(&as_json(found)) } else { print_text(&directory, &found) };
+    match printed {
         // The exit code suffices if nobody reads the output.
         Err(Error::OutputClosed) | Ok(()) => Ok(verdict),
         Err(error) => Err(error),

@@ -76,8 +76,8 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
 
 /// Returns bytes as a JSON string, and the encoding if they are not UTF-8.
 fn readable(bytes: &[u8]) -> (String, Option<&'static str>) {
-    std::str::from_utf8(bytes).map_or_else(
-        |_| (BASE64_STANDARD.encode(bytes), Some("base64")),
-        |text| (text.to_owned(), None),
-    )
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (text.to_owned(), None),
+        Err(_) => (BASE64_STANDARD.encode(bytes), Some("base64")),
+    }
 }

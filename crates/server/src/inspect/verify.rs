@@ -77,7 +77,8 @@ fn print_text(directory: &Path, report: &VerifyReport) -> Result<(), Error> {
     let mut lines = Lines::new();
     let state = if report.is_sound() { "sound" } else { "NOT SOUND" };
     lines.text(format_args!(
-        "{}: {state}: {} records in {} blocks, {} bytes ({} without compression), from LSN {} to {}, {}",
+        "{}: {state}: {} records in {} blocks, {} bytes ({} without compression), \
+         from LSN {} to {}, {}",
         directory.display(),
         report.records,
         report.blocks,

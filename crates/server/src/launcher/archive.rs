@@ -24,9 +24,9 @@ pub(crate) async fn check_free(
 ) -> Result<(), Error> {
     let Some(location) = location else { return Ok(()) };
     let url = location.url.clone();
-    match timeout(CHECK_TIMEOUT, detached(move || Archive::open(&location)?.check_owner(cluster)))
-        .await
-    {
+    let check = detached(move || Archive::open(&location)?.check_owner(cluster));
+
+    match timeout(CHECK_TIMEOUT, check).await {
         Ok(Err(error @ (ArchiveError::Foreign | ArchiveError::WrongKey(_)))) => {
             Err(Error::refused(format!("cannot archive to {url}: {error}")))
         }
@@ -60,7 +60,9 @@ pub(crate) async fn wait_restorable(
         let Some(Location { url, key_file }) = &report.settings.location else {
             return Ok("the cluster is not archived".to_owned());
         };
-        if let Some(failure) = report.archive_failure().filter(|it| !it.is_over) {
+        if let Some(failure) = report.archive_failure()
+            && !failure.is_over
+        {
             return Err(Error::Partial(format!(
                 "the cluster runs, but cannot archive to {url}: {}. It keeps trying; `outrigger \
                  backup configure` changes the settings",

@@ -168,7 +168,7 @@ async fn existing_or_new_cluster(
             {
                 found.insert(cluster);
                 let backup = CatalogBackup::decode(&catalog_backup.body);
-                if backup.is_ok_and(|it| it.rows.run_state != ClusterRunState::Creating) {
+                if backup.is_ok_and(|backup| backup.rows.run_state != ClusterRunState::Creating) {
                     in_use = Some((host, cluster));
                 }
             }
@@ -190,7 +190,7 @@ async fn existing_or_new_cluster(
 
     let mut found = found.into_iter();
     match (found.next(), found.next()) {
-        (Some(one), None) => Ok(one),
+        (Some(cluster), None) => Ok(cluster),
         (None, _) => Ok(ClusterId(outrigger_node::data_dir::random()?)),
         (Some(one), Some(other)) => Err(Error::Partial(format!(
             "the agents belong to several clusters ({one}, {other}); give the new cluster its \
@@ -219,6 +219,7 @@ impl<'a> ClusterCreation<'a> {
     ) -> Result<Self, Error> {
         let cluster = existing_or_new_cluster(client, config, timeout.min(REQUEST_TIMEOUT)).await?;
         archive::check_free(config.archive(), cluster).await?;
+
         let client = client.for_cluster(cluster);
         let creation = Self { config, layout, cluster, client, show_progress, timeout };
         creation.check_data_dirs().await?;
@@ -272,19 +273,20 @@ impl<'a> ClusterCreation<'a> {
     }
 
     pub(super) async fn wait_for_archive(&self, address: &str) -> Result<(), Error> {
-        match self.config.archive() {
-            Some(_) => self.report(
-                &archive::wait_restorable(&self.client, address, self.timeout, self.show_progress)
-                    .await?,
-            ),
-            None => Ok(()),
+        if self.config.archive().is_none() {
+            return Ok(());
         }
+
+        let status =
+            archive::wait_restorable(&self.client, address, self.timeout, self.show_progress)
+                .await?;
+        self.report(&status)
     }
 
     /// Derives an identity from the cluster's, so that a repeated creation gets the same one.
-    fn derived_id(&self, of: &str) -> u128 {
+    fn derived_id(&self, purpose: &str) -> u128 {
         let mut input = self.cluster.0.to_le_bytes().to_vec();
-        input.extend_from_slice(of.as_bytes());
+        input.extend_from_slice(purpose.as_bytes());
         xxh3_128(&input)
     }
 
@@ -332,8 +334,11 @@ impl<'a> ClusterCreation<'a> {
     /// Has each agent check the directories of its instances, before anything is changed.
     async fn check_data_dirs(&self) -> Result<(), Error> {
         for host in &self.config.hosts {
-            let here = self.layout.instances.iter().filter(|it| it.location.host == host.name());
-            let dirs = here.map(|it| (self.instance(it), it.location.data_dir.clone())).collect();
+            let here =
+                self.layout.instances.iter().filter(|placed| placed.location.host == host.name());
+            let dirs = here
+                .map(|placed| (self.instance(placed), placed.location.data_dir.clone()))
+                .collect();
             let ask = AgentRequest::CheckNewDirs { dirs };
             let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
             if let AgentResponse::Denied(denial) = ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
@@ -381,6 +386,7 @@ impl<'a> ClusterCreation<'a> {
         let standby =
             standby.into_iter().flat_map(|placed| self.layout.addresses(&placed.location));
         let coordinators: Vec<String> = addresses.iter().cloned().chain(standby).collect();
+
         let order = InstanceSpec {
             shard: CATALOG,
             instance: self.instance(placed),
@@ -397,11 +403,13 @@ impl<'a> ClusterCreation<'a> {
             settings: Vec::new(),
             program: Vec::new(),
         };
+
         let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
         let agent = host.map(|host| host.agent.clone()).unwrap_or_default();
         let target = AgentTarget::of_host(&self.client, &placed.location.host, &agent);
         let failed_before =
             coordinator_status(&target, placed).await.map(|(generation, _)| generation);
+
         let ask = AgentRequest::SetDesiredStates {
             cluster: self.cluster,
             coordinator_epoch: 0,
@@ -412,38 +420,42 @@ impl<'a> ClusterCreation<'a> {
         let has_served = match ask_agent(&target, &ask, REQUEST_TIMEOUT).await? {
             // The coordinator has already contacted this agent: an earlier attempt got this far.
             AgentResponse::Denied(Denial { reason: DenialReason::StaleEpoch, .. }) => true,
-            answer => expect_accepted(&agent, answer).map(|()| false)?,
+            answer => {
+                expect_accepted(&agent, answer)?;
+                false
+            }
         };
         let until = Instant::now() + self.timeout;
 
         // The coordinator may be reachable on one network only.
         for address in addresses.iter().cycle() {
-            match admin_rpc::ask(&self.client, address, &Request::State, REQUEST_TIMEOUT).await {
-                Ok(Answer::State(_)) => return Ok(address.clone()),
-                answer => {
-                    let is_late = Instant::now() >= until;
-                    let host = &placed.location.host;
-                    match coordinator_status(&target, placed).await {
-                        // An exit from before this command may have a cause that is gone.
-                        Some((generation, ProcessState::Exited { text, .. }))
-                            if is_late || Some(generation) != failed_before =>
-                        {
-                            return Err(Error::NoCoordinator(format!(
-                                "on {host}, {text}; {REPEAT}"
-                            )));
-                        }
-                        Some((_, ProcessState::Stopped)) if has_served => {
-                            let text = "the cluster exists already, and is stopped; start it with \
-                                        `outrigger start --cluster FILE.toml`";
-                            return Err(Error::refused(text.to_owned()));
-                        }
-                        _ if is_late => drop(answer?),
-                        _ => {}
-                    }
-
-                    sleep(POLL_INTERVAL).await;
-                }
+            let answer =
+                admin_rpc::ask(&self.client, address, &Request::State, REQUEST_TIMEOUT).await;
+            if let Ok(Answer::State(_)) = answer {
+                return Ok(address.clone());
             }
+
+            let is_late = Instant::now() >= until;
+            let host = &placed.location.host;
+            match coordinator_status(&target, placed).await {
+                // An exit from before this command may have a cause that is gone.
+                Some((generation, ProcessState::Exited { text, .. }))
+                    if is_late || Some(generation) != failed_before =>
+                {
+                    return Err(Error::NoCoordinator(format!("on {host}, {text}; {REPEAT}")));
+                }
+                Some((_, ProcessState::Stopped)) if has_served => {
+                    let text = "the cluster exists already, and is stopped; start it with \
+                                `outrigger start --cluster FILE.toml`";
+                    return Err(Error::refused(text.to_owned()));
+                }
+                _ => {}
+            }
+
+            if is_late && let Err(error) = answer {
+                return Err(error.into());
+            }
+            sleep(POLL_INTERVAL).await;
         }
         Err(Error::Partial("the coordinator has no address".to_owned()))
     }
@@ -496,7 +508,7 @@ async fn coordinator_status(
     let answer =
         ask_agent(agent, &AgentRequest::Watch { known_generation: 0 }, REQUEST_TIMEOUT).await;
     let Ok(AgentResponse::Status { generation, instances, .. }) = answer else { return None };
-    Some((generation, instances.into_iter().find(|at| at.dbid == placed.dbid)?.process))
+    Some((generation, instances.into_iter().find(|instance| instance.dbid == placed.dbid)?.process))
 }
 
 fn expect_accepted(agent: &[String], reply: AgentResponse) -> Result<(), Error> {

@@ -33,17 +33,24 @@ pub(super) async fn wait_for_heartbeats(
             return Err(Error::Partial("the coordinator sent an unexpected answer".to_owned()));
         };
 
-        let find = |condition| state.instances.iter().find(|at| at.condition == condition);
-        let dead = find(InstanceCondition::Dead).inspect(|_| steady_since = Instant::now());
+        let find =
+            |condition| state.instances.iter().find(|instance| instance.condition == condition);
+        let dead = find(InstanceCondition::Dead);
+        if dead.is_some() {
+            steady_since = Instant::now();
+        }
+
         match dead.or_else(|| find(InstanceCondition::Suspect)) {
-            Some(at) if started.elapsed() >= timeout => {
+            Some(unheard) if started.elapsed() >= timeout => {
                 return Err(Error::Partial(format!(
                     "dbid {} on {} is in sync, but {}; see `outrigger state -e`",
-                    at.dbid, at.row.host, at.health_text
+                    unheard.dbid, unheard.row.host, unheard.health_text
                 )));
             }
             None if steady_since.elapsed() >= STEADY_PERIOD => {
-                for silent in state.instances.iter().flat_map(|at| &at.unreachable_addresses) {
+                for silent in
+                    state.instances.iter().flat_map(|instance| &instance.unreachable_addresses)
+                {
                     print_error(format_args!(
                         "warning: no heartbeats from {silent}; check the firewall"
                     ));

@@ -1,4 +1,4 @@
-//! What the agents know while no coordinator answers: which processes run, and why others ended.
+//! What the agents know while no coordinator answers: which processes run, and why others exited.
 
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ pub(crate) struct HostSurvey {
     pub(crate) hosts: Vec<(Host, Option<Vec<InstanceInventory>>)>,
     /// The newest backup of the catalog that an agent has.
     pub(crate) backup: CatalogBackup,
+    /// The coordinator's epoch and the number of that backup, by which backups are ordered.
     backup_age: (u64, u64),
     cluster: RpcClient,
 }
@@ -46,13 +47,14 @@ impl HostSurvey {
         if !known.is_empty() {
             // A silent agent may have been named by an address alone.
             survey.hosts.retain(|(host, answer)| answer.is_some() || known.contains(host));
-            let is_new = |host: &Host| survey.hosts.iter().all(|(at, _)| at.name != host.name);
+            let is_new =
+                |host: &Host| survey.hosts.iter().all(|(asked, _)| asked.name != host.name);
             let others = known.into_iter().filter(is_new).collect();
             survey.add(others, limit).await;
         }
 
-        survey.hosts.sort_by(|a, b| a.0.name.cmp(&b.0.name));
-        survey.hosts.dedup_by(|a, b| a.0.name == b.0.name);
+        survey.hosts.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
+        survey.hosts.dedup_by(|(left, _), (right, _)| left.name == right.name);
         survey
     }
 
@@ -100,9 +102,10 @@ impl HostSurvey {
     /// Returns the coordinator and the standby, as far as their agents answer.
     pub(crate) fn coordinators(&self) -> impl Iterator<Item = (&Host, &InstanceInventory)> {
         let hosts = self.hosts.iter();
-        let all = hosts.flat_map(|(host, found)| found.iter().flatten().map(move |at| (host, at)));
-        all.filter(|(_, at)| {
-            at.spec.shard == CATALOG && at.spec.desired_state != DesiredState::Removed
+        let all = hosts
+            .flat_map(|(host, found)| found.iter().flatten().map(move |instance| (host, instance)));
+        all.filter(|(_, instance)| {
+            instance.spec.shard == CATALOG && instance.spec.desired_state != DesiredState::Removed
         })
     }
 
@@ -113,27 +116,35 @@ impl HostSurvey {
             _ => None,
         });
         let newest = configs.max_by_key(|config| config.version);
-        self.coordinators()
-            .find(|(_, at)| newest.is_none_or(|config| config.primary == at.spec.instance))
+        self.coordinators().find(|(_, instance)| {
+            newest.is_none_or(|config| config.primary == instance.spec.instance)
+        })
     }
 
     /// Returns the standby's addresses, or else those of a coordinator that may have been replaced.
     pub(crate) fn standby(&self) -> Option<String> {
-        let acting = self.acting().map(|(_, at)| at.dbid);
-        let (_, standby) = self.coordinators().min_by_key(|(_, at)| Some(at.dbid) == acting)?;
+        let acting = self.acting().map(|(_, instance)| instance.dbid);
+        let (_, standby) =
+            self.coordinators().min_by_key(|(_, instance)| Some(instance.dbid) == acting)?;
         Some(standby.spec.addresses.join(","))
     }
 
     /// Returns whether the coordinator's process has exited by itself.
     pub(crate) fn has_coordinator_exited(&self) -> bool {
-        self.acting().is_some_and(|(_, at)| matches!(at.process, ProcessState::Exited { .. }))
+        self.acting()
+            .is_some_and(|(_, instance)| matches!(instance.process, ProcessState::Exited { .. }))
     }
 
     /// Returns why no coordinator serves, and what to type; `None` if the agents do not tell.
     pub(crate) fn diagnosis(&self) -> Option<String> {
-        let silent: Vec<_> =
-            self.hosts.iter().filter(|at| at.1.is_none()).map(|at| &at.0).collect();
+        let silent: Vec<_> = self
+            .hosts
+            .iter()
+            .filter(|(_, answer)| answer.is_none())
+            .map(|(host, _)| host)
+            .collect();
         let names = silent.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
+
         let voters = &self.backup.voters;
         let lost = silent.iter().filter(|host| voters.contains(&host.agent_addresses)).count();
         let all = voters.len();

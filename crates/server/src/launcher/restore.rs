@@ -71,15 +71,19 @@ impl EarlierRestore {
             let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
             let status =
                 ask_agent(&agent, &AgentRequest::Watch { known_generation: 0 }, max_wait).await?;
-            let has_instances =
-                !matches!(status, AgentResponse::Status { instances, .. } if instances.is_empty());
+            let has_instances = match status {
+                AgentResponse::Status { instances, .. } => !instances.is_empty(),
+                _ => true,
+            };
+
             let job = restore::ask_agent(&agent, None, max_wait)
                 .await?
                 .job
                 .filter(|job| job.request == *request);
             if has_instances && job.is_none() {
                 let text = format!(
-                    "host {} belongs to a cluster, and a restore creates a new one; use agents with empty directories",
+                    "host {} belongs to a cluster, and a restore creates a new one; use agents \
+                     with empty directories",
                     host.name()
                 );
                 return Err(Error::refused(text));
@@ -107,31 +111,35 @@ impl<'a> ClusterRestore<'a> {
         let wanted = request.clone();
         let is_staged = earlier.is_staged;
         let planned = detached(move || {
-            if let Some(plan) = earlier.plan.clone().filter(|_| is_staged) {
+            if is_staged && let Some(plan) = earlier.plan.clone() {
                 return Ok((plan, None));
             }
 
             let inventory =
                 Inventory::for_restore(&Archive::open(&wanted.from)?, wanted.accepts_nearest)?;
-            inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
+            if let Some(warning) = inventory.warning {
+                print_error(format_args!("warning: {warning}"));
+            }
 
             let fresh = inventory.plan(&wanted.to)?;
-            Ok(match earlier.plan.filter(|it| inventory.can_continue(it, &wanted.to, &fresh)) {
-                Some(plan) => {
-                    let forgone = (fresh.time > plan.time && !wanted.follows).then_some(fresh.time);
-                    (plan, forgone)
+            match earlier.plan {
+                Some(plan) if inventory.can_continue(&plan, &wanted.to, &fresh) => {
+                    let forgoes_commits = fresh.time > plan.time && !wanted.follows;
+                    Ok((plan, forgoes_commits.then_some(fresh.time)))
                 }
-                None => (fresh, None),
-            })
+                _ => Ok((fresh, None)),
+            }
         });
 
         let (plan, forgone) = planned.await?;
         let map = check_fit(config, layout, &request, &plan).map_err(Error::refused)?;
+
         let mut config = config.clone();
-        for shard in plan.shards.iter().filter(|_| request.follows) {
-            config.segment_bytes = config
-                .segment_bytes
-                .max(shard.segment_bytes.saturating_mul(2).min(FOLLOWER_SEGMENT_BYTES));
+        if request.follows {
+            for shard in &plan.shards {
+                let needed = shard.segment_bytes.saturating_mul(2).min(FOLLOWER_SEGMENT_BYTES);
+                config.segment_bytes = config.segment_bytes.max(needed);
+            }
         }
         Ok(Self { config, layout, request, plan, forgone, map, is_staged })
     }
@@ -173,18 +181,18 @@ impl<'a> ClusterRestore<'a> {
     }
 
     fn job(&self, cluster: ClusterId, host: &str) -> HostJob {
-        let placed = self
-            .layout
-            .instances
-            .iter()
-            .filter(|it| it.location.host == host && self.map.shards.contains(&it.shard));
+        let placed = self.layout.instances.iter().filter(|placed| {
+            placed.location.host == host && self.map.shards.contains(&placed.shard)
+        });
 
         HostJob {
             request: self.request.clone(),
             plan: self.plan.clone(),
             cluster: cluster.0,
             program: self.config.program.clone(),
-            instances: placed.map(|it| (it.shard.0, it.location.data_dir.clone().into())).collect(),
+            instances: placed
+                .map(|placed| (placed.shard.0, placed.location.data_dir.clone().into()))
+                .collect(),
         }
     }
 
@@ -214,22 +222,30 @@ impl<'a> ClusterRestore<'a> {
                 }
 
                 for ((shard, _), progress) in job.instances.iter().zip(found.instances) {
-                    let plan = self.plan.shards.iter().find(|it| it.shard == *shard);
-                    let bytes = plan.map_or(0, |it| it.bytes());
-                    let outcome = progress.outcome.transpose().map_err(|cause| {
-                        Error::refused(format!(
-                            "content {shard} on {host} is not restored: {cause}. Repeat the command \
-                             to continue; with a corrupt archive, add --nearest"
-                        ))
-                    })?;
-                    is_complete &= outcome.is_some();
-                    done = done.saturating_add(outcome.map_or(progress.done_bytes, |()| bytes));
+                    let plan = self.plan.shards.iter().find(|plan| plan.shard == *shard);
+                    let bytes = plan.map_or(0, |plan| plan.bytes());
                     total = total.saturating_add(bytes);
+
+                    match progress.outcome {
+                        Some(Ok(())) => done = done.saturating_add(bytes),
+                        None => {
+                            done = done.saturating_add(progress.done_bytes);
+                            is_complete = false;
+                        }
+                        Some(Err(cause)) => {
+                            return Err(Error::refused(format!(
+                                "content {shard} on {host} is not restored: {cause}. Repeat the \
+                                 command to continue; with a corrupt archive, add --nearest"
+                            )));
+                        }
+                    }
                 }
             }
 
-            let [done, total] = [done, total]
-                .map(|bytes| usize::try_from(bytes.div_ceil(1 << 20)).unwrap_or(usize::MAX));
+            let mebibytes =
+                |bytes: u64| usize::try_from(bytes.div_ceil(1 << 20)).unwrap_or(usize::MAX);
+            let done = mebibytes(done);
+            let total = mebibytes(total);
             if is_complete {
                 drop(bar);
                 return creation.report(&format!("{total} MiB are restored and verified"));
@@ -257,8 +273,11 @@ fn check_fit(
     let archived = plan.shards.len();
     let planned = layout.segments(Role::Primary).len();
     let counts = format!("the archive has {archived} contents, and the cluster file has {planned}");
+
     let refusal = if config.archive().is_some_and(|own| own.url == request.from.url) {
-        "the new cluster must not write to the archive of its source; change or remove `archive` in the cluster file".to_owned()
+        "the new cluster must not write to the archive of its source; change or remove `archive` \
+         in the cluster file"
+            .to_owned()
     } else if plan.layout.is_key_value != config.program.is_empty() {
         "another program has written the archive; give the cluster file the `program` of the source"
             .to_owned()

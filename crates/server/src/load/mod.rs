@@ -45,12 +45,18 @@ pub(crate) async fn load_file(
     let acks = options.ack_log.as_deref().map(AckLog::create).transpose()?.map(RefCell::new);
     let progress = progress_bar(input.rows);
     let stopped = AtomicBool::new(false);
+
     let on_ack = |ack: ack_log::Ack| {
         progress.inc(1);
-        acks.as_ref().map_or(Ok(()), |acks| acks.borrow_mut().append(&ack))
+        match &acks {
+            Some(acks) => acks.borrow_mut().append(&ack),
+            None => Ok(()),
+        }
     };
-
-    let flush = || acks.as_ref().map_or(Ok(()), |acks| acks.borrow_mut().flush());
+    let flush = || match &acks {
+        Some(acks) => acks.borrow_mut().flush(),
+        None => Ok(()),
+    };
     let control = || {
         if stopped.load(Ordering::Relaxed) {
             run::LoadControl::Stop
@@ -78,6 +84,7 @@ pub(crate) async fn load_file(
 
     let result = result?;
     flushed?;
+
     let seconds = began.elapsed().as_secs_f64();
     let summary = serde_json::json!({
         "rows": input.rows,
@@ -99,8 +106,10 @@ pub(crate) async fn load_file(
         return Err(Error::Interrupted { left: note });
     }
 
-    for line in input.first_malformed.iter().filter(|_| !options.json) {
-        output::print_line(format_args!("left out: {line}"))?;
+    if !options.json {
+        for line in &input.first_malformed {
+            output::print_line(format_args!("left out: {line}"))?;
+        }
     }
 
     match result.first_error {

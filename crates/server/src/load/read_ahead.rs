@@ -15,7 +15,7 @@ pub(super) fn start(input: Input) -> Result<impl Iterator<Item = Result<Row, Err
     let read = move || {
         let mut chunk = Vec::new();
         let mut bytes = 0;
-        let ended = input.rows().and_then(|rows| {
+        let outcome = input.rows().and_then(|rows| {
             for row in rows {
                 let row = row?;
                 bytes += row.value.len();
@@ -30,7 +30,9 @@ pub(super) fn start(input: Input) -> Result<impl Iterator<Item = Result<Row, Err
 
             Ok(())
         });
-        chunk.extend(ended.err().map(Err));
+        if let Err(error) = outcome {
+            chunk.push(Err(error));
+        }
 
         // The load may have ended.
         drop(sender.send(chunk));

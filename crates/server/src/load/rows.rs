@@ -112,7 +112,8 @@ impl Input {
 
         let is_exported =
             |line: &str| line == EXPORT_END_MARK || export::parse_line(line).is_some();
-        input.is_export &= input.reader()?.headers().is_ok_and(|it| is_exported(it.as_slice()));
+        input.is_export &=
+            input.reader()?.headers().is_ok_and(|header| is_exported(header.as_slice()));
 
         if input.is_export {
             return Ok(input);
@@ -247,11 +248,12 @@ impl Input {
     /// Returns the error of the row at this position.
     fn error_at(&self, position: Option<&csv::Position>, cause: String) -> Error {
         // The position lies before empty lines, and between the two bytes of a CRLF.
-        let line = position.map_or(0, |at| {
-            let bytes = self.bytes_from(at.byte()).into_iter();
+        let line = position.map_or(0, |position| {
+            let bytes = self.bytes_from(position.byte()).into_iter();
             let bytes = bytes.flat_map(|bytes| BufReader::new(bytes).bytes().map_while(Result::ok));
             let line_ends = bytes.take_while(|byte| matches!(byte, b'\r' | b'\n'));
-            usize::try_from(at.line()).unwrap_or(0) + line_ends.filter(|end| *end == b'\n').count()
+            usize::try_from(position.line()).unwrap_or(0)
+                + line_ends.filter(|end| *end == b'\n').count()
         });
         Error::Rows { input: self.name.clone(), line, cause }
     }

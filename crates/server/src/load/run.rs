@@ -155,7 +155,11 @@ pub(crate) async fn run(
     while loader.is_writing() {
         loader.wait_result(&control).await?;
     }
-    unreadable.map_or(Ok(loader.report), Err)
+
+    match unreadable {
+        Some(error) => Err(error),
+        None => Ok(loader.report),
+    }
 }
 
 impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {

@@ -33,16 +33,20 @@ pub(super) fn list(source: &Source) -> Result<(), Error> {
 }
 
 fn describe(page: &mut Page, inventory: &Inventory) {
-    inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
+    if let Some(warning) = inventory.warning {
+        print_error(format_args!("warning: {warning}"));
+    }
+
     let moments: Vec<_> = inventory
         .restorable()
         .iter()
-        .map(|it| Row::new([it.start(), it.end()].map(|it| it.to_string().into())))
+        .map(|span| Row::new([span.start().to_string().into(), span.end().to_string().into()]))
         .collect();
 
     let point = |RestorePoint { name, cut, .. }: &RestorePoint| {
         let is_sound = inventory.plan(&Target::Name(name.clone())).is_ok();
-        let lsns: Vec<_> = cut.positions.values().map(|it| Lsn(it.lsn).to_string()).collect();
+        let lsns: Vec<_> =
+            cut.positions.values().map(|position| Lsn(position.lsn).to_string()).collect();
         Row::new([
             name.as_str().into(),
             cut.began.to_string().into(),
@@ -52,14 +56,14 @@ fn describe(page: &mut Page, inventory: &Inventory) {
         .bad_if(!is_sound)
     };
 
-    let shard = |it: ShardSummary| {
+    let shard = |summary: ShardSummary| {
         Row::new([
-            Cell::Signed(it.shard.into()),
-            it.restorable_until.map_or(Cell::Missing("none"), |time| time.to_string().into()),
-            Cell::Lsn(Lsn(it.end.lsn)),
-            it.log_bytes.into(),
-            (it.snapshots.len() as u64).into(),
-            it.snapshots.last().map_or(0, |(_, bytes)| *bytes).into(),
+            Cell::Signed(summary.shard.into()),
+            summary.restorable_until.map_or(Cell::Missing("none"), |time| time.to_string().into()),
+            Cell::Lsn(Lsn(summary.end.lsn)),
+            summary.log_bytes.into(),
+            (summary.snapshots.len() as u64).into(),
+            summary.snapshots.last().map_or(0, |(_, bytes)| *bytes).into(),
         ])
     };
 
@@ -100,7 +104,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     let mut objects = 0_u64;
     let mut bytes = 0_u64;
     let mut found = outrigger_archive::verify(&archive, &mut |more| {
-        objects = objects + 1;
+        objects += 1;
         bytes = bytes.saturating_add(more);
         bar.set_message(format!("{} are verified", HumanBytes(bytes)));
     })?;
@@ -111,11 +115,11 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     } else {
         0
     };
-
     bar.finish_and_clear();
+
     let row = |finding: &ArchiveError| match finding {
         ArchiveError::Corrupt { object, cause } => {
-            Row::new([object, cause].map(|it| it.as_str().into())).bad_if(true)
+            Row::new([object.as_str().into(), cause.as_str().into()]).bad_if(true)
         }
         other => Row::new([Cell::Missing("-"), other.to_string().into()]).bad_if(true),
     };
@@ -140,7 +144,10 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
 
     describe(&mut page, &found.sound);
     if !found.findings.is_empty() && found.sound.missing_shards().next().is_none() {
-        page.line("If the cluster runs, `outrigger backup snapshot` makes later moments restorable again.");
+        page.line(
+            "If the cluster runs, `outrigger backup snapshot` makes later moments restorable \
+             again.",
+        );
         page.line("With --accept-losses, `outrigger state` then stops reporting these findings.");
         page.line("`outrigger restore --nearest` uses only the sound objects.");
     }
@@ -162,9 +169,10 @@ pub(super) fn snapshot(source: &Source, accepts_losses: bool) -> Result<(), Erro
     }
 
     source.change(ArchiveChange::RequestSnapshots)?;
-    while Inventory::read(&archive)?.shards().any(|it| it.wants_snapshot) {
+    while Inventory::read(&archive)?.shards().any(|shard| shard.wants_snapshot) {
         if began.elapsed() >= source.client.timeouts.stall() {
-            let text = "the snapshots are requested, and not complete yet; `outrigger backup list` counts them";
+            let text = "the snapshots are requested, and not complete yet; \
+                        `outrigger backup list` counts them";
             return Err(Error::Partial(text.to_owned()));
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -52,7 +52,10 @@ pub(super) async fn of_change(
 
     // Only the hosts have to reach a new archive, so a plan must do without.
     let preview = read.await.ok();
-    let may_lose = preview.as_ref().map_or(before.was_shortened, |(now, later)| now != later);
+    let may_lose = match &preview {
+        Some((now, later)) => now != later,
+        None => before.was_shortened,
+    };
     if !is_shorter && !may_lose {
         return None;
     }

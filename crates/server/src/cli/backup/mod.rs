@@ -116,10 +116,14 @@ fn relay(client: &AdminClient, max_wait: Duration) -> Relay {
 impl Source {
     fn open(&self) -> Result<Archive, Error> {
         let Self { from, key_file, client } = self;
-        let url = from.clone().map_or_else(|| self.url_of_cluster(), Ok)?;
+        let url = match from {
+            Some(url) => url.clone(),
+            None => self.url_of_cluster()?,
+        };
         if from.is_none() && key_file.is_none() {
             return Ok(relay(client, client.timeouts.stall()).into_archive());
         }
+
         let location = Location { url, key_file: key_file.clone() };
         Ok(Archive::open_with_timeout(&location, client.timeouts.response())?)
     }
@@ -134,7 +138,7 @@ impl Source {
 
     fn url_of_cluster(&self) -> Result<String, Error> {
         let report = process::runtime()?.block_on(settings::report(&self.client));
-        let cause = match report.map(|it| it.settings.location) {
+        let cause = match report.map(|report| report.settings.location) {
             Ok(Some(location)) => return Ok(location.url),
             Ok(None) => "give the URL of an archive, because the cluster writes none".to_owned(),
             Err(error) => format!("give the URL of the archive, or reach its cluster: {error}"),
@@ -164,6 +168,24 @@ fn not_key_value() -> Error {
     )
 }
 
+async fn create_point(
+    name: String,
+    dry_run: DryRun,
+    client: &AdminClient,
+) -> Result<Verdict, Error> {
+    Target::check_name(&name)?;
+    let request = Request::CreateRestorePoint(name);
+    dry_run.stop(client, request.change()).await?;
+
+    let address = &client.address.coordinator;
+    let answer =
+        admin_rpc::ask(&client.cluster, address, &request, client.timeouts.stall()).await?;
+    let Answer::Done { text } = answer else { return Err(answer_error(answer)) };
+
+    let warning = verification_warning(&settings::report(client).await?);
+    client.print_outcome(&text, warning.as_slice())
+}
+
 impl Backup {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         match self {
@@ -171,19 +193,7 @@ impl Backup {
             Self::Promote(promote) => process::runtime()?.block_on(promote.run())?,
             Self::Follow(follow) => process::runtime()?.block_on(follow.run())?,
             Self::Create { name, dry_run, client } => {
-                Target::check_name(&name)?;
-                let request = Request::CreateRestorePoint(name);
-                let runtime = process::runtime()?;
-                runtime.block_on(dry_run.stop(&client, request.change()))?;
-
-                let address = &client.address.coordinator;
-                let limit = client.timeouts.stall();
-                let answer =
-                    runtime.block_on(admin_rpc::ask(&client.cluster, address, &request, limit))?;
-                let Answer::Done { text } = answer else { return Err(answer_error(answer)) };
-
-                let warning = verification_warning(&runtime.block_on(settings::report(&client))?);
-                return client.print_outcome(&text, warning.as_slice());
+                return process::runtime()?.block_on(create_point(name, dry_run, &client));
             }
             Self::Delete { name, confirm, source } => {
                 let archive = source.open()?;

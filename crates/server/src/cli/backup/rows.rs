@@ -36,8 +36,12 @@ impl PastState {
     fn open(&self, only_shard: Option<i32>) -> Result<Reader, Error> {
         let archive = self.source.open()?;
         let mut inventory = Inventory::for_restore(&archive, self.nearest)?;
-        inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
-        only_shard.inspect(|shard| inventory.retain_shard(*shard));
+        if let Some(warning) = inventory.warning {
+            print_error(format_args!("warning: {warning}"));
+        }
+        if let Some(shard) = only_shard {
+            inventory.retain_shard(shard);
+        }
 
         let plan = inventory.plan(&self.to)?;
         if self.nearest {
@@ -53,8 +57,10 @@ impl PastState {
             ));
         }
 
-        let map = PartitionMap::of_layout(&plan.layout).filter(|_| plan.layout.is_key_value);
-        let map = map.ok_or_else(super::not_key_value)?;
+        if !plan.layout.is_key_value {
+            return Err(super::not_key_value());
+        }
+        let map = PartitionMap::of_layout(&plan.layout).ok_or_else(super::not_key_value)?;
         let buckets = Buckets::from_partition_map(&map).map_err(|_| super::not_key_value())?;
         Ok(Reader { archive, plan, buckets })
     }
@@ -69,18 +75,25 @@ impl PastState {
             Ok(())
         })?;
 
-        match found.ok_or_else(|| Error::Partial(format!("no row {key:?} at {}", self.to)))? {
-            value if self.source.client.json => {
-                print_json(&export::to_json(key.as_bytes(), &value))
-            }
-            value => print_bytes(&[&*value, b"\n"].concat()),
+        let Some(value) = found else {
+            return Err(Error::Partial(format!("no row {key:?} at {}", self.to)));
+        };
+        if self.source.client.json {
+            print_json(&export::to_json(key.as_bytes(), &value))
+        } else {
+            print_bytes(&[&*value, b"\n"].concat())
         }
     }
 
     pub(super) fn export(&self, shard: Option<i32>) -> Result<(), Error> {
         let reader = self.open(shard)?;
+        let shards = match shard {
+            Some(shard) => [shard].into(),
+            None => reader.plan.layout.shards.clone(),
+        };
+
         let mut lines = Lines::new();
-        for shard in shard.map_or_else(|| reader.plan.layout.shards.clone(), |one| [one].into()) {
+        for shard in shards {
             reader.read(shard, &kv::row_range(), |key, value| {
                 if self.source.client.json {
                     return lines.json(&export::to_json(key, value));
@@ -103,7 +116,7 @@ impl Reader {
         range: &KeyRange,
         mut take: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let plan = self.plan.shards.iter().find(|it| it.shard == shard);
+        let plan = self.plan.shards.iter().find(|plan| plan.shard == shard);
         let plan = plan.ok_or_else(|| Error::Option {
             option: "--content",
             cause: format!("that state has no content {shard}"),
@@ -121,7 +134,9 @@ impl Reader {
         for pair in store.snapshot(range).map_err(failed)? {
             let (key, value) = pair.map_err(failed)?;
             // During an expansion, a second content may hold a copy.
-            if let Some(key) = key.get(1..).filter(|key| self.owner(key) == shard) {
+            if let Some(key) = key.get(1..)
+                && self.owner(key) == shard
+            {
                 take(key, &value)?;
             }
         }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_archive::{FollowMode, Location, SourceActivity};
+use outrigger_archive::{FollowMode, Location, SourceActivity, Time};
 use outrigger_cluster::admin::{Answer, Request};
 use outrigger_cluster::archive::{ArchiveSettings, FollowSettings};
 use serde_json::json;
@@ -63,30 +63,34 @@ impl Promote {
             return Err(Error::refused("this cluster follows no archive"));
         };
 
-        let failure = before.shards.iter().flat_map(|it| &it.follow.failure).find(|it| !it.is_over);
+        let failure = before
+            .shards
+            .iter()
+            .flat_map(|shard| &shard.follow.failure)
+            .find(|failure| !failure.is_over);
         let source = read_source(client, location).await;
         let skips_rest =
             self.force && (failure.is_some() || *mode != FollowMode::Follow || source.is_err());
-        let obstacle = source.as_ref().ok().and_then(|it| it.obstacle.clone());
-        let seen = match failure.map(|it| &it.cause).or(obstacle.as_ref()) {
-            _ if self.force => None,
-            Some(cause) => return Err(needs_force(cause)),
-            None => Some(source.map_err(needs_force)?),
-        };
+        let obstacle = source.as_ref().ok().and_then(|activity| activity.obstacle.clone());
 
-        if let Some(first) = seen.as_ref().filter(|it| it.stopped_at.is_none()) {
-            let _bar = WaitProgress::new("watching whether the source still runs", !client.json);
-            let began = Instant::now();
-            while began.elapsed() < first.silence_limit {
-                sleep(5 * POLL_INTERVAL).await;
-                check_silent(client, location, Some(first)).await.map_err(needs_force)?;
-            }
-        }
+        // Without --force, the source has to be readable and to stay silent until the end.
+        let seen = if self.force {
+            None
+        } else if let Some(failure) = failure {
+            return Err(needs_force(&failure.cause));
+        } else if let Some(obstacle) = &obstacle {
+            return Err(needs_force(obstacle));
+        } else {
+            let activity = source.map_err(needs_force)?;
+            watch_source(client, location, &activity).await.map_err(needs_force)?;
+            Some(activity)
+        };
 
         let mut plan = Page::default();
         plan.line(format!("plan: stop following {} for good", location.url));
         if skips_rest {
-            let until = before.followed_until().map_or("unknown".to_owned(), |it| it.to_string());
+            let until =
+                before.followed_until().map_or("unknown".to_owned(), |time| time.to_string());
             plan.line(format!(
                 "the rest of the archive is not read; the last moment here is {until}"
             ));
@@ -94,12 +98,17 @@ impl Promote {
             plan.line(format!("the archive is read only in part: {obstacle}"));
         }
 
-        let stopped_at = seen.as_ref().and_then(|it| it.stopped_at);
-        plan.line(stopped_at.map_or(
-            "the last commits of the source may be lost, and later ones never arrive here".into(),
-            |at| format!("the source stopped at {at}; nothing is lost unless it was started since"),
-        ));
+        let stopped_at = seen.as_ref().and_then(|activity| activity.stopped_at);
+        match stopped_at {
+            Some(time) => plan.line(format!(
+                "the source stopped at {time}; nothing is lost unless it was started since"
+            )),
+            None => plan.line(
+                "the last commits of the source may be lost, and later ones never arrive here",
+            ),
+        };
         self.confirm.plan(&plan, client, "Promote this site?").await?;
+
         check_silent(client, location, seen.as_ref()).await.map_err(needs_force)?;
         change(client, |follow| {
             let mode = match follow.mode {
@@ -112,37 +121,70 @@ impl Promote {
         })
         .await?;
 
-        let mut reached = None;
-        let mut moved = Instant::now();
-        let time = loop {
-            let now = report(client).await?;
-            match now.followed_until() {
-                Some(time) if now.shards.iter().all(|it| it.follow.is_promoted) => break time,
-                time if time > reached => (reached, moved) = (time, Instant::now()),
-                _ if moved.elapsed() < client.timeouts.stall() => {}
-                _ => {
-                    let cause =
-                        now.follow_failure().map_or("a primary does not answer", |it| &it.cause);
-                    return Err(Error::Partial(format!(
-                        "the promotion has begun, and waits: {cause}. Repeat the command, if need be with --force"
-                    )));
-                }
-            }
-
-            sleep(POLL_INTERVAL).await;
-        };
+        let time = wait_promoted(client).await?;
 
         let silence = check_silent(client, location, seen.as_ref()).await;
         change(client, |_| None).await?;
         let done = format!(
             "this cluster is independent, and has every commit of its source before {time}"
         );
-        silence.map_err(|it| Error::Partial(format!("{done}. Later ones may be lost: {it}")))?;
+        if let Err(error) = silence {
+            return Err(Error::Partial(format!("{done}. Later ones may be lost: {error}")));
+        }
 
         let time = time.to_string();
         let is_lossless = stopped_at.is_some();
         let json = json!({ "done": done, "complete_until": time, "lossless": is_lossless });
         print_answer(client.json, &json, &done)
+    }
+}
+
+/// Fails if a source that has recorded no stop writes to its archive within its limit of silence.
+async fn watch_source(
+    client: &AdminClient,
+    location: &Location,
+    seen: &SourceActivity,
+) -> Result<(), Error> {
+    if seen.stopped_at.is_some() {
+        return Ok(());
+    }
+
+    let _bar = WaitProgress::new("watching whether the source still runs", !client.json);
+    let began = Instant::now();
+    while began.elapsed() < seen.silence_limit {
+        sleep(5 * POLL_INTERVAL).await;
+        check_silent(client, location, Some(seen)).await?;
+    }
+    Ok(())
+}
+
+/// Waits until every shard is promoted. Returns the time before which the site has every commit.
+async fn wait_promoted(client: &AdminClient) -> Result<Time, Error> {
+    let mut reached = None;
+    let mut last_advance = Instant::now();
+
+    loop {
+        let report = report(client).await?;
+        let followed_until = report.followed_until();
+        if let Some(time) = followed_until
+            && report.shards.iter().all(|shard| shard.follow.is_promoted)
+        {
+            return Ok(time);
+        }
+
+        if followed_until > reached {
+            reached = followed_until;
+            last_advance = Instant::now();
+        } else if last_advance.elapsed() >= client.timeouts.stall() {
+            let cause = report
+                .follow_failure()
+                .map_or("a primary does not answer", |failure| &failure.cause);
+            return Err(Error::Partial(format!(
+                "the promotion has begun, and waits: {cause}. Repeat the command, if need be with \
+                 --force"
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -153,7 +195,8 @@ async fn change(
 ) -> Result<(), Error> {
     let old = report(client).await?.settings;
     let new = ArchiveSettings { follow: old.follow.clone().and_then(change), ..old.clone() };
-    client.execute(&new.replacing(Some(&old))).await.map(drop)
+    client.execute(&new.replacing(Some(&old))).await?;
+    Ok(())
 }
 
 fn needs_force(cause: impl std::fmt::Display) -> Error {
@@ -168,13 +211,15 @@ async fn read_source(client: &AdminClient, location: &Location) -> Result<Source
     }
 }
 
-/// Fails if the source has written since it was `seen`, if it was.
+/// Fails if the source has written since it was `seen`. With `None`, nothing is checked.
 async fn check_silent(
     client: &AdminClient,
     location: &Location,
     seen: Option<&SourceActivity>,
 ) -> Result<(), Error> {
-    if seen.is_some() && seen != Some(&read_source(client, location).await?) {
+    if let Some(seen) = seen
+        && *seen != read_source(client, location).await?
+    {
         return Err(Error::refused("the source still writes to its archive; stop it first"));
     }
     Ok(())

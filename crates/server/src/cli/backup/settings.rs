@@ -43,9 +43,9 @@ pub(in crate::cli) struct Configure {
 }
 
 pub(in crate::cli) async fn report(client: &AdminClient) -> Result<ArchiveReport, Error> {
-    Ok(archive::report(&client.cluster, &client.address.coordinator, client.timeouts.response())
-        .await?
-        .unwrap_or_default())
+    let address = &client.address.coordinator;
+    let report = archive::report(&client.cluster, address, client.timeouts.response()).await?;
+    Ok(report.unwrap_or_default())
 }
 
 impl Configure {
@@ -57,7 +57,9 @@ impl Configure {
         let before = before.map(|report| report.settings);
         let ArchiveSettings { location, mut options, follow, was_shortened } =
             before.clone().unwrap_or_default();
-        let (url, key_file) = location.map(|it| (it.url, it.key_file)).unzip();
+
+        // An option that is not given keeps its present value.
+        let (url, key_file) = location.map(|location| (location.url, location.key_file)).unzip();
         let location = match self.archive.or(url) {
             _ if self.off => None,
             Some(url) => Some(Location { url, key_file: self.key_file.or(key_file.flatten()) }),
@@ -73,11 +75,15 @@ impl Configure {
         options.keep = self.keep.unwrap_or(options.keep);
         options.keep_snapshots = self.keep_snapshots.unwrap_or(options.keep_snapshots);
         options.verify_interval = self.verify_interval.unwrap_or(options.verify_interval);
-        options.check().and_then(|()| location.iter().try_for_each(Location::check))?;
+
+        options.check()?;
+        if let Some(location) = &location {
+            location.check()?;
+        }
         archive::check_free(location.clone(), client.state().await?.cluster).await?;
 
         let was_shortened = was_shortened
-            || before.as_ref().is_some_and(|it| history_loss::is_shorter(&options, &it.options));
+            || before.as_ref().is_some_and(|old| history_loss::is_shorter(&options, &old.options));
         let wanted = ArchiveSettings { location, options, follow, was_shortened };
         if let Some(plan) = history_loss::of_change(client, before.as_ref(), &wanted).await {
             self.confirm.plan(&plan, client, "Change the archive?").await?;

@@ -24,7 +24,9 @@ pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String 
         record(state);
         let assessment = Assessment::new(state, diagnostics, Vec::new(), SystemTime::now());
         set("outrigger_cluster_needs_attention", &[], assessment.is_wrong());
-        ArchiveReport::of(diagnostics).inspect(record_archive);
+        if let Some(report) = ArchiveReport::of(diagnostics) {
+            record_archive(&report);
+        }
     });
     recorder.handle().render()
 }
@@ -67,7 +69,7 @@ fn record_archive(report: &ArchiveReport) {
     let record_use = |archive: &str, moment, failure: Option<&Failure>| {
         let labels = [("archive", archive.to_owned())];
         gauge!("outrigger_archive_age_seconds", &labels).set(report.age(moment));
-        let since = failure.map_or(0, |it| it.since.0 / 1_000_000);
+        let since = failure.map_or(0, |failure| failure.since.0 / 1_000_000);
         set("outrigger_archive_last_error_timestamp_seconds", &labels, since);
     };
 

@@ -89,7 +89,10 @@ impl Overview {
         let pairs = pairs(state);
         let replicas: Vec<_> = pairs.iter().flat_map(Pair::remaining).collect();
         let mut archives = Page::default();
-        ArchiveReport::of(diagnostics).inspect(|report| archive::add(&mut archives, report));
+        if let Some(report) = ArchiveReport::of(diagnostics) {
+            archive::add(&mut archives, &report);
+        }
+
         Self {
             name: state.name.clone(),
             assessment: Assessment::new(state, diagnostics, Vec::new(), SystemTime::now()),
@@ -97,12 +100,12 @@ impl Overview {
                 "{} of {} hosts connected, {} of {} replicas in sync",
                 state.hosts.iter().filter(|host| host.agent_connected).count(),
                 state.hosts.len(),
-                replicas.iter().filter(|it| it.is_sound()).count(),
+                replicas.iter().filter(|replica| replica.is_sound()).count(),
                 replicas.len(),
             ),
             mirroring: tables::mirroring(state).map(|kind| kind.to_string()),
             contents: pairs.iter().map(|pair| content(pair, rates)).collect(),
-            hosts: state.hosts.iter().map(|it| host(it, &replicas)).collect(),
+            hosts: state.hosts.iter().map(|member| host(member, &replicas)).collect(),
             replicas: replicas.into_iter().map(replica).collect(),
             operations: state.operations.iter().map(operation).collect(),
             samples: rates.samples.iter().copied().collect(),
@@ -114,30 +117,37 @@ impl Overview {
 }
 
 fn content(pair: &Pair<'_>, rates: &Rates) -> Content {
-    let (level, condition) = match pair {
-        _ if !pair.is_available() => (Level::Critical, "unavailable"),
-        _ if !pair.takes_writes() => (Level::Critical, "writes wait"),
-        _ if pair.has_single_copy_left() => (Level::Warning, "single copy"),
-        _ if pair.is_changing() || !pair.is_complete() => (Level::Warning, "changing"),
-        _ if pair.is_served_by_mirror() => (Level::Warning, "switched"),
-        _ => (Level::Ok, "ok"),
+    let (level, condition) = if !pair.is_available() {
+        (Level::Critical, "unavailable")
+    } else if !pair.takes_writes() {
+        (Level::Critical, "writes wait")
+    } else if pair.has_single_copy_left() {
+        (Level::Warning, "single copy")
+    } else if pair.is_changing() || !pair.is_complete() {
+        (Level::Warning, "changing")
+    } else if pair.is_served_by_mirror() {
+        (Level::Warning, "switched")
+    } else {
+        (Level::Ok, "ok")
     };
 
     let lag_bytes = pair.mirrors().map(ReplicaEntry::lag_bytes).max();
-    let rate = pair.primary().and_then(|it| rates.of_instances.get(&it.id()));
+    let rate = pair.primary().and_then(|primary| rates.of_instances.get(&primary.id()));
     Content { id: pair.shard.0, level, condition, lag_bytes, commits_per_second: rate.copied() }
 }
 
 fn host(host: &HostState, replicas: &[&ReplicaEntry<'_>]) -> Host {
-    let here = || replicas.iter().filter(|it| it.host() == host.host.name);
-    let level = match (host.agent_connected, here().all(|it| it.is_sound())) {
-        (false, _) => Level::Critical,
-        (true, false) => Level::Warning,
-        (true, true) => Level::Ok,
+    let here = || replicas.iter().filter(|replica| replica.host() == host.host.name);
+    let level = if !host.agent_connected {
+        Level::Critical
+    } else if here().all(|replica| replica.is_sound()) {
+        Level::Ok
+    } else {
+        Level::Warning
     };
 
-    let reports = here().filter(|it| it.is_alive()).filter_map(|it| it.status);
-    let disks = reports.filter_map(|it| Some((it.free_bytes?, it.usage?.disk_bytes)));
+    let reports = here().filter(|replica| replica.is_alive()).filter_map(|replica| replica.status);
+    let disks = reports.filter_map(|status| Some((status.free_bytes?, status.usage?.disk_bytes)));
     let (free_bytes, disk_bytes) = disks.min().unzip();
     let name = host.host.name.clone();
     Host { name, level, is_connected: host.agent_connected, free_bytes, disk_bytes }
@@ -150,7 +160,8 @@ fn replica(replica: &ReplicaEntry<'_>) -> Replica {
         }
         _ if replica.is_sound() => None,
         _ if replica.is_recovering() => Some("recovering".to_owned()),
-        _ => Some(if replica.is_alive() { "left out" } else { "down" }.to_owned()),
+        _ if replica.is_alive() => Some("left out".to_owned()),
+        _ => Some("down".to_owned()),
     };
 
     Replica {
@@ -175,5 +186,9 @@ fn event(entry: &HistoryEntry) -> Option<[String; 2]> {
     if entry.dbid.0 != 0 && !text.contains("dbid") {
         text = format!("dbid {}: {text}", entry.dbid);
     }
-    (!text.starts_with(STATUS_ROW_PREFIX)).then(|| [format!("{:.19}", utc(entry.at)), text])
+
+    if text.starts_with(STATUS_ROW_PREFIX) {
+        return None;
+    }
+    Some([format!("{:.19}", utc(entry.at)), text])
 }

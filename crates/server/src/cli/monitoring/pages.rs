@@ -83,7 +83,8 @@ async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
                 tracing::info!(%address, "serving metrics and health");
                 return http::serve(listener, transport, pages).await;
             }
-            Err(error) if logged.replace(error.kind()) != Some(error.kind()) => {
+            Err(error) if logged != Some(error.kind()) => {
+                logged = Some(error.kind());
                 tracing::error!(
                     %address, %error,
                     "cannot serve the pages of `metrics_port_offset`; remove the cause, or choose \
@@ -180,19 +181,19 @@ impl Site {
             let address = page_address(addresses.first()?, self.port_offset)?;
             Some(json!({ "targets": [address], "labels": labels }))
         };
-        let agents = state
-            .hosts
-            .iter()
-            .filter_map(|it| target(&it.host.agent_addresses, json!({ "host": it.host.name })));
+        let agents = state.hosts.iter().filter_map(|member| {
+            target(&member.host.agent_addresses, json!({ "host": member.host.name }))
+        });
 
         // An embedder's program has metrics of its own, or none.
-        let is_ours = state.hosts.iter().all(|it| it.host.program.is_empty());
-        let instances = state.instances.iter().filter(|it| is_ours && it.row.shard != CATALOG);
-        let instances = instances.filter_map(|it| {
-            let content = it.row.shard.to_string();
-            let dbid = it.dbid.to_string();
-            let labels = json!({ "host": it.row.host, "content": content, "dbid": dbid });
-            target(&it.row.addresses, labels)
+        let is_ours = state.hosts.iter().all(|member| member.host.program.is_empty());
+        let instances =
+            state.instances.iter().filter(|instance| is_ours && instance.row.shard != CATALOG);
+        let instances = instances.filter_map(|instance| {
+            let content = instance.row.shard.to_string();
+            let dbid = instance.dbid.to_string();
+            let labels = json!({ "host": instance.row.host, "content": content, "dbid": dbid });
+            target(&instance.row.addresses, labels)
         });
         agents.chain(instances).collect()
     }

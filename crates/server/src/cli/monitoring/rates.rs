@@ -36,9 +36,13 @@ impl Rates {
     /// Takes the state as of `at`. A state that is recorded again changes nothing.
     pub(super) fn record(&mut self, at: Instant, state: &ClusterState) {
         let replicas = || state.shards.iter().flat_map(|shard| &shard.replicas);
-        let totals = replicas().filter_map(|it| Some((it.instance, it.usage?))).collect();
+        let totals =
+            replicas().filter_map(|replica| Some((replica.instance, replica.usage?))).collect();
         let before = std::mem::replace(&mut self.totals, totals);
-        let Some(began) = self.recorded_at.replace(at).filter(|began| *began < at) else { return };
+        let Some(began) = self.recorded_at.replace(at) else { return };
+        if began >= at {
+            return;
+        }
 
         let seconds = (at - began).as_secs_f64();
         let mut commits = 0_u64;
@@ -58,7 +62,7 @@ impl Rates {
             seconds,
             commits_per_second: commits as f64 / seconds,
             latency_micros: micros.checked_div(commits),
-            lag_bytes: replicas().map(|it| it.lag_bytes).max().unwrap_or(0),
+            lag_bytes: replicas().map(|replica| replica.lag_bytes).max().unwrap_or(0),
         });
 
         if self.samples.len() > SAMPLES {

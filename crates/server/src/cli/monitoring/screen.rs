@@ -40,24 +40,30 @@ impl Screen {
     /// Takes an answer. After an error the last overview stays, marked as outdated.
     pub(super) fn update(&mut self, now: Instant, answer: Result<Overview, String>) {
         match answer {
-            Ok(overview) => (self.latest, self.error) = (Some((now, overview)), None),
+            Ok(overview) => {
+                self.latest = Some((now, overview));
+                self.error = None;
+            }
             Err(error) => self.error = Some(error),
         }
     }
 
     pub(super) const fn press(&mut self, key: Key) {
-        let tab = self.tab;
-        let line = self.first_line;
-        (self.tab, self.first_line) = match key {
-            Key::Right | Key::Char('\t') => ((tab + 1) % TABS.len(), 0),
-            Key::Left | Key::BackTab => ((tab + TABS.len() - 1) % TABS.len(), 0),
-            Key::Down | Key::Char('j') => (tab, line + 1),
-            Key::Up | Key::Char('k') => (tab, line.saturating_sub(1)),
-            Key::PageDown | Key::Char(' ') => (tab, line + PAGE_LINES),
-            Key::PageUp => (tab, line.saturating_sub(PAGE_LINES)),
-            Key::Home => (tab, 0),
-            _ => (tab, line),
-        };
+        match key {
+            Key::Right | Key::Char('\t') => self.show_tab(self.tab + 1),
+            Key::Left | Key::BackTab => self.show_tab(self.tab + TABS.len() - 1),
+            Key::Down | Key::Char('j') => self.first_line += 1,
+            Key::Up | Key::Char('k') => self.first_line = self.first_line.saturating_sub(1),
+            Key::PageDown | Key::Char(' ') => self.first_line += PAGE_LINES,
+            Key::PageUp => self.first_line = self.first_line.saturating_sub(PAGE_LINES),
+            Key::Home => self.first_line = 0,
+            _ => {}
+        }
+    }
+
+    const fn show_tab(&mut self, tab: usize) {
+        self.tab = tab % TABS.len();
+        self.first_line = 0;
     }
 
     pub(super) fn draw(&mut self, now: Instant, frame: &mut Frame<'_>) {
@@ -84,13 +90,16 @@ impl Screen {
 
         let age = |at: &Instant| now.duration_since(*at).as_secs();
         let (level, headline, summary) = match (&self.latest, &self.error) {
-            (Some((at, it)), None) => {
-                let summary = match (age(at), it.samples.last().and_then(|it| it.latency_micros)) {
-                    (age @ OUTDATED_SECONDS.., _) => format!("{age} s ago, {}", it.summary),
-                    (_, Some(micros)) => format!("{}, {micros} us per commit", it.summary),
-                    (_, None) => it.summary.clone(),
+            (Some((at, overview)), None) => {
+                let latency = overview.samples.last().and_then(|sample| sample.latency_micros);
+                let summary = if age(at) >= OUTDATED_SECONDS {
+                    format!("{} s ago, {}", age(at), overview.summary)
+                } else if let Some(micros) = latency {
+                    format!("{}, {micros} us per commit", overview.summary)
+                } else {
+                    overview.summary.clone()
                 };
-                (it.assessment.level, it.assessment.verdict.as_str(), summary)
+                (overview.assessment.level, overview.assessment.verdict.as_str(), summary)
             }
             (Some((at, _)), Some(_)) => {
                 (Level::Critical, SILENT, format!("the tables are {} s old", age(at)))
@@ -111,18 +120,20 @@ impl Screen {
         }
 
         let Overview { assessment, contents, hosts, replicas, .. } = overview;
-        let contents = self.table(CONTENTS, contents.iter().map(|it| content_row(it, replicas)));
-        let hosts = self.table(HOSTS, hosts.iter().map(|it| host_row(it, replicas)));
+        let contents =
+            self.table(CONTENTS, contents.iter().map(|content| content_row(content, replicas)));
+        let hosts = self.table(HOSTS, hosts.iter().map(|host| host_row(host, replicas)));
         let history = overview.history.iter().map(|event| (Level::Ok, event.clone()));
         let history = self.table(["Time (UTC)", "Event"], history);
-        let archive = overview.archive_text.lines().skip(1).map(|it| Line::from(it.to_owned()));
+        let archive = overview.archive_text.lines().skip(1).map(|line| Line::from(line.to_owned()));
 
         let mut problems = Vec::new();
         for finding in &assessment.findings {
             problems.push(Line::styled(finding.what.clone(), self.style(assessment.level)));
             for ((name, _), cell) in finding.facts().iter().skip(1) {
-                problems
-                    .extend(cell.text().lines().map(|it| Line::from(format!("  {name}: {it}"))));
+                for line in cell.text().lines() {
+                    problems.push(Line::from(format!("  {name}: {line}")));
+                }
             }
         }
 
@@ -147,8 +158,10 @@ impl Screen {
     ) -> Vec<Line<'static>> {
         let mut rows = vec![(columns.map(str::to_owned), Style::new().bold().underlined())];
         rows.extend(body.map(|(level, cells)| (cells, self.style(level))));
-        let width = |at| rows.iter().filter_map(|(row, _)| row.get(at)).map(String::len).max();
+        let width =
+            |column| rows.iter().filter_map(|(row, _)| row.get(column)).map(String::len).max();
         let widths: Vec<usize> = (0..N).filter_map(width).collect();
+
         let line = |(cells, style): &([String; N], Style)| {
             let cells = cells.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}"));
             Line::styled(cells.collect::<Vec<_>>().join("  ").trim_end().to_owned(), *style)
@@ -167,13 +180,16 @@ impl Screen {
 }
 
 fn content_row(content: &Content, replicas: &[Replica]) -> (Level, [String; 6]) {
-    let place = |it: &Replica| match &it.trouble {
-        Some(trouble) => format!("{} ({trouble})", it.host),
-        None => it.host.clone(),
+    let place = |replica: &Replica| match &replica.trouble {
+        Some(trouble) => format!("{} ({trouble})", replica.host),
+        None => replica.host.clone(),
     };
     let places = |is_primary| {
-        let all = replicas.iter().filter(|it| it.content == content.id);
-        all.filter(|it| it.is_primary == is_primary).map(place).collect::<Vec<_>>().join(", ")
+        let all = replicas.iter().filter(|replica| replica.content == content.id);
+        all.filter(|replica| replica.is_primary == is_primary)
+            .map(place)
+            .collect::<Vec<_>>()
+            .join(", ")
     };
 
     let name = if content.id == CATALOG.0 { "catalog".to_owned() } else { content.id.to_string() };
@@ -183,18 +199,18 @@ fn content_row(content: &Content, replicas: &[Replica]) -> (Level, [String; 6]) 
 }
 
 fn host_row(host: &Host, replicas: &[Replica]) -> (Level, [String; 7]) {
-    let here = replicas.iter().filter(|it| it.host == host.name);
-    let (sound, out): (Vec<_>, Vec<_>) = here.partition(|it| it.trouble.is_none());
-    let data = || sound.iter().filter(|it| it.content != CATALOG.0);
-    let catalog = sound.iter().find(|it| it.content == CATALOG.0);
+    let here = replicas.iter().filter(|replica| replica.host == host.name);
+    let (sound, out): (Vec<_>, Vec<_>) = here.partition(|replica| replica.trouble.is_none());
+    let data = || sound.iter().filter(|replica| replica.content != CATALOG.0);
+    let catalog = sound.iter().find(|replica| replica.content == CATALOG.0);
     let cells = [
         host.name.clone(),
         if host.is_connected { "connected" } else { "no answer" }.to_owned(),
-        data().filter(|it| it.is_primary).count().to_string(),
-        data().filter(|it| !it.is_primary).count().to_string(),
+        data().filter(|replica| replica.is_primary).count().to_string(),
+        data().filter(|replica| !replica.is_primary).count().to_string(),
         out.len().to_string(),
         or_dash(host.free_bytes.map(HumanBytes)),
-        or_dash(catalog.map(|it| if it.is_primary { "coordinator" } else { "standby" })),
+        or_dash(catalog.map(|replica| if replica.is_primary { "coordinator" } else { "standby" })),
     ];
     (host.level, cells)
 }

@@ -58,12 +58,14 @@ fn rates_count_neither_the_past_of_an_instance_nor_its_restart() {
     let reports = [(0, None), (1, Some(9000)), (3, Some(9500)), (3, Some(9500)), (4, Some(7))];
 
     for (second, commits) in reports {
-        let usage = commits.map(|it| Usage { commits: it, commit_micros: it * 80, disk_bytes: 0 });
+        let usage =
+            commits.map(|count| Usage { commits: count, commit_micros: count * 80, disk_bytes: 0 });
         with_replica(&mut state, 2, |primary| primary.usage = usage);
         rates.record(start + Duration::from_secs(second), &state);
     }
 
-    let found = rates.samples.iter().map(|it| (it.commits_per_second, it.latency_micros));
+    let found =
+        rates.samples.iter().map(|sample| (sample.commits_per_second, sample.latency_micros));
     assert_eq!(Vec::from_iter(found), [(0.0, None), (250.0, Some(80)), (0.0, None)]);
 }
 
@@ -102,7 +104,9 @@ fn top_does_not_call_a_cluster_healthy_that_does_not_answer() {
 
     screen.update(now, Err("connection refused".to_owned()));
     let text = draw(&mut screen, now + Duration::from_secs(7), 80, 24);
-    assert!(["7 s old", "connection refused", "sdw2"].iter().all(|it| text.contains(it)), "{text}");
+    for words in ["7 s old", "connection refused", "sdw2"] {
+        assert!(text.contains(words), "{text}");
+    }
     assert!(!text.contains("healthy"));
 }
 
@@ -137,7 +141,8 @@ fn metrics_show_a_content_without_primary_and_clusters_without_agents() {
 fn the_book_explains_every_metric() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/monitoring.md");
     let book = std::fs::read_to_string(path).unwrap();
-    for (name, help) in include_str!("metrics.txt").lines().filter_map(|it| it.split_once(' ')) {
+    for (name, help) in include_str!("metrics.txt").lines().filter_map(|line| line.split_once(' '))
+    {
         assert!(book.contains(&format!("| `{name}` | {help} |")), "{name}");
     }
 }

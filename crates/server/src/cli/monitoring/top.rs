@@ -80,7 +80,11 @@ impl Top {
 
     async fn poll(&self, answers: UnboundedSender<Result<Overview, String>>) {
         let mut rates = Rates::default();
-        while answers.send(self.ask(&mut rates).await.map_err(|error| error.to_string())).is_ok() {
+        loop {
+            let answer = self.ask(&mut rates).await.map_err(|error| error.to_string());
+            if answers.send(answer).is_err() {
+                return;
+            }
             sleep(Duration::from_secs_f64(self.interval)).await;
         }
     }
@@ -105,24 +109,26 @@ impl Top {
     /// Asks all addresses at once, so that a silent host delays no update.
     async fn ask(&self, rates: &mut Rates) -> Result<Overview, Error> {
         let mut asked = JoinSet::new();
-        for (at, address) in self.client.address.coordinator.split(',').enumerate() {
+        for (index, address) in self.client.address.coordinator.split(',').enumerate() {
             let mut client = self.client.clone();
             client.address.coordinator = address.to_owned();
             asked.spawn(async move {
                 let diagnostics = async { Ok(client.diagnostics().await.unwrap_or_default()) };
                 let history = client.history(HISTORY_ENTRIES.into());
-                (at, tokio::try_join!(client.state(), diagnostics, history))
+                (index, tokio::try_join!(client.state(), diagnostics, history))
             });
         }
 
         let mut errors = BTreeMap::new();
-        while let Some(Ok((at, answer))) = asked.join_next().await {
+        while let Some(Ok((index, answer))) = asked.join_next().await {
             match answer {
                 Ok((state, diagnostics, history)) => {
                     rates.record(Instant::now(), &state);
                     return Ok(Overview::new(&state, &diagnostics, &history, rates));
                 }
-                Err(error) => drop(errors.insert(at, error)),
+                Err(error) => {
+                    errors.insert(index, error);
+                }
             }
         }
 

@@ -64,7 +64,7 @@ impl Report {
         }
 
         if client.json && id != OperationId::default() {
-            let outcome = outcome.map_or("running".to_owned(), |it| it.to_string());
+            let outcome = outcome.map_or("running".to_owned(), |outcome| outcome.to_string());
             let facts = vec![(("", "id"), id.0.into()), (("", "outcome"), outcome.into())];
             self.page.facts("operation", "", facts);
         }
@@ -102,13 +102,16 @@ impl Follow {
     ) -> Result<Report, Error> {
         // The coordinator may change meanwhile, and the user need not have named the standby.
         let mut client = client.clone();
-        let rows = client.state().await?.instances.into_iter().filter(|it| it.row.shard.0 < 0);
-        for address in rows.flat_map(|it| it.row.addresses) {
+        let rows =
+            client.state().await?.instances.into_iter().filter(|instance| instance.row.shard.0 < 0);
+        for address in rows.flat_map(|instance| instance.row.addresses) {
             if client.address.coordinator.split(',').all(|known| known != address) {
                 client.address.coordinator.extend([",", &address]);
             }
         }
-        self.follow(&client, submit(&client, task).await?).await
+
+        let id = submit(&client, task).await?;
+        self.follow(&client, id).await
     }
 
     /// Waits until an operation has its outcome, or makes no progress.
@@ -129,19 +132,24 @@ impl Follow {
             page.remark("warnings", format!("warning: {warning}"));
         }
 
-        let waits = operation.waits.iter().filter(|_| operation.outcome.is_none());
-        let stalls = waits.map(|wait| format!("no progress: {}", wait.text));
-        for failure in operation.failures.iter().cloned().chain(stalls) {
+        for failure in &operation.failures {
             page.remark("failed", failure);
         }
 
-        let goes_on =
-            format!("operation {id} goes on; `outrigger operations` follows or cancels it");
         match operation.outcome {
-            None => page.remark("next", goes_on),
-            Some(Outcome::Done) => &mut page,
-            Some(outcome) => page.line(format!("operation {id}: {outcome}")),
-        };
+            None => {
+                for wait in &operation.waits {
+                    page.remark("failed", format!("no progress: {}", wait.text));
+                }
+                let next =
+                    format!("operation {id} goes on; `outrigger operations` follows or cancels it");
+                page.remark("next", next);
+            }
+            Some(Outcome::Done) => {}
+            Some(outcome) => {
+                page.line(format!("operation {id}: {outcome}"));
+            }
+        }
 
         let is_good = self.no_wait || operation.outcome == Some(Outcome::Done);
         Ok(Report { operation, page, is_good })
@@ -159,15 +167,16 @@ impl Follow {
         let has_bar = !(client.json || self.no_progress || self.sequential);
         let bar = WaitProgress::new("waiting for the coordinator", has_bar);
         let mut seen = BTreeSet::new();
-        let mut lines = Vec::new();
+        let mut printed: Vec<String> = Vec::new();
         let mut progressed = Instant::now();
         let mut blocked_since = None;
 
         loop {
             let lost = || Error::Partial(format!("the catalog no longer has operation {id}"));
             let found = list(client).await;
-            let found =
-                found.and_then(|all| all.into_iter().find(|it| it.id == id).ok_or_else(lost));
+            let found = found.and_then(|all| {
+                all.into_iter().find(|operation| operation.id == id).ok_or_else(lost)
+            });
             let was_blocked_since = blocked_since.take();
 
             if let Ok(operation) = &found {
@@ -179,7 +188,7 @@ impl Follow {
 
                 let waits = operation.waits.iter();
                 // A process that exits again and again returns to positions that it has had.
-                let position = waits.clone().map(|it| it.position).fold(0, u64::wrapping_add);
+                let position = waits.clone().map(|wait| wait.position).fold(0, u64::wrapping_add);
                 if seen.insert((id, operation.completed_steps, waits.len(), position)) {
                     progressed = Instant::now();
                 }
@@ -187,15 +196,17 @@ impl Follow {
                     blocked_since = was_blocked_since.or(Some(Instant::now()));
                 }
 
-                let before =
-                    std::mem::replace(&mut lines, waits.map(|it| it.text.clone()).collect());
-                for line in lines.iter().filter(|line| self.sequential && !before.contains(line)) {
-                    print_error(format_args!("{line}"));
+                if self.sequential {
+                    let latest: Vec<_> = waits.map(|wait| wait.text.clone()).collect();
+                    for line in latest.iter().filter(|line| !printed.contains(*line)) {
+                        print_error(format_args!("{line}"));
+                    }
+                    printed = latest;
                 }
             }
 
-            let is_blocked =
-                blocked_since.is_some_and(|at| at.max(progressed).elapsed() >= BLOCKED_TIMEOUT);
+            let is_blocked = blocked_since
+                .is_some_and(|since| since.max(progressed).elapsed() >= BLOCKED_TIMEOUT);
 
             // An error is waited out too, because another coordinator may be taking over.
             if is_blocked || progressed.elapsed() >= client.timeouts.stall() {
@@ -227,7 +238,8 @@ async fn replicas_page(client: &AdminClient, operation: &OperationState) -> Page
     let Ok(state) = client.state().await else { return page };
 
     for result in &operation.replicas {
-        let found = state.instances.iter().find(|it| it.row.instance == result.instance);
+        let found =
+            state.instances.iter().find(|instance| instance.row.instance == result.instance);
         let Some(instance) = found else { continue };
         let moved_bytes = streamed_bytes(&client.cluster, &state, &instance.row).await;
         rows.push(Row::new([

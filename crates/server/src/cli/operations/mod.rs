@@ -54,7 +54,7 @@ impl Operations {
         let all = follow::list(client).await?;
         let find = |id| {
             let unknown = || Error::refused(format!("the catalog has no operation {id}"));
-            all.iter().find(|it| it.id == OperationId(id)).ok_or_else(unknown)
+            all.iter().find(|operation| operation.id == OperationId(id)).ok_or_else(unknown)
         };
 
         match self.verb.unwrap_or(Verb::List) {
@@ -77,17 +77,20 @@ impl Operations {
 }
 
 pub(super) fn add_table<'a>(page: &'a mut Page, title: &str, all: &[OperationState]) -> &'a Page {
-    let row = |it: &OperationState| {
-        let step = it.outcome.map_or_else(|| follow::step_text(it), |_| it.failures.join("; "));
+    let row = |operation: &OperationState| {
+        let step = match operation.outcome {
+            None => follow::step_text(operation),
+            Some(_) => operation.failures.join("; "),
+        };
         Row::new([
-            it.id.0.into(),
-            it.title.as_str().into(),
-            it.administrator.as_str().into(),
-            utc(it.submitted_at).into(),
-            it.outcome.map_or("running".to_owned(), |outcome| outcome.to_string()).into(),
+            operation.id.0.into(),
+            operation.title.as_str().into(),
+            operation.administrator.as_str().into(),
+            utc(operation.submitted_at).into(),
+            operation.outcome.map_or("running".to_owned(), |outcome| outcome.to_string()).into(),
             step.into(),
         ])
-        .bad_if(it.outcome == Some(Outcome::Failed))
+        .bad_if(operation.outcome == Some(Outcome::Failed))
     };
     page.rows("operations", title, COLUMNS, all.iter().map(row).collect())
 }

@@ -21,7 +21,7 @@ pub(super) async fn streamed_bytes(
     state: &ClusterState,
     replica: &Instance,
 ) -> Option<u64> {
-    let shard = state.shards.iter().find(|at| at.shard == replica.shard)?;
+    let shard = state.shards.iter().find(|shard| shard.shard == replica.shard)?;
     let primary = shard.replicas.iter().find(|replica| replica.instance == shard.primary)?;
     if replica.shard == CATALOG || primary.instance == replica.instance {
         return None;
@@ -52,5 +52,7 @@ async fn last_join(client: &RpcClient, primary: &RpcTarget) -> Option<ReplicaJoi
 
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Answer, RpcError> {
     let body = Request::Status { shard: None }.encode()?;
-    Ok(Answer::decode(client.connect(target).await?.request(Service::Rows, body)?.wait().await?)?)
+    let connection = client.connect(target).await?;
+    let answer = connection.request(Service::Rows, body)?.wait().await?;
+    Ok(Answer::decode(answer)?)
 }

@@ -44,8 +44,7 @@ impl Location {
 /// The line number and the problem.
 pub(in crate::cli) fn parse(text: &str) -> Result<Vec<Entry>, (usize, String)> {
     let mut entries: Vec<Entry> = Vec::new();
-    for (at, line) in text.lines().enumerate() {
-        let number = at + 1;
+    for (number, line) in (1..).zip(text.lines()) {
         let line = line.split('#').next().unwrap_or_default().trim();
         if line.is_empty() {
             continue;
@@ -58,11 +57,11 @@ pub(in crate::cli) fn parse(text: &str) -> Result<Vec<Entry>, (usize, String)> {
                 return Err((number, cause));
             }
 
-            let taken = entry.target.as_ref().is_some_and(|target| {
+            let is_target_taken = entry.target.as_ref().is_some_and(|target| {
                 other.target.as_ref() == Some(target) || other.failed == *target
             });
-            let target = other.target.as_ref() == Some(&entry.failed);
-            if taken || target {
+            let is_target_of_other = other.target.as_ref() == Some(&entry.failed);
+            if is_target_taken || is_target_of_other {
                 return Err((number, format!("names the same place as line {}", other.line)));
             }
         }

@@ -13,7 +13,10 @@ pub(in crate::cli) fn warn_of_lost_commits(
 ) {
     let kinds = [CaveatKind::HasLostCommits, CaveatKind::EpochConflict, CaveatKind::AheadOfCatalog];
     for dbid in replaced {
-        for caveat in state.caveats.iter().filter(|it| it.dbid == dbid && kinds.contains(&it.kind))
+        for caveat in state
+            .caveats
+            .iter()
+            .filter(|caveat| caveat.dbid == dbid && kinds.contains(&caveat.kind))
         {
             plan.line(format!(
                 "WARNING: {}. If dbid {dbid} is rebuilt or removed, the commits that only it has \

@@ -32,15 +32,18 @@ pub(super) struct Recover {
     #[arg(long)]
     differential: bool,
     /// Restore the preferred role of every instance, one pair after the other
-    #[arg(short = 'r', long = "rebalance", conflicts_with_all = ["full", "differential", "onto", "input", "output", "shard"])]
+    #[arg(short = 'r', long = "rebalance")]
+    #[arg(conflicts_with_all = ["full", "differential", "onto", "input", "output", "shard"])]
     rebalance: bool,
     /// Rebuild the failed instances on these hosts; failed hosts are assigned in the order of their
     /// names
-    #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',', conflicts_with_all = ["full", "differential", "input"])]
+    #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["full", "differential", "input"])]
     onto: Vec<String>,
     /// File with the instances to recover, one per line: `[I|D|F|][HOST|]ADDRESS|PORT|DATADIR`,
     /// optionally followed by the new place
-    #[arg(short = 'i', long = "input", value_name = "FILE", conflicts_with_all = ["full", "differential", "shard"])]
+    #[arg(short = 'i', long = "input", value_name = "FILE")]
+    #[arg(conflicts_with_all = ["full", "differential", "shard"])]
     input: Option<PathBuf>,
     /// Write a file for -i and change nothing
     #[arg(short = 'o', long = "output", value_name = "FILE", conflicts_with = "input")]
@@ -58,13 +61,18 @@ pub(super) struct Recover {
 
 /// Parses a rate: `64k`, `10M`, or a number of bytes.
 fn parse_rate(text: &str) -> Result<u64, String> {
-    let (digits, unit) = match text.strip_suffix(['k', 'K']) {
-        Some(digits) => (digits, 1 << 10),
-        None => text.strip_suffix('M').map_or((text, 1), |digits| (digits, 1 << 20)),
+    let (digits, unit) = if let Some(digits) = text.strip_suffix(['k', 'K']) {
+        (digits, 1 << 10)
+    } else if let Some(digits) = text.strip_suffix('M') {
+        (digits, 1 << 20)
+    } else {
+        (text, 1)
     };
-    let rate = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    let rate = rate.filter(|rate| (32 << 10..=1 << 30).contains(rate));
-    rate.ok_or_else(|| "give 32k to 1024M".to_owned())
+
+    match digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit)) {
+        Some(rate) if (32 << 10..=1 << 30).contains(&rate) => Ok(rate),
+        _ => Err("give 32k to 1024M".to_owned()),
+    }
 }
 
 impl Recover {
@@ -112,21 +120,22 @@ impl Recover {
 
     /// Refuses a content or a host that does not exist, even if there is nothing to recover.
     fn check_names(&self, state: &ClusterState) -> Result<(), Error> {
-        if let Some(shard) = self.shard.filter(|id| state.shards.iter().all(|at| at.shard.0 != *id))
+        if let Some(shard) = self.shard
+            && state.shards.iter().all(|known| known.shard.0 != shard)
         {
             let cause = format!("there is no content {shard}; `outrigger state` lists them");
             return Err(Error::Option { option: "--content", cause });
         }
 
-        let mut known: Vec<_> = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+        let mut known: Vec<_> = state.hosts.iter().map(|member| member.host.name.clone()).collect();
         if let Some(path) = &self.client.address.file {
             known.extend(hosts_from_file(path)?.1.into_iter().map(|(_, host)| host.name));
         }
 
-        self.onto
-            .iter()
-            .find(|host| !known.contains(host))
-            .map_or(Ok(()), |host| Err(plan::no_host(host)))
+        match self.onto.iter().find(|host| !known.contains(host)) {
+            Some(unknown) => Err(plan::no_host(unknown)),
+            None => Ok(()),
+        }
     }
 
     async fn rebalance(&self, state: ClusterState) -> Result<Verdict, Error> {

@@ -34,12 +34,19 @@ struct Item {
     preferred: Role,
     place: InstanceLocation,
     source: Option<InstanceLocation>,
-    /// The new place, if the replica moves, and the instance there once it has a row.
-    target: Option<(InstanceLocation, Option<InstanceId>)>,
+    /// Where the replica moves to; `None` if it is recovered in place.
+    target: Option<Target>,
     /// The recovery has already begun.
     in_progress: bool,
     /// Its process runs, but counts as dead.
     is_hung: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Target {
+    place: InstanceLocation,
+    /// The new instance, once it has a row.
+    instance: Option<InstanceId>,
 }
 
 /// The replicas to recover, and the catalog entries that this needs.
@@ -90,21 +97,31 @@ impl Plan {
 
     /// Recovers in place every replica that is not in sync or does not run.
     fn from_failed(recover: &Recover, pairs: &[Pair<'_>]) -> Self {
-        let mode = match (recover.full, recover.differential) {
-            (true, _) => RecoverMode::Full,
-            (_, true) => RecoverMode::Differential,
-            _ => RecoverMode::Auto,
+        let mode = if recover.full {
+            RecoverMode::Full
+        } else if recover.differential {
+            RecoverMode::Differential
+        } else {
+            RecoverMode::Auto
         };
 
         let mut items = Vec::new();
-        for pair in pairs.iter().filter(|pair| recover.shard.is_none_or(|at| at == pair.shard.0)) {
+        for pair in
+            pairs.iter().filter(|pair| recover.shard.is_none_or(|wanted| wanted == pair.shard.0))
+        {
             // A primary that nobody can replace is started again. It is left out if a file is
             // written or a host is given, because only mirrors can move.
             let moves = !recover.onto.is_empty() || recover.output.is_some();
-            let primary = pair.primary().filter(|replica| !moves && !replica.is_alive());
-            items.extend(primary.and_then(|replica| item(pair, replica, RecoverMode::Auto)));
-            let out = pair.mirrors().filter(|replica| needs_recovery(replica));
-            items.extend(out.filter_map(|replica| item(pair, replica, mode)));
+            if let Some(primary) = pair.primary()
+                && !moves
+                && !primary.is_alive()
+            {
+                items.extend(item(pair, primary, RecoverMode::Auto));
+            }
+
+            for mirror in pair.mirrors().filter(|mirror| needs_recovery(mirror)) {
+                items.extend(item(pair, mirror, mode));
+            }
         }
         Self { items, ..Self::default() }
     }
@@ -147,7 +164,7 @@ impl Plan {
                     data_dir: target.data_dir,
                 };
                 item.in_progress = false;
-                item.target = Some((place, None));
+                item.target = Some(Target { place, instance: None });
             } else if !needs_recovery(replica) && entry.mode == RecoverMode::Auto {
                 plan.warnings.push(format!("line {}: it is in sync; nothing to do", entry.line));
                 continue;
@@ -217,7 +234,8 @@ impl Plan {
             let moved = recovery_target(&layout, &dbids, host).map_err(Error::refused)?;
             for item in self.items.iter_mut().filter(|item| dbids.contains(&item.dbid)) {
                 let placed = moved.layout.instance(item.dbid);
-                item.target = placed.map(|placed| (placed.location.clone(), None));
+                item.target =
+                    placed.map(|placed| Target { place: placed.location.clone(), instance: None });
             }
         }
 
@@ -232,7 +250,9 @@ impl Plan {
         known: Vec<(HostSpec, tables::Host)>,
     ) -> Result<(), Error> {
         let targets = |item: &Item| match &item.target {
-            Some((place, None)) => Some(MirrorMove { dbid: item.dbid, to: place.clone() }),
+            Some(Target { place, instance: None }) => {
+                Some(MirrorMove { dbid: item.dbid, to: place.clone() })
+            }
             _ => None,
         };
         let moves: Vec<_> = self.items.iter().filter_map(targets).collect();
@@ -241,18 +261,21 @@ impl Plan {
         }
 
         let mut layout = existing_layout(state);
-        let names: BTreeSet<&str> = moves.iter().map(|one| one.to.host.as_str()).collect();
+        let names: BTreeSet<&str> = moves.iter().map(|mirror| mirror.to.host.as_str()).collect();
         let (planned, rows): (Vec<_>, Vec<_>) =
             known.into_iter().filter(|(host, _)| names.contains(host.name.as_str())).unzip();
         let fresh = planned.into_iter().filter(|host| layout.host(&host.name).is_none());
         let fresh: Vec<_> = fresh.collect();
         layout.hosts.extend(fresh);
+
         move_mirrors(&layout, &moves).map_err(Error::refused)?;
         self.hosts = new_hosts(state, rows);
 
         let mut made = Vec::new();
         for item in &mut self.items {
-            if let Some((place, instance @ None)) = &mut item.target {
+            if let Some(Target { place, instance }) = &mut item.target
+                && instance.is_none()
+            {
                 let row = new_row(item.shard, item.preferred, place, &layout)?;
                 *instance = Some(row.instance);
                 made.push(Instance { max_rate_bytes: recover.max_rate.unwrap_or(0), ..row });
@@ -279,7 +302,7 @@ impl Plan {
 
         let mut recovered = BTreeMap::new();
         for item in self.items.iter().chain(&self.standby) {
-            let Some((_, Some(new))) = item.target else {
+            let Some(Target { instance: Some(new), .. }) = item.target else {
                 recovered.insert(item.instance, item.mode);
                 continue;
             };
@@ -320,8 +343,8 @@ impl Plan {
         }
 
         let count = self.items.len();
-        for (at, item) in self.items.iter().enumerate() {
-            page.line(format!("Recovery {} of {count}", at + 1)).rule();
+        for (index, item) in self.items.iter().enumerate() {
+            page.line(format!("Recovery {} of {count}", index + 1)).rule();
             page.facts("", "", facts(item)).rule();
         }
 
@@ -334,18 +357,22 @@ impl Plan {
         let mut text =
             String::from("# [I|D|F|]HOST|ADDRESS|PORT|DATADIR [HOST|ADDRESS|PORT|DATADIR]\n");
         for item in &self.items {
-            let here =
-                state.hosts.iter().any(|at| at.host.name == item.place.host && at.agent_connected);
-            let mark = if here { "" } else { "# the agent of this host is not connected: " };
+            let is_connected = state
+                .hosts
+                .iter()
+                .any(|member| member.host.name == item.place.host && member.agent_connected);
+            let mark =
+                if is_connected { "" } else { "# the agent of this host is not connected: " };
             let letter = match item.mode {
                 RecoverMode::Auto => "I",
                 RecoverMode::Differential => "D",
                 RecoverMode::Full => "F",
             };
 
-            let target = item.target.as_ref();
-            let target =
-                target.map_or(String::new(), |(to, _)| format!(" {}", file::format_place(to)));
+            let target = match &item.target {
+                Some(target) => format!(" {}", file::format_place(&target.place)),
+                None => String::new(),
+            };
             let place = file::format_place(&item.place);
             text.push_str(&format!("{mark}{letter}|{place}{target}\n"));
         }
@@ -365,7 +392,11 @@ fn needs_recovery(replica: &ReplicaEntry<'_>) -> bool {
 /// on one of the `named` hosts counts as failed whenever it is not recovering.
 fn failed_replacement(pair: &Pair<'_>, named: &[String]) -> Option<InstanceId> {
     let mirrors: Vec<_> = pair.mirrors().filter(|mirror| !mirror.is_being_removed()).collect();
-    let newer = mirrors.iter().max_by_key(|mirror| mirror.dbid()).filter(|_| mirrors.len() > 1)?;
+    if mirrors.len() < 2 {
+        return None;
+    }
+
+    let newer = mirrors.iter().max_by_key(|mirror| mirror.dbid())?;
     let has_failed = newer.is_excluded()
         || matches!(newer.process(), None | Some(ProcessState::Exited { .. }))
         || named.iter().any(|host| host == newer.host());
@@ -380,6 +411,11 @@ fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Optio
         replaces && !other.is_being_removed() && !replica.is_recovering()
     });
     let newer = newer.max_by_key(|other| other.dbid());
+
+    let counts_as_dead = replica.condition() == InstanceCondition::Dead
+        || (pair.shard == CATALOG && !replica.is_alive());
+    let is_running = matches!(replica.process(), Some(ProcessState::Running { .. }));
+
     Some(Item {
         shard: pair.shard,
         mode: if newer.is_some() { RecoverMode::Full } else { mode },
@@ -387,12 +423,10 @@ fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Optio
         dbid: replica.dbid()?,
         preferred: replica.preferred_role(),
         place: place_of(replica),
-        source: pair.primary().filter(|_| !replica.is_primary()).map(place_of),
-        target: newer.map(|other| (place_of(other), Some(other.id()))),
+        source: if replica.is_primary() { None } else { pair.primary().map(place_of) },
+        target: newer.map(|other| Target { place: place_of(other), instance: Some(other.id()) }),
         in_progress: newer.is_some() || (replica.is_recovering() && mode == RecoverMode::Auto),
-        is_hung: (replica.condition() == InstanceCondition::Dead
-            || (pair.shard == CATALOG && !replica.is_alive()))
-            && matches!(replica.process(), Some(ProcessState::Running { .. })),
+        is_hung: counts_as_dead && is_running,
     })
 }
 
@@ -428,7 +462,7 @@ fn facts(item: &Item) -> Vec<Fact> {
 
     match &item.target {
         None => facts.push((("Recovery Target", "target"), "in-place".into())),
-        Some((to, _)) => facts.extend([
+        Some(Target { place: to, .. }) => facts.extend([
             (("Recovery Target instance host", "target_host"), to.host.as_str().into()),
             (("Recovery Target instance address", "target_address"), to.address.as_str().into()),
             (("Recovery Target instance directory", "target_datadir"), to.data_dir.as_str().into()),

@@ -6,7 +6,7 @@ use humantime::format_duration;
 use outrigger_archive::{Failure, Time};
 use outrigger_cluster::archive::ArchiveReport;
 
-use crate::cli::page::{Cell, Fact, Page};
+use crate::cli::page::{Cell, Fact, Label, Page};
 
 /// An archive is late if it is this much older than three of its intervals.
 const GRACE: Duration = Duration::from_secs(60);
@@ -21,42 +21,48 @@ pub(in crate::cli) struct Problem {
 }
 
 fn time(moment: Option<Time>) -> Cell {
-    moment.map_or(Cell::Missing("not known yet"), |it| it.to_string().into())
+    moment.map_or(Cell::Missing("not known yet"), |time| time.to_string().into())
+}
+
+/// Returns the facts that a written and a followed archive share. `label` names the `moment`.
+fn progress_facts(
+    report: &ArchiveReport,
+    url: &str,
+    label: Label,
+    moment: Option<Time>,
+    lag_bytes: u64,
+    failure: Option<&Failure>,
+) -> Vec<Fact> {
+    let age = match moment {
+        Some(_) => Cell::Seconds(report.age(moment).as_secs()),
+        None => Cell::Missing("-"),
+    };
+    let last_error = match failure {
+        Some(failure) => {
+            let began = if failure.is_over { "over; it began at" } else { "since" };
+            format!("{began} {}: {}", failure.since, failure.cause).into()
+        }
+        None => Cell::Missing("none"),
+    };
+
+    vec![
+        (("URL", "url"), url.into()),
+        (label, time(moment)),
+        (("Age of that moment", "age_seconds"), age),
+        (("Lag in bytes", "lag_bytes"), lag_bytes.into()),
+        (("Last error", "last_error"), last_error),
+    ]
 }
 
 /// Adds the facts of the archives that the cluster writes and follows.
 pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
-    let facts = |url: &str,
-                 label,
-                 moment: Option<Time>,
-                 lag: u64,
-                 failure: Option<&Failure>|
-     -> Vec<Fact> {
-        let describe = |it: &Failure| {
-            let began = if it.is_over { "over; it began at" } else { "since" };
-            format!("{began} {}: {}", it.since, it.cause)
-        };
-        vec![
-            (("URL", "url"), url.into()),
-            (label, time(moment)),
-            (
-                ("Age of that moment", "age_seconds"),
-                moment.map_or(Cell::Missing("-"), |_| Cell::Seconds(report.age(moment).as_secs())),
-            ),
-            (("Lag in bytes", "lag_bytes"), lag.into()),
-            (
-                ("Last error", "last_error"),
-                failure.map_or(Cell::Missing("none"), |it| describe(it).into()),
-            ),
-        ]
-    };
-
     if let Some(location) = &report.settings.location {
-        let mut facts = facts(
+        let mut facts = progress_facts(
+            report,
             &location.url,
             ("Newest restorable moment", "restorable_until"),
             report.restorable_until(),
-            report.shards.iter().map(|it| it.archive.lag_bytes).sum(),
+            report.shards.iter().map(|shard| shard.archive.lag_bytes).sum(),
             report.archive_failure(),
         );
 
@@ -74,82 +80,111 @@ pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
     }
 
     if let Some(follow) = &report.settings.follow {
-        let label = ("Has every commit before", "complete_until");
-        let lag = report.shards.iter().map(|it| it.follow.lag_bytes).sum();
-        page.rule().facts(
-            "follow",
-            "Second site (read-only)",
-            facts(
-                &follow.location.url,
-                label,
-                report.followed_until(),
-                lag,
-                report.follow_failure(),
-            ),
+        let facts = progress_facts(
+            report,
+            &follow.location.url,
+            ("Has every commit before", "complete_until"),
+            report.followed_until(),
+            report.shards.iter().map(|shard| shard.follow.lag_bytes).sum(),
+            report.follow_failure(),
         );
+        page.rule().facts("follow", "Second site (read-only)", facts);
     }
 }
 
 /// Returns the errors that last, and else the moments that are too old.
 pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
-    let own = report.settings.options.interval;
-    let source = report.shards.iter().map(|it| it.follow.source_interval).fold(own, Duration::max);
-    let cause = |failure: Option<&Failure>, moment, interval: Duration, silence: &str| {
-        let is_late = report.age(moment) > GRACE.saturating_add(interval.saturating_mul(3));
-        let lasting = failure.filter(|it| !it.is_over).map(|it| (it.since, it.cause.clone()));
-        lasting.or_else(|| is_late.then(|| (moment.unwrap_or(report.since), silence.to_owned())))
+    // A store that fails stops the uploads too, and those report it sooner than the verification.
+    let of_store = upload_problem(report).or_else(|| verification_problem(report));
+    [loss_problem(report), of_store, follow_problem(report)].into_iter().flatten().collect()
+}
+
+fn loss_problem(report: &ArchiveReport) -> Option<Problem> {
+    let location = report.settings.location.as_ref()?;
+    let loss = report.verification.loss.as_ref()?;
+    Some(Problem {
+        what: "the archive has lost objects, and moments with them",
+        url: location.url.clone(),
+        since: loss.since,
+        reason: loss.cause.clone(),
+        next: "restore the objects that `outrigger backup verify` names, or accept their loss \
+               with `outrigger backup snapshot --accept-losses`",
+    })
+}
+
+fn upload_problem(report: &ArchiveReport) -> Option<Problem> {
+    let location = report.settings.location.as_ref()?;
+    let (since, reason) = match report.archive_failure() {
+        Some(failure) if !failure.is_over => (failure.since, failure.cause.as_str()),
+        _ => (
+            late_since(report, report.uploaded_until(), report.settings.options.interval)?,
+            "an upload is slow or hangs, a first snapshot is not complete, or a content is down",
+        ),
     };
 
-    let archive = report.settings.location.as_ref().and_then(|location| {
-        let silence = "an upload is slow or hangs, a first snapshot is not complete, or a content is down";
-        let (since, reason) =
-            cause(report.archive_failure(), report.uploaded_until(), own, silence)?;
-        let next = "remove the cause, and the archive catches up; or `outrigger backup configure --archive NEW_URL`";
-        let url = location.url.clone();
-        Some(Problem { what: "archiving fails or lags", url, since, reason, next })
-    });
+    Some(Problem {
+        what: "archiving fails or lags",
+        url: location.url.clone(),
+        since,
+        reason: reason.to_owned(),
+        next: "remove the cause, and the archive catches up; or \
+               `outrigger backup configure --archive NEW_URL`",
+    })
+}
 
-    let follow = report.settings.follow.as_ref().and_then(|follow| {
-        let silence = "the source is down or does not archive, or this site is too slow";
-        let (since, reason) =
-            cause(report.follow_failure(), report.followed_until(), source, silence)?;
-        let next = "check the source. If it is lost: `outrigger backup promote`; or `outrigger \
-                    restore`, if the archive has later commits that this site cannot follow";
-        Some(Problem {
-            what: "this site falls behind its source",
-            url: follow.location.url.clone(),
-            since,
-            reason,
-            next,
-        })
-    });
+fn verification_problem(report: &ArchiveReport) -> Option<Problem> {
+    let location = report.settings.location.as_ref()?;
+    let failure = unverified(report)?;
+    Some(Problem {
+        what: "the archive cannot be verified",
+        url: location.url.clone(),
+        since: failure.since,
+        reason: failure.cause.clone(),
+        next: "let the coordinator list and read every object, with every key that was used",
+    })
+}
 
-    let verified = &report.verification;
-    let url = report.settings.location.as_ref();
-    let problem = |what, Failure { since, cause, .. }, next| {
-        Some(Problem { what, url: url?.url.clone(), since, reason: cause, next })
+fn follow_problem(report: &ArchiveReport) -> Option<Problem> {
+    let follow = report.settings.follow.as_ref()?;
+    let source_intervals = report.shards.iter().map(|shard| shard.follow.source_interval);
+    let interval = source_intervals.fold(report.settings.options.interval, Duration::max);
+
+    let (since, reason) = match report.follow_failure() {
+        Some(failure) if !failure.is_over => (failure.since, failure.cause.as_str()),
+        _ => (
+            late_since(report, report.followed_until(), interval)?,
+            "the source is down or does not archive, or this site is too slow",
+        ),
     };
-    let loss = verified.loss.clone().and_then(|loss| {
-        let next = "restore the objects that `outrigger backup verify` names, or accept their \
-                    loss with `outrigger backup snapshot --accept-losses`";
-        problem("the archive has lost objects, and moments with them", loss, next)
-    });
 
-    // A store that fails stops the uploads too, and those report it sooner.
-    let unverified = unverified(report).cloned();
-    let next = "let the coordinator list and read every object, with every key that was used";
-    let archive = archive.or_else(|| problem("the archive cannot be verified", unverified?, next));
-    loss.into_iter().chain(archive).chain(follow).collect()
+    Some(Problem {
+        what: "this site falls behind its source",
+        url: follow.location.url.clone(),
+        since,
+        reason: reason.to_owned(),
+        next: "check the source. If it is lost: `outrigger backup promote`; or `outrigger \
+               restore`, if the archive has later commits that this site cannot follow",
+    })
+}
+
+/// Returns since when an archive has stood still at `moment`, if that is too long ago.
+fn late_since(report: &ArchiveReport, moment: Option<Time>, interval: Duration) -> Option<Time> {
+    let limit = GRACE.saturating_add(interval.saturating_mul(3));
+    if report.age(moment) <= limit {
+        return None;
+    }
+    Some(moment.unwrap_or(report.since))
 }
 
 fn unverified(report: &ArchiveReport) -> Option<&Failure> {
     let failure = report.verification.failure.as_ref();
-    failure.filter(|it| !it.is_over && report.now.since(it.since) > GRACE)
+    failure.filter(|failure| !failure.is_over && report.now.since(failure.since) > GRACE)
 }
 
 /// Returns why the archive cannot be read back, in which case complete uploads prove nothing.
 pub(in crate::cli) fn verification_warning(report: &ArchiveReport) -> Option<String> {
-    unverified(report).map(|it| format!("the archive may not be restorable: {}", it.cause))
+    unverified(report)
+        .map(|failure| format!("the archive may not be restorable: {}", failure.cause))
 }
 
 #[cfg(test)]
@@ -200,7 +235,9 @@ mod tests {
     fn a_verification_that_keeps_failing_is_a_problem_unless_uploads_fail_too() {
         let now = Time(1_000_000_000);
         let failure = |since| Some(Failure { cause: String::new(), since, is_over: false });
-        let found = |it: &ArchiveReport| Vec::from_iter(problems(it).iter().map(|it| it.what));
+        let found = |report: &ArchiveReport| {
+            Vec::from_iter(problems(report).iter().map(|problem| problem.what))
+        };
         let mut report = ArchiveReport { now, since: now, ..ArchiveReport::default() };
         report.settings.location = Some(Location::new("file:///backups"));
         report.verification.failure = failure(now);

@@ -57,6 +57,6 @@ fn describe(place: &str, range: UnrepairedRange) -> Finding {
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {
     match client.connect(target).await?.call(&TransferRequest::CorruptRanges).await? {
         TransferResponse::CorruptRanges(ranges) => Ok(ranges),
-        _ => Err(RpcError("it sent an unexpected answer".to_owned())),
+        _ => Err(RpcError("the instance sent an unexpected answer".to_owned())),
     }
 }

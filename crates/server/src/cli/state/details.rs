@@ -39,7 +39,9 @@ fn head(state: &ClusterState) -> Vec<Fact> {
     }
 
     let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);
-    if let Some(pair) = catalog.filter(|pair| !pair.replicas.is_empty()) {
+    if let Some(pair) = catalog
+        && !pair.replicas.is_empty()
+    {
         if let Some(coordinator) = pair.primary() {
             facts.push((("Coordinator instance", "coordinator"), instance_summary(coordinator)));
         }
@@ -51,11 +53,14 @@ fn head(state: &ClusterState) -> Vec<Fact> {
 }
 
 fn instance_summary(replica: &ReplicaEntry<'_>) -> Cell {
-    let alive = match (replica.is_alive(), replica.in_sync()) {
-        _ if replica.is_primary() => "active",
-        (true, true) => "passive, in sync",
-        (true, false) => "passive, not in sync",
-        (false, _) => "down",
+    let alive = if replica.is_primary() {
+        "active"
+    } else if !replica.is_alive() {
+        "down"
+    } else if replica.in_sync() {
+        "passive, in sync"
+    } else {
+        "passive, not in sync"
     };
     format!("{} port {}, {alive}", replica.host(), replica.port()).into()
 }

@@ -100,15 +100,14 @@ impl Assessment {
         let data = || pairs.iter().filter(|pair| pair.shard != CATALOG);
         let unserved = contents(data().filter(|pair| !pair.takes_writes()));
         let worst = single_copies(data()).or_else(|| Some(findings.first()?.what.clone()));
-        let (level, verdict) = match (unserved, worst) {
-            _ if state.run_state == ClusterRunState::Stopped => {
-                (Level::Warning, "is stopped".into())
-            }
-            (Some(contents), _) => {
-                (Level::Critical, format!("is failing: no writes to {contents}"))
-            }
-            (None, Some(worst)) => (Level::Warning, format!("needs attention: {worst}")),
-            (None, None) => (Level::Ok, "is healthy".into()),
+        let (level, verdict) = if state.run_state == ClusterRunState::Stopped {
+            (Level::Warning, "is stopped".into())
+        } else if let Some(contents) = unserved {
+            (Level::Critical, format!("is failing: no writes to {contents}"))
+        } else if let Some(worst) = worst {
+            (Level::Warning, format!("needs attention: {worst}"))
+        } else {
+            (Level::Ok, "is healthy".into())
         };
 
         let follows = archive.is_some_and(|report| report.settings.follow.is_some());
@@ -145,11 +144,13 @@ pub(super) fn finding(
     why: impl Into<String>,
     next: impl Into<String>,
 ) -> Finding {
-    let what = what.into();
-    let place = place.into();
-    let why = why.into();
-    let next = next.into();
-    Finding { what, place, why, next, ..Finding::default() }
+    Finding {
+        what: what.into(),
+        place: place.into(),
+        why: why.into(),
+        next: next.into(),
+        ..Finding::default()
+    }
 }
 
 struct Evidence<'a> {
@@ -163,7 +164,7 @@ impl Evidence<'_> {
     fn findings(&self) -> Vec<Finding> {
         let state = self.state;
         // ORDER: caveats come first, because a recovery may discard what they are about.
-        let mut found: Vec<_> = state.caveats.iter().map(|it| self.caveat(it)).collect();
+        let mut found: Vec<_> = state.caveats.iter().map(|caveat| self.caveat(caveat)).collect();
         found.extend(self.coordinator_disk());
         found.extend(state.hosts.iter().filter_map(|host| self.host(host)));
         found.extend(state.votes.iter().filter_map(|vote| self.vote(vote)));
@@ -195,25 +196,25 @@ impl Evidence<'_> {
     }
 
     fn lacks_agent(&self, host: &str) -> bool {
-        self.state.hosts.iter().any(|it| it.host.name == host && !it.agent_connected)
+        self.state.hosts.iter().any(|member| member.host.name == host && !member.agent_connected)
     }
 
     /// Returns whether an administrator has stopped the host, while the cluster runs on.
     fn is_stopped(&self, host: &str) -> bool {
-        let mut here = self.state.instances.iter().filter(|it| it.row.host == host);
+        let mut here = self.state.instances.iter().filter(|instance| instance.row.host == host);
         self.state.run_state.is_running()
-            && here.any(|it| it.row.desired_state == DesiredState::Down)
+            && here.any(|instance| instance.row.desired_state == DesiredState::Down)
     }
 
     /// Returns whether the host as a whole is the reason why its replicas are down.
     fn is_away(&self, host: &str) -> bool {
         (self.lacks_agent(host) || self.is_stopped(host))
-            && !self.replicas().any(|it| it.host() == host && it.is_alive())
+            && !self.replicas().any(|replica| replica.host() == host && replica.is_alive())
     }
 
     /// Returns what follows from the absence of these replicas.
     fn effects(&self, absent: &[&ReplicaEntry<'_>]) -> Vec<String> {
-        let has = |shard| absent.iter().any(|it| it.shard == shard);
+        let has = |shard| absent.iter().any(|replica| replica.shard == shard);
         let hit = || self.pairs.iter().filter(|pair| pair.shard != CATALOG && has(pair.shard));
         let mut effects = Vec::new();
         for Pair { shard, .. } in hit().filter(|pair| pair.is_below_min_in_sync()) {
@@ -230,21 +231,24 @@ impl Evidence<'_> {
             effects.push(format!("mirrors have taken over {contents}; {back}"));
         }
 
-        effects.extend(has(CATALOG).then(|| "no standby can replace the coordinator".to_owned()));
+        if has(CATALOG) {
+            effects.push("no standby can replace the coordinator".to_owned());
+        }
         effects
     }
 
     fn host(&self, host: &HostState) -> Option<Finding> {
         let name = &host.host.name;
         let place = format!("host {name} ({})", host.host.agent_addresses.join(", "));
-        let here: Vec<_> = self.replicas().filter(|it| it.host() == name).collect();
+        let here: Vec<_> = self.replicas().filter(|replica| replica.host() == name).collect();
         let lacks_vote =
-            !host.agent_connected && self.state.votes.iter().any(|it| it.host == *name);
+            !host.agent_connected && self.state.votes.iter().any(|vote| vote.host == *name);
         let votes = lacks_vote.then(|| self.state.vote_count().to_string());
 
         // A recovery that is given up stops one instance, which must not hide the loss of its host.
-        let mut rows = here.iter().flat_map(|it| it.instance).map(|it| &it.row);
-        let may_be_off = self.is_stopped(name) && !rows.any(|it| it.desired_state.should_run());
+        let mut rows =
+            here.iter().flat_map(|replica| replica.instance).map(|instance| &instance.row);
+        let may_be_off = self.is_stopped(name) && !rows.any(|row| row.desired_state.should_run());
         if (host.agent_connected || may_be_off) && host.refusal.is_none() && self.is_away(name) {
             let next = format!("`outrigger start --host {name}`");
             let mut found = finding(format!("host {name} is stopped"), place, STOPPED, next);
@@ -254,14 +258,15 @@ impl Evidence<'_> {
 
         if host.agent_connected {
             let next = "if a newer coordinator exists, use that one; otherwise move agent-0 and \
-                        agent-1 out of the agent's directory, and `systemctl reload outrigger-agent`";
+                        agent-1 out of the agent's directory, and \
+                        `systemctl reload outrigger-agent`";
             let why = host.refusal.as_ref()?;
             return Some(finding("an agent refuses this coordinator", place, why, next));
         }
 
         let start = format!("on {name}: `systemctl start outrigger-agent`");
         let mut found = if self.is_away(name) {
-            let replace = match here.iter().map(|it| it.shard).max() {
+            let replace = match here.iter().map(|replica| replica.shard).max() {
                 None => format!("remove-host {name}"),
                 Some(CATALOG) => "remove-standby".to_owned(),
                 Some(_) => "recover -p NEWHOST --cluster FILE.toml".to_owned(),
@@ -270,7 +275,8 @@ impl Evidence<'_> {
             let next = format!(
                 "{start}, then `outrigger recover`; if the host is lost: `outrigger {replace}`"
             );
-            let place = here.iter().fold(place, |all, it| format!("{all}, {}", it.name()));
+            let place =
+                here.iter().fold(place, |all, replica| format!("{all}, {}", replica.name()));
             let why = "it is down or cut off, or none of its processes runs";
             let found = finding(format!("host {name} does not answer"), place, why, next);
             let is_running = self.state.run_state.is_running();
@@ -279,7 +285,10 @@ impl Evidence<'_> {
             let why = "it has exited, or its port is closed; the host's instances still answer";
             finding(format!("the agent of {name} does not answer"), place, why, start)
         };
-        found.why = host.refusal.clone().unwrap_or(found.why);
+
+        if let Some(refusal) = &host.refusal {
+            found.why.clone_from(refusal);
+        }
         found.effects.extend(votes);
         Some(self.explain(&Subject::Host(name.clone()), found))
     }
@@ -303,8 +312,9 @@ impl Evidence<'_> {
     fn coordinator_disk(&self) -> Option<Finding> {
         self.diagnostics.incident(&Subject::CoordinatorDisk)?;
         let catalog = self.pairs.iter().find(|pair| pair.shard == CATALOG)?;
-        let standby = catalog.mirrors().find(|it| it.in_sync()).and_then(|it| it.instance);
-        let way_out = standby.and_then(|it| it.row.addresses.first()).map(|address| {
+        let standby =
+            catalog.mirrors().find(|mirror| mirror.in_sync()).and_then(|mirror| mirror.instance);
+        let way_out = standby.and_then(|instance| instance.row.addresses.first()).map(|address| {
             format!("; if that takes long: `outrigger activate-standby --standby {address}`")
         });
         let what = "the coordinator's disk accepts no writes, so failovers wait";
@@ -341,9 +351,11 @@ impl Evidence<'_> {
             return None;
         } else if pair.is_below_min_in_sync() {
             ("takes no writes", format!("`outrigger recover`; {ONE_DISK}"))
-        } else {
+        } else if pair.is_changing() {
             let next = format!("{WAIT}; if it lasts, check the votes and the coordinator's disk");
-            pair.is_changing().then_some(("has a change in progress", next))?
+            ("has a change in progress", next)
+        } else {
+            return None;
         };
 
         let place = list(pair.replicas.iter().map(ReplicaEntry::label));
@@ -354,17 +366,18 @@ impl Evidence<'_> {
     /// Replicas of a host that are out for the same reason, as after its reboot, share a finding.
     fn instances(&self) -> Vec<Finding> {
         let mut groups: Vec<(_, Finding, Vec<_>)> = Vec::new();
-        for replica in self.replicas().filter(|it| !self.is_away(it.host())) {
+        for replica in self.replicas().filter(|replica| !self.is_away(replica.host())) {
             let Some(found) = self.instance(replica) else { continue };
             let key = (replica.host(), found.what.clone(), found.why.clone());
-            match groups.iter_mut().find(|group| group.0 == key) {
+            match groups.iter_mut().find(|(known, ..)| *known == key) {
                 Some((_, _, replicas)) => replicas.push(replica),
                 None => groups.push((key, found, vec![replica])),
             }
         }
 
         let merge = |(_, found, replicas): (_, Finding, Vec<&ReplicaEntry<'_>>)| {
-            let place = replicas.iter().map(|it| it.place()).collect::<Vec<_>>().join("; ");
+            let place =
+                replicas.iter().map(|replica| replica.place()).collect::<Vec<_>>().join("; ");
             let what = match replicas.len() {
                 1 => found.what,
                 count => format!("{}; the same holds for {} more", found.what, count - 1),
@@ -383,6 +396,7 @@ impl Evidence<'_> {
             (false, true) => format!("a primary on {host}"),
             (false, false) => format!("a replica on {host}"),
         };
+
         let (what, next) = if replica.is_down() {
             let first = match replica.process() {
                 _ if self.lacks_agent(host) => format!("start the agent of {host}, then "),
@@ -411,9 +425,10 @@ impl Evidence<'_> {
             }
         } else if !replica.in_sync() || replica.is_recovering() {
             ("is catching up", WAIT.to_owned())
+        } else if replica.condition() == InstanceCondition::Suspect {
+            ("is late with its heartbeats", WAIT.to_owned())
         } else {
-            let is_suspect = replica.condition() == InstanceCondition::Suspect;
-            is_suspect.then(|| ("is late with its heartbeats", WAIT.to_owned()))?
+            return None;
         };
 
         let found = finding(format!("{name} {what}"), replica.place(), replica.symptom(), next);
@@ -421,20 +436,26 @@ impl Evidence<'_> {
     }
 
     fn network(&self, host: &str) -> Option<Finding> {
-        let here = self.state.instances.iter().filter(|it| it.row.host == host);
-        let hit: Vec<_> = here.filter(|it| !it.unreachable_addresses.is_empty()).collect();
-        let subject = Subject::Network(hit.first().filter(|_| !self.is_away(host))?.dbid);
+        if self.is_away(host) {
+            return None;
+        }
+
+        let here = self.state.instances.iter().filter(|instance| instance.row.host == host);
+        let hit: Vec<_> =
+            here.filter(|instance| !instance.unreachable_addresses.is_empty()).collect();
+        let subject = Subject::Network(hit.first()?.dbid);
+
         let what = format!("host {host} is reachable on some of its paths only");
-        let silent = list(hit.iter().flat_map(|it| &it.unreachable_addresses));
+        let silent = list(hit.iter().flat_map(|instance| &instance.unreachable_addresses));
         let next = "check that network, and open these ports for TCP and UDP";
-        let place = list(hit.iter().map(|it| it.label()));
+        let place = list(hit.iter().map(|instance| instance.label()));
         Some(self.explain(&subject, finding(what, place, format!("no answer from {silent}"), next)))
     }
 
     /// Switched roles are a finding of their own once nothing else is left of their cause.
     fn roles(&self) -> Option<Finding> {
         let switched =
-            || self.pairs.iter().filter(|it| it.is_served_by_mirror() && it.is_complete());
+            || self.pairs.iter().filter(|pair| pair.is_served_by_mirror() && pair.is_complete());
         let what = format!("primary and mirror of {} have switched roles", contents(switched())?);
         let place = list(switched().filter_map(Pair::primary).map(ReplicaEntry::label));
         let why = "see `outrigger catalog gp_configuration_history`";
@@ -467,7 +488,7 @@ impl Evidence<'_> {
             ),
         };
 
-        let replica = self.replicas().find(|it| it.dbid() == Some(caveat.dbid));
+        let replica = self.replicas().find(|replica| replica.dbid() == Some(caveat.dbid));
         let place = replica.map(ReplicaEntry::place).unwrap_or_default();
         let since = Some(moment(UNIX_EPOCH + Duration::from_micros(caveat.since_micros), self.now));
         Finding { since, ..finding(what, place, &caveat.text, next) }
@@ -475,6 +496,10 @@ impl Evidence<'_> {
 }
 
 pub(super) fn certificate(place: &str, expiry: &Expiry, now: SystemTime) -> Option<Finding> {
+    if !expiry.is_near(now) {
+        return None;
+    }
+
     let renewal = match expiry.party() {
         Some((kind, name)) => format!(
             "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
@@ -486,7 +511,7 @@ pub(super) fn certificate(place: &str, expiry: &Expiry, now: SystemTime) -> Opti
 
     let since = Some(moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now));
     let why = "from that date on, new connections are refused";
-    expiry.is_near(now).then(|| Finding { since, ..finding(expiry.to_string(), place, why, next) })
+    Some(Finding { since, ..finding(expiry.to_string(), place, why, next) })
 }
 
 fn single_copies<'a>(pairs: impl Iterator<Item = &'a Pair<'a>>) -> Option<String> {

@@ -68,6 +68,7 @@ struct View {
 }
 
 impl View {
+    /// Returns the table, and whether it calls for exit code 1.
     fn page(self, state: &ClusterState, found: &Assessment) -> (Page, bool) {
         match self {
             Self { problems: true, .. } => (problems::page(state, found), found.is_wrong()),
@@ -98,12 +99,14 @@ impl View {
 impl State {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let Self { view, client } = self;
-        let state = client.state().await;
-        if state.is_err() {
-            without_coordinator::print(&client, client.address.agents()).await?;
-        }
+        let state = match client.state().await {
+            Ok(state) => state,
+            Err(error) => {
+                without_coordinator::print(&client, client.address.agents()).await?;
+                return Err(error);
+            }
+        };
 
-        let state = state?;
         let now = SystemTime::now();
         if !is_same_cluster(&client, &state, &client.address.agents()).await? {
             crate::output::print_error(format_args!(
@@ -130,8 +133,8 @@ impl State {
 
         let (mut page, wrong) = view.page(&state, &assessment);
         let is_general = view.problems || view.segments || view.name() == "brief";
-        if is_general {
-            ArchiveReport::of(&diagnostics).inspect(|report| archive::add(&mut page, report));
+        if is_general && let Some(report) = ArchiveReport::of(&diagnostics) {
+            archive::add(&mut page, &report);
         }
         if is_general && !state.operations.is_empty() {
             super::operations::add_table(page.rule(), "Running operations", &state.operations);

@@ -53,13 +53,13 @@ pub(super) fn page(state: &ClusterState, assessment: &Assessment) -> Page {
     {
         page.remark("banners", "DATABASE IS PROBABLY UNAVAILABLE");
     }
-
     assessment.add_findings(&mut page);
+
     let mut switched = Vec::new();
     let mut unsynchronized = Vec::new();
     for pair in &pairs {
         let Some(primary) = pair.primary() else { continue };
-        for mirror in pair.mirrors().filter(|it| !it.is_being_removed()) {
+        for mirror in pair.mirrors().filter(|mirror| !mirror.is_being_removed()) {
             if pair.roles_are_switched() {
                 switched.push(row(primary, [mirror.host().into(), port(mirror)]));
             }
@@ -74,8 +74,9 @@ pub(super) fn page(state: &ClusterState, assessment: &Assessment) -> Page {
     }
 
     let replicas = || pairs.iter().flat_map(|pair| &pair.replicas);
-    let down = replicas().filter(|it| it.is_down()).map(down_row).collect();
-    let recovering = replicas().filter(|it| it.is_recovering()).map(recovery_row).collect();
+    let down = replicas().filter(|replica| replica.is_down()).map(down_row).collect();
+    let recovering =
+        replicas().filter(|replica| replica.is_recovering()).map(recovery_row).collect();
     let downed = "Downed Segments (may include segments where status could not be retrieved)";
 
     for (key, title, columns, rows) in [

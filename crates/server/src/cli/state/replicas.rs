@@ -47,9 +47,9 @@ pub(in crate::cli) fn data_pairs(state: &ClusterState) -> Vec<Pair<'_>> {
 }
 
 fn pair(state: &ClusterState, shard: ShardId) -> Pair<'_> {
-    let recorded = state.shards.iter().find(|at| at.shard == shard);
-    let statuses = recorded.map_or(&[][..], |at| &at.replicas[..]);
-    let rows = state.instances.iter().filter(|at| at.row.shard == shard);
+    let recorded = state.shards.iter().find(|recorded| recorded.shard == shard);
+    let statuses = recorded.map_or(&[][..], |recorded| &recorded.replicas[..]);
+    let rows = state.instances.iter().filter(|instance| instance.row.shard == shard);
     let mut replicas: Vec<_> = rows
         .map(|instance| ReplicaEntry {
             shard,
@@ -126,8 +126,9 @@ impl<'a> Pair<'a> {
 
     /// A shard that never had a mirror has lost nothing, and does not count.
     pub(in crate::cli) fn has_single_copy_left(&self) -> bool {
-        let copies =
-            self.remaining().filter(|it| it.in_sync() && it.condition() != InstanceCondition::Dead);
+        let copies = self
+            .remaining()
+            .filter(|replica| replica.in_sync() && replica.condition() != InstanceCondition::Dead);
         copies.count() == 1 && self.remaining().count() > 1
     }
 
@@ -239,11 +240,12 @@ impl ReplicaEntry<'_> {
         if self.shard == CATALOG {
             // The coordinator itself has answered, so it is alive. A standby counts as alive only
             // if it replicates: its agent may have started a process that finds a corrupt log and
-            // ends.
-            let ended =
-                self.process().is_some_and(|now| !matches!(now, ProcessState::Running { .. }));
+            // exits.
+            let has_exited = self
+                .process()
+                .is_some_and(|process| !matches!(process, ProcessState::Running { .. }));
             return self.is_primary()
-                || (!ended && self.status.is_some_and(|status| status.is_reachable));
+                || (!has_exited && self.status.is_some_and(|status| status.is_reachable));
         }
 
         self.condition() != InstanceCondition::Dead

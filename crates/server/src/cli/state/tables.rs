@@ -45,13 +45,13 @@ pub(in crate::cli) fn mirroring(state: &ClusterState) -> Option<Mirroring> {
 pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
     let mut page = Page::default();
     let pairs = data_pairs(state);
-    let made: Vec<_> = pairs
+    let mirrors: Vec<_> = pairs
         .iter()
         .flat_map(|pair| pair.replicas.iter().map(move |replica| (pair, replica)))
         .filter(|(_, replica)| !replica.prefers_primary() && !replica.is_being_removed())
         .collect();
 
-    if made.is_empty() {
+    if mirrors.is_empty() {
         page.remark("notes", "Mirroring is not configured");
         return (page, false);
     }
@@ -66,12 +66,13 @@ pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
 
     page.line("Current GPDB mirror list and status");
     page.facts("mirroring", "", vec![(("Type", "type"), kind)]).rule();
+
     let mut acting = 0_usize;
     let mut failed = 0_usize;
     let mut behind = 0_usize;
     let mut rows = Vec::new();
 
-    for (pair, replica) in &made {
+    for (pair, replica) in &mirrors {
         let synced = pair.is_synchronized();
         let status = if replica.is_primary() {
             acting += 1;
@@ -82,8 +83,10 @@ pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
             failed += 1;
             "Failed"
         };
+        if !synced {
+            behind += 1;
+        }
 
-        behind += usize::from(!synced);
         let data = if synced { "Synchronized" } else { "Not In Sync" };
         let cells =
             [replica.host().into(), replica.data_dir().into(), port(replica), status.into()];
@@ -118,21 +121,18 @@ fn map_row(pair: &Pair<'_>) -> Row {
         Some(replica) => [replica.host().into(), replica.data_dir().into(), port(replica)],
         None => [nothing(), nothing(), nothing()],
     };
-    let primary = pair
-        .replicas
-        .iter()
-        .find(|replica| replica.prefers_primary() && !replica.is_being_removed());
+    let primary = pair.remaining().find(|replica| replica.prefers_primary());
+    let mirror = pair.remaining().find(|replica| !replica.prefers_primary());
 
-    let mirror = pair
-        .replicas
-        .iter()
-        .find(|replica| !replica.prefers_primary() && !replica.is_being_removed());
     let is_good = |replica: &ReplicaEntry<'_>| replica.is_alive() && !replica.is_excluded();
     let status = match (primary, mirror) {
-        (_, Some(mirror)) if mirror.is_primary() => match primary.is_some_and(is_good) {
-            true => "Mirror Active, Primary Available",
-            false => "Mirror Active, Primary Failed",
-        },
+        (_, Some(mirror)) if mirror.is_primary() => {
+            if primary.is_some_and(is_good) {
+                "Mirror Active, Primary Available"
+            } else {
+                "Mirror Active, Primary Failed"
+            }
+        }
         (Some(primary), _) if !is_good(primary) => "Primary Failed",
         (_, None) => "Primary Active, No Mirror",
         (_, Some(mirror)) if is_good(mirror) => "Primary Active, Mirror Available",

@@ -231,7 +231,9 @@ fn a_mirror_that_acts_as_primary_is_marked_and_counted() {
 fn a_lost_mirror_is_shown_as_failed() {
     let mut state = sample_clusters::healthy();
     sample_clusters::with_replica(&mut state, 4, |replica| {
-        (replica.in_sync, replica.excluded, replica.is_reachable) = (false, true, false)
+        replica.in_sync = false;
+        replica.excluded = true;
+        replica.is_reachable = false;
     });
     let (page, wrong) = tables::mirrors(&state);
     assert!(wrong && page.text().contains("1 segment(s) configured as mirror(s) have failed"));
@@ -315,7 +317,8 @@ fn each_segment_is_shown_with_epoch_in_sync_set_and_bytes_left() {
     assert_eq!((&old["mirror_status"], &old["in_sync_set"]), (&"Catchup".into(), &"dbid 4".into()));
 
     let shown = json(&details::detailed(&sample_clusters::rebuilding()));
-    let old = shown["segments"].as_array().unwrap().iter().find(|one| one["dbid"] == 2).unwrap();
+    let old =
+        shown["segments"].as_array().unwrap().iter().find(|replica| replica["dbid"] == 2).unwrap();
     assert_eq!(old["mirror_status"], "Copying files from primary");
 }
 

@@ -48,7 +48,7 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
 
 async fn find_agents(client: &AdminClient, coordinators: &str) -> Option<HostSurvey> {
     let places: Vec<_> =
-        coordinators.split(',').filter_map(|at| at.trim().rsplit_once(':')).collect();
+        coordinators.split(',').filter_map(|address| address.trim().rsplit_once(':')).collect();
     let hosts = places.iter().map(|(host, _)| Host {
         name: (*host).to_owned(),
         agent_addresses: vec![format!("{host}:{USUAL_AGENT_PORT}")],

@@ -15,14 +15,14 @@ use super::{Assessment, View, assess, details};
 fn after_reboot() -> ClusterState {
     let mut state = healthy();
     for dbid in [3, 4] {
-        with_replica(&mut state, dbid, |it| {
-            it.role = Role::Mirror;
-            it.in_sync = false;
-            it.excluded = true;
+        with_replica(&mut state, dbid, |replica| {
+            replica.role = Role::Mirror;
+            replica.in_sync = false;
+            replica.excluded = true;
         });
     }
 
-    with_replica(&mut state, 5, |it| it.role = Role::Primary);
+    with_replica(&mut state, 5, |replica| replica.role = Role::Primary);
     state
 }
 
@@ -38,7 +38,7 @@ fn a_lost_host_is_one_finding_with_its_effects() {
     state.hosts[1].agent_connected = false;
     state.votes = vec![VoteState { host: "sdw2".to_owned(), status: VoteStatus::Unreachable }];
     for dbid in [3, 4, 6] {
-        with_replica(&mut state, dbid, |it| it.is_reachable = false);
+        with_replica(&mut state, dbid, |replica| replica.is_reachable = false);
     }
     let Assessment { verdict, findings, .. } = assess(&state);
     assert_eq!(verdict, "Cluster sales needs attention: a single copy is left of contents 0, 1");
@@ -58,11 +58,15 @@ fn a_lost_host_is_one_finding_with_its_effects() {
 
 #[test]
 fn a_host_that_is_back_stays_one_finding_until_its_roles_are_restored() {
-    let steps = |state: &_| Vec::from_iter(assess(state).findings.into_iter().map(|it| it.next));
+    let steps =
+        |state: &_| Vec::from_iter(assess(state).findings.into_iter().map(|finding| finding.next));
     let mut state = after_reboot();
     assert_eq!(steps(&state), ["`outrigger recover`"]);
     for dbid in [3, 4] {
-        with_replica(&mut state, dbid, |it| (it.in_sync, it.excluded) = (true, false));
+        with_replica(&mut state, dbid, |replica| {
+            replica.in_sync = true;
+            replica.excluded = false;
+        });
     }
     assert_eq!(steps(&state), ["`outrigger recover -r`"]);
 }
@@ -72,12 +76,15 @@ fn a_host_in_maintenance_is_one_finding() {
     let mut state = after_reboot();
     for dbid in [3, 4, 6] {
         instance(&mut state, dbid).row.desired_state = DesiredState::Down;
-        with_replica(&mut state, dbid, |it| it.is_reachable = false);
+        with_replica(&mut state, dbid, |replica| replica.is_reachable = false);
     }
 
     for is_on in [true, false] {
-        state.hosts.iter_mut().for_each(|it| it.agent_connected = is_on || it.host.name != "sdw2");
-        let steps = Vec::from_iter(assess(&state).findings.into_iter().map(|it| it.next));
+        state
+            .hosts
+            .iter_mut()
+            .for_each(|member| member.agent_connected = is_on || member.host.name != "sdw2");
+        let steps = Vec::from_iter(assess(&state).findings.into_iter().map(|finding| finding.next));
         assert_eq!(steps, ["`outrigger start --host sdw2`"]);
     }
 

@@ -13,7 +13,7 @@ fn observe(states: &[&ClusterState]) -> (Journal, Vec<String>) {
     let mut journal = Journal::default();
     let times = (0_u64..).step_by(200_000);
     let notices =
-        states.iter().zip(times).flat_map(|(state, at)| journal.observe((*state).clone(), at));
+        states.iter().zip(times).flat_map(|(state, time)| journal.observe((*state).clone(), time));
     let lines = notices.map(|notice| notice.text).collect();
     (journal, lines)
 }
@@ -44,7 +44,10 @@ fn a_primary_that_is_stopped_after_its_switchover_has_not_failed() {
 fn a_standby_that_is_stopped_through_its_agent_has_not_failed() {
     let mut stopped = healthy();
     instance(&mut stopped, 6).process = Some(ProcessState::Stopped);
-    with_replica(&mut stopped, 6, |it| (it.in_sync, it.is_reachable) = (false, false));
+    with_replica(&mut stopped, 6, |replica| {
+        replica.in_sync = false;
+        replica.is_reachable = false;
+    });
     let (_, lines) = observe(&[&healthy(), &stopped, &stopped, &stopped]);
     assert!(lines[0].ends_with("left the in-sync set: an administrator stopped it"), "{lines:?}");
 }
@@ -69,7 +72,11 @@ fn a_primary_that_answers_again_right_after_its_replacement_has_still_failed() {
     let before = healthy();
     let mut after = healthy();
     let [old, new] = [2, 4].map(|dbid| instance(&mut after, dbid).row.instance);
-    after.shards.iter_mut().filter(|at| at.primary == old).for_each(|at| at.primary = new);
+    after
+        .shards
+        .iter_mut()
+        .filter(|shard| shard.primary == old)
+        .for_each(|shard| shard.primary = new);
 
     for (replaced_at, expected) in [(100_000, "failover from"), (60_000_000, "switchover from")] {
         let mut journal = Journal::default();

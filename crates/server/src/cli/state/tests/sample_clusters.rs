@@ -86,7 +86,8 @@ pub(in crate::cli) fn healthy() -> ClusterState {
     ];
 
     let shard = |shard: i32| {
-        let rows: Vec<_> = instances.iter().filter(|at| at.row.shard.0 == shard).collect();
+        let rows: Vec<_> =
+            instances.iter().filter(|instance| instance.row.shard.0 == shard).collect();
         ShardState {
             shard: ShardId(shard),
             log: LogId(7),
@@ -128,7 +129,7 @@ pub(in crate::cli) fn healthy() -> ClusterState {
 }
 
 pub(in crate::cli) fn instance(state: &mut ClusterState, dbid: u16) -> &mut InstanceState {
-    state.instances.iter_mut().find(|at| at.dbid.0 == dbid).unwrap()
+    state.instances.iter_mut().find(|instance| instance.dbid.0 == dbid).unwrap()
 }
 
 /// Changes the replica of an instance, and returns its shard.
@@ -139,7 +140,8 @@ pub(in crate::cli) fn with_replica(
 ) -> &mut ShardState {
     let id = InstanceId(u128::from(dbid));
     let mut shards = state.shards.iter_mut();
-    let shard = shards.find(|at| at.replicas.iter().any(|replica| replica.instance == id)).unwrap();
+    let shard =
+        shards.find(|shard| shard.replicas.iter().any(|replica| replica.instance == id)).unwrap();
     shard.replicas.iter_mut().filter(|replica| replica.instance == id).for_each(change);
     shard
 }
@@ -222,14 +224,16 @@ pub(in crate::cli) fn double_fault() -> ClusterState {
 
 pub(in crate::cli) fn without_mirrors() -> ClusterState {
     let mut state = healthy();
-    state.instances.retain(|at| at.row.preferred_role == Role::Primary || at.row.shard.0 < 0);
+    state.instances.retain(|instance| {
+        instance.row.preferred_role == Role::Primary || instance.row.shard.0 < 0
+    });
     for shard in state.shards.iter_mut().filter(|shard| shard.shard.0 >= 0) {
         shard.replicas.truncate(1);
     }
 
     for instance in &mut state.instances {
         instance.segment_status =
-            instance.segment_status.map(|at| SegmentStatus { mode: 'n', ..at });
+            instance.segment_status.map(|status| SegmentStatus { mode: 'n', ..status });
     }
 
     state.settings = vec![("mirroring".to_owned(), 1)];
@@ -238,7 +242,7 @@ pub(in crate::cli) fn without_mirrors() -> ClusterState {
 
 pub(in crate::cli) fn without_standby() -> ClusterState {
     let mut state = healthy();
-    state.instances.retain(|at| at.dbid.0 != 6);
+    state.instances.retain(|instance| instance.dbid.0 != 6);
     state.shards[0].replicas.truncate(1);
     state
 }
