@@ -5,7 +5,7 @@ use std::path::Path;
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::Role;
-use outrigger_server::output::print_error;
+use outrigger_server::print_error;
 use outrigger_testkit::{
     Cluster, ClusterSpec, Error, Load, Namespaces, Verification, acting_replica,
 };

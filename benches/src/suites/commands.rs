@@ -11,7 +11,7 @@ use clap::{Args, value_parser};
 use outrigger_cluster::placement::Role;
 use outrigger_node::process;
 use outrigger_server::Verdict;
-use outrigger_server::output::{print_json, print_line};
+use outrigger_server::{print_json, print_line};
 use outrigger_testkit::{Cluster, ClusterSpec, Error, ensure, retry, signal};
 use rustix::process::Signal;
 use serde::Serialize;

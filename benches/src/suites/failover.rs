@@ -14,7 +14,7 @@ use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::Role;
 use outrigger_node::process;
 use outrigger_server::Verdict;
-use outrigger_server::output::{print_error, print_json, print_line};
+use outrigger_server::{print_error, print_json, print_line};
 use outrigger_testkit::{
     Ack, Cluster, ClusterSpec, Error, Load, Namespaces, WritePath, ensure, find_shard,
     longest_pause, retry, signal, switched_shards,

@@ -19,7 +19,7 @@ use outrigger_node::state_machine::StateMachine;
 use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::Replica;
 use outrigger_server::Verdict;
-use outrigger_server::output::announce;
+use outrigger_server::announce;
 use outrigger_server::parse_seconds;
 use outrigger_testkit::{Error, Process, error_at, signal};
 use rustix::process::Signal;

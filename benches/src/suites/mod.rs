@@ -129,7 +129,7 @@ impl Drop for ScratchDir {
             removed = std::fs::remove_dir_all(&self.0);
         }
         if let Err(error) = removed {
-            outrigger_server::output::print_error(format_args!(
+            outrigger_server::print_error(format_args!(
                 "{}: cannot be removed: {error}",
                 self.0.display()
             ));

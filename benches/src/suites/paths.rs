@@ -15,7 +15,7 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use outrigger_node::process;
 use outrigger_server::Verdict;
-use outrigger_server::output::{print_json, print_line};
+use outrigger_server::{print_json, print_line};
 use outrigger_testkit::{
     Ack, Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, longest_pause,
 };

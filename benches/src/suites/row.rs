@@ -1,7 +1,7 @@
 //! Result of a benchmark case, and the table of all results.
 
 use outrigger_server::Verdict;
-use outrigger_server::output::{print_json, print_line};
+use outrigger_server::{print_json, print_line};
 use outrigger_testkit::Error;
 use serde::Serialize;
 

@@ -14,7 +14,7 @@ mod http;
 mod inspect;
 mod launcher;
 mod load;
-pub mod output;
+mod output;
 mod output_file;
 mod repeat_limit;
 mod wait_progress;
@@ -26,6 +26,7 @@ use mimalloc::MiMalloc;
 
 pub use cli::parse_seconds;
 pub use error::{Error, Verdict};
+pub use output::{announce, log_to_stderr, print_error, print_json, print_line};
 
 /// The allocator of the server's processes. Replaying a log spends half its time on allocation.
 /// With this allocator the store applies rows 1.4 times as fast.
@@ -58,12 +59,12 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
                 && let Some(report) = outrigger_cluster::daemon::exit_report::requested(error)
             {
                 // The report is only for the agent, so it does not matter if that has exited.
-                drop(output::print_json(&report));
+                drop(print_json(&report));
             }
 
             if let Some(text) = error.message() {
                 let label = colour::Colours::of_stderr().paint(colour::BAD, "error:");
-                output::print_error(format_args!("{label} {text}"));
+                print_error(format_args!("{label} {text}"));
             }
             error.exit_code()
         }

@@ -27,34 +27,28 @@ const MAX_WAITING_LOG_LINES: usize = 4096;
 static LOG_THREAD: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
 /// Buffered lines on standard output.
-pub struct Lines(BufWriter<Stdout>);
+pub(crate) struct Lines(BufWriter<Stdout>);
 
 impl Lines {
     /// Starts an output that is buffered until [`Lines::finish`].
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(BufWriter::with_capacity(64 * 1024, io::stdout()))
     }
 
     /// Prints a line of text.
-    pub fn text(&mut self, line: fmt::Arguments<'_>) -> Result<(), Error> {
+    pub(crate) fn text(&mut self, line: fmt::Arguments<'_>) -> Result<(), Error> {
         writeln!(self.0, "{line}").map_err(closed)
     }
 
     /// Prints a value as a line of JSON.
-    pub fn json(&mut self, value: &impl Serialize) -> Result<(), Error> {
+    pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), Error> {
         serde_json::to_writer(&mut self.0, value).map_err(|error| closed(error.into()))?;
         self.0.write_all(b"\n").map_err(closed)
     }
 
     /// Flushes the buffer.
-    pub fn finish(mut self) -> Result<(), Error> {
+    pub(crate) fn finish(mut self) -> Result<(), Error> {
         self.0.flush().map_err(closed)
-    }
-}
-
-impl Default for Lines {
-    fn default() -> Self {
-        Self::new()
     }
 }
 
@@ -87,7 +81,7 @@ pub fn announce(address: SocketAddr) {
 ///
 /// # Errors
 /// Standard input is not a terminal.
-pub fn confirm(question: &str) -> Result<bool, Error> {
+pub(crate) fn confirm(question: &str) -> Result<bool, Error> {
     if !io::stdin().is_terminal() {
         return Err(Error::refused(
             "nothing was done: cannot ask for confirmation without a terminal; use -a to \
@@ -102,7 +96,7 @@ pub fn confirm(question: &str) -> Result<bool, Error> {
 }
 
 /// Writes raw bytes to standard output.
-pub fn print_bytes(bytes: &[u8]) -> Result<(), Error> {
+pub(crate) fn print_bytes(bytes: &[u8]) -> Result<(), Error> {
     let mut out = io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).map_err(closed)
 }
@@ -113,7 +107,7 @@ pub fn print_error(line: fmt::Arguments<'_>) {
 }
 
 /// Returns whether standard error is a terminal.
-pub fn is_interactive() -> bool {
+pub(crate) fn is_interactive() -> bool {
     io::stderr().is_terminal()
 }
 

@@ -15,7 +15,7 @@ use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::CATALOG;
 use outrigger_node::process;
 use outrigger_server::Verdict;
-use outrigger_server::output::{print_error, print_json, print_line};
+use outrigger_server::{print_error, print_json, print_line};
 use outrigger_testkit::{
     Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, Writer, retry,
 };

@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
 use outrigger_server::Verdict;
-use outrigger_server::output::{log_to_stderr, print_error};
 use outrigger_server::parse_seconds;
+use outrigger_server::{log_to_stderr, print_error};
 use outrigger_testkit::Error;
 use outrigger_wal::Compress;
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use outrigger_cluster::daemon::signals::{Signals, Stop};
 use outrigger_node::process;
 use outrigger_server::Verdict;
-use outrigger_server::output;
+use outrigger_server::{announce, log_to_stderr, print_error};
 use outrigger_testkit::{Error, MemorySampler, error_at};
 use parking_lot::{Mutex, RwLock};
 use rustix::net::sockopt;
@@ -52,7 +52,7 @@ struct Peer {
 
 /// Serves all connections until a signal arrives.
 pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
-    output::log_to_stderr("error")?;
+    log_to_stderr("error")?;
     let runtime = process::runtime()?;
     let mut signals = {
         let _within = runtime.enter();
@@ -67,7 +67,7 @@ pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
         sessions: Mutex::new(BTreeMap::new()),
     });
     let listener = TcpListener::bind(address).map_err(failed)?;
-    output::announce(listener.local_addr().map_err(failed)?);
+    announce(listener.local_addr().map_err(failed)?);
     let serving_peer = Arc::clone(&peer);
     let serve = move || {
         let peer = serving_peer;
@@ -75,11 +75,11 @@ pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
             let peer = Arc::clone(&peer);
             let work = move || {
                 if let Err(error) = peer.serve(&stream) {
-                    output::print_error(format_args!("a task ended early: {error}"));
+                    print_error(format_args!("a task ended early: {error}"));
                 }
             };
             if let Err(error) = std::thread::Builder::new().name("task".to_owned()).spawn(work) {
-                output::print_error(format_args!("cannot start a thread for a task: {error}"));
+                print_error(format_args!("cannot start a thread for a task: {error}"));
             }
         }
     };

@@ -18,7 +18,7 @@ mod size;
 use clap::{Args, value_parser};
 use fixture::Fixture;
 use outrigger_server::Verdict;
-use outrigger_server::output::print_error;
+use outrigger_server::print_error;
 use outrigger_testkit::Error;
 
 use crate::arguments::Common;
