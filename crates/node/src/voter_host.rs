@@ -7,12 +7,15 @@ use outrigger_replica::config::Error;
 use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::config::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
 use outrigger_wal::Micros;
+use tokio::sync::watch;
 
 /// A vote and its file.
 #[derive(Debug)]
 pub struct VoterHost {
     voter: Voter,
     started: Instant,
+    /// The error after which the voter no longer answers.
+    failure: watch::Sender<Option<Error>>,
 }
 
 /// Returns the storage of the vote in `dir`.
@@ -24,14 +27,19 @@ fn since(started: Instant) -> Micros {
     Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX))
 }
 
-fn log_failure(error: &Error) {
-    tracing::error!(%error, "cannot save the vote, so this process no longer votes; restart it");
-}
-
 impl VoterHost {
     /// Takes over an open file.
     pub fn new(file: VoterFile) -> Self {
-        Self { voter: Voter::new(file, Micros(0)), started: Instant::now() }
+        Self {
+            voter: Voter::new(file, Micros(0)),
+            started: Instant::now(),
+            failure: watch::Sender::default(),
+        }
+    }
+
+    /// Makes the voter publish there the error after which it no longer answers.
+    pub(crate) fn report_failure_to(&mut self, failure: watch::Sender<Option<Error>>) {
+        self.failure = failure;
     }
 
     /// Returns the vote as it is on disk.
@@ -46,15 +54,23 @@ impl VoterHost {
 
     /// Adopts what other voters have accepted and promised. Returns whether any of it was new.
     pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
-        self.voter.catch_up(others).inspect_err(log_failure)
+        self.voter.catch_up(others).inspect_err(|error| self.on_error(error))
     }
 
     /// Handles one request. What the reply promises or accepts is durable when this returns.
     pub fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, Error> {
-        let had_failed = self.has_failed();
         let reply = self.voter.handle(since(self.started), request, || since(self.started));
+        reply.inspect_err(|error| self.on_error(error))
+    }
+
+    fn on_error(&self, error: &Error) {
         // Requests keep coming many times a second, and all of them get the same error.
-        if had_failed { reply } else { reply.inspect_err(log_failure) }
+        if self.failure.borrow().is_some() {
+            return;
+        }
+
+        tracing::error!(%error, "cannot save the vote, so this process no longer votes; restart it");
+        self.failure.send_replace(Some(error.clone()));
     }
 
     /// Handles a request unless that may wait for the disk or fails. Nearly all requests only show

@@ -23,7 +23,7 @@ use crate::rebuild::{self, OpenStore};
 use crate::voter_host::{VoterHost, vote_slots};
 use crate::{data_dir, ownership, release};
 
-const VOTE_DIR: &str = "vote";
+pub(super) const VOTE_DIR: &str = "vote";
 /// The directory in which a restored first state waits for the founding. Until then the node is
 /// empty, and may still join a group instead.
 pub(super) const FOUNDING_DIR: &str = "founding";

@@ -79,6 +79,24 @@ async fn a_witness_whose_vote_waits_for_the_disk_answers_after_the_primary_has_l
     assert!(matches!(answer, Ok(Ok(NodeResponse::Description(_)))), "{answer:?}");
 }
 
+#[tokio::test]
+async fn a_node_whose_vote_cannot_be_saved_fails_and_is_replaced() {
+    let group = Group::new(3);
+    let (first, second, _third) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    second.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+
+    let votes = group.dir.path().join("0").join(super::directory::VOTE_DIR);
+    std::fs::rename(votes, group.dir.path().join("lost")).unwrap();
+    // The voters save the commit LSN of this write.
+    assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));
+
+    let reason = timeout(Duration::from_secs(60), first.failed()).await.expect("the node fails");
+    assert!(reason.contains("cannot save the vote"), "{reason}");
+
+    wait_for_role(&second, NodeRole::Primary).await;
+    assert_eq!(second.write_once(1, 2, add("a")).await, Ok(2));
+}
+
 /// A state that is saved only when a disk probe has succeeded meanwhile.
 #[derive(Clone, Default, Deserialize)]
 struct SlowToSave(Option<PathBuf>);

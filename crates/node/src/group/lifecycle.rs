@@ -60,7 +60,7 @@ pub(super) async fn supervise<S: ReplicatedState>(weak: Weak<Shared<S>>) {
         let Some(shared) = weak.upgrade() else { return };
         let replacing = shared.replacing.lock().await;
         let outcome = match demand {
-            _ if shared.is_closing() => return,
+            _ if shared.is_closing() || shared.local.vote_failure.borrow().is_some() => return,
             Some(demand) => shared.rebuild(demand).await,
             None if shared.local.acceptor().is_some() => {
                 shared.keep_reopening().await;
@@ -75,6 +75,30 @@ pub(super) async fn supervise<S: ReplicatedState>(weak: Weak<Shared<S>>) {
         drop(replacing);
         drop(shared);
         sleep(pause).await;
+    }
+}
+
+/// Fails the node once its vote cannot be saved. Otherwise the group would look healthy, although
+/// it can no longer survive the loss of another node.
+pub(super) async fn fail_with_vote<S: ReplicatedState>(weak: Weak<Shared<S>>) {
+    let Some(mut failure) = weak.upgrade().map(|shared| shared.local.vote_failure.subscribe())
+    else {
+        return;
+    };
+    let Ok(Some(error)) = failure.wait_for(Option::is_some).await.map(|error| error.clone()) else {
+        return;
+    };
+
+    let Some(shared) = weak.upgrade() else { return };
+    shared.local.fail(format!("cannot save the vote: {error}"));
+
+    // The port stays open, so that an administrator can ask the node what has happened.
+    let _replacing = shared.replacing.lock().await;
+    if !shared.is_closing() {
+        let shared = Arc::clone(&shared);
+        if let Err(error) = blocking_task(move || shared.close_replica()).await {
+            tracing::warn!(%error, "the failed node cannot listen for administrators");
+        }
     }
 }
 

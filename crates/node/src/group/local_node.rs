@@ -9,6 +9,7 @@ use std::time::Duration;
 use outrigger_net::rpc::RpcTarget;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_net::transport::tls::Tls;
+use outrigger_replica::config::Error as VoteError;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterReply, VoterRequest};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
@@ -39,6 +40,8 @@ pub(super) struct LocalNode {
     replica_group: Option<ClusterId>,
     /// `None` until the node enters a group, and after it was closed.
     pub(super) vote: Arc<Mutex<Option<VoterHost>>>,
+    /// Why the vote could not be saved. It answers nobody from then on.
+    pub(super) vote_failure: watch::Sender<Option<VoteError>>,
     /// A copy of the vote's state, for readers that must not wait while it is written to disk.
     acceptor: Mutex<Option<Acceptor>>,
     pub(super) status: watch::Sender<NodeStatus>,
@@ -78,6 +81,7 @@ impl LocalNode {
             process: data_dir::random()?,
             replica_group,
             vote: Arc::default(),
+            vote_failure: watch::Sender::default(),
             acceptor: Mutex::default(),
             status: watch::Sender::default(),
             founding: watch::Sender::default(),
@@ -95,7 +99,8 @@ impl LocalNode {
         self.certificates.tls()
     }
 
-    pub(super) fn set_vote(&self, vote: VoterHost) {
+    pub(super) fn set_vote(&self, mut vote: VoterHost) {
+        vote.report_failure_to(self.vote_failure.clone());
         let (acceptor, group) = (vote.acceptor().clone(), vote.acceptor().cluster());
         *self.vote.lock() = Some(vote);
         *self.acceptor.lock() = Some(acceptor);

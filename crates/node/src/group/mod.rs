@@ -294,6 +294,7 @@ impl<S: ReplicatedState> Node<S> {
         });
         shared.start()?;
         shared.control.handle().spawn(lifecycle::supervise(Arc::downgrade(&shared)));
+        shared.control.handle().spawn(lifecycle::fail_with_vote(Arc::downgrade(&shared)));
         shared.control.handle().spawn(reads::catch_up(Arc::downgrade(&shared)));
         let last_handle = Arc::new(LastHandle(shared.closing.clone()));
         Ok(Self { shared, last_handle })

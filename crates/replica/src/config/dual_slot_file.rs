@@ -9,10 +9,11 @@
 //!
 //! [`crate::slot`] defines the layout of a slot.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -174,17 +175,24 @@ impl DualSlotFile {
 }
 
 /// Slots in two files of one directory, `{stem}-0` and `{stem}-1`, with mode 0600.
+///
+/// The files stay open, so that a save needs no free file descriptor. An embedded node shares its
+/// descriptors with the server's clients, and a burst of those must not end its vote. A file system
+/// that cannot exchange two names still needs a new file for each save.
 #[derive(Clone, Debug)]
 pub struct FileSlots {
     dir: PathBuf,
     stem: &'static str,
+    /// The directory and its files, by device and inode. Names would not do as keys, because every
+    /// save exchanges two of them.
+    open_files: BTreeMap<(u64, u64), Arc<File>>,
 }
 
 impl FileSlots {
     /// Returns the slots named `stem` in `dir`, which must exist.
     #[must_use]
     pub fn new(dir: impl Into<PathBuf>, stem: &'static str) -> Self {
-        Self { dir: dir.into(), stem }
+        Self { dir: dir.into(), stem, open_files: BTreeMap::new() }
     }
 
     /// Returns all files that the slots may use.
@@ -195,9 +203,44 @@ impl FileSlots {
     fn path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{}-{name}", self.stem))
     }
+
+    /// Returns the file that has this name now, and opens it only if it is not open yet.
+    fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<Arc<File>> {
+        if let Ok(metadata) = fs::metadata(path)
+            && let Some(file) = self.open_files.get(&(metadata.dev(), metadata.ino()))
+        {
+            return Ok(Arc::clone(file));
+        }
+        options.open(path).map(Arc::new)
+    }
+
+    fn open_dir(&self) -> io::Result<Arc<File>> {
+        self.open(&self.dir, OpenOptions::new().read(true))
+    }
+
+    /// Opens the file that the next value is written to, and creates it if it is missing.
+    fn open_spare(&self) -> io::Result<Arc<File>> {
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        self.open(&self.path("new"), &options)
+    }
+
+    /// Opens the existing files ahead of the next save, and closes those that have lost their name.
+    /// Errors are left to the save that needs the file.
+    fn keep_files_open(&mut self) {
+        let files = self.files().map(|path| self.open(&path, OpenOptions::new().write(true)));
+        let dir = self.open_dir();
+
+        self.open_files.clear();
+        for file in files.into_iter().chain([dir]).flatten() {
+            if let Ok(metadata) = file.metadata() {
+                self.open_files.insert((metadata.dev(), metadata.ino()), file);
+            }
+        }
+    }
 }
 
-fn io_error(path: &std::path::Path, operation: &'static str) -> impl Fn(io::Error) -> Error {
+fn io_error(path: &Path, operation: &'static str) -> impl Fn(io::Error) -> Error {
     let place = path.display().to_string();
     move |cause| Error::Io { place: place.clone(), operation, cause: cause.to_string() }
 }
@@ -213,14 +256,14 @@ impl SlotStorage for FileSlots {
         let mut bytes = Vec::new();
         let cap = (MAX_BYTES as u64).saturating_add(1);
         file.take(cap).read_to_end(&mut bytes).map_err(io_error(&path, "reading"))?;
+
+        self.keep_files_open();
         Ok(Some(Bytes::from(bytes)))
     }
 
     fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), Error> {
         let (new, path) = (self.path("new"), self.path(&slot.to_string()));
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(&new).map_err(io_error(&new, "creating"))?;
+        let file = self.open_spare().map_err(io_error(&new, "creating"))?;
         file.write_all_at(bytes, 0).map_err(io_error(&new, "writing"))?;
         let there = file.metadata().map_err(io_error(&new, "reading"))?.len();
         let room = bytes.len().next_multiple_of(ALLOCATION_BYTES) as u64;
@@ -235,8 +278,12 @@ impl SlotStorage for FileSlots {
         // The plain rename is for the first call, and for file systems without exchange.
         if renameat_with(CWD, &new, CWD, &path, RenameFlags::EXCHANGE).is_err() {
             fs::rename(&new, &path).map_err(io_error(&path, "renaming"))?;
+            // The rename has used up the spare file. If this fails, the next save tries again.
+            self.open_spare().ok();
         }
-        let dir = File::open(&self.dir).map_err(io_error(&self.dir, "opening"))?;
+        self.keep_files_open();
+
+        let dir = self.open_dir().map_err(io_error(&self.dir, "opening"))?;
         dir.sync_all().map_err(io_error(&self.dir, "syncing"))
     }
 
