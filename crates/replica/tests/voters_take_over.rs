@@ -261,6 +261,44 @@ fn two_candidates_that_tie_need_far_less_than_a_timeout() {
     assert!(group.primary().is_some());
 }
 
+/// Returns a group whose two mirrors, `ONE_WAY_MILLIS` apart, have just preempted each other.
+fn distant_tie<const ONE_WAY_MILLIS: u64>() -> Group {
+    let mut group = Group::new(3);
+    group.start(1, position(1, 1_000));
+    group.start(2, position(1, 1_000));
+    group.delay_millis = |process, voter| if process as u64 == voter { 0 } else { ONE_WAY_MILLIS };
+
+    group.kill_primary();
+    group.run(7 * ONE_WAY_MILLIS);
+    for mirror in [1, 2] {
+        let failures =
+            group.process(mirror).count(|event| matches!(event, Event::TakeoverFailed { .. }));
+        assert_eq!(failures, 1, "the mirrors tie");
+    }
+    group
+}
+
+#[test]
+fn distant_candidates_preempt_each_other_only_once() {
+    for mut group in [distant_tie::<35>(), distant_tie::<75>(), distant_tie::<300>()] {
+        group.run(5_000);
+
+        let primary = group.primary().expect("a mirror takes over");
+        assert_eq!(group.process(primary).client.recorded().unwrap().epoch.number, 3);
+    }
+}
+
+#[test]
+fn a_candidate_that_gave_way_takes_over_if_its_rival_is_lost() {
+    for (lost, survivor) in [(1, 2), (2, 1)] {
+        let mut group = distant_tie::<75>();
+        group.processes[lost] = None;
+
+        group.run(5_000);
+        assert_eq!(group.primary(), Some(survivor));
+    }
+}
+
 #[test]
 fn a_primary_gets_a_new_epoch_although_a_dead_candidate_left_its_value_at_one_voter() {
     let mut group = Group::new(5);

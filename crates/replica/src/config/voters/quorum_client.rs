@@ -74,6 +74,9 @@ const MAX_TIMEOUT_FACTOR: u64 = 8;
 /// Longest pause between two polls of the voters, before its random part.
 const MAX_POLL_PAUSE_MILLIS: u64 = 100;
 const MIN_POLL_PAUSE_MICROS: u64 = 5_000;
+/// A candidate that gives way leaves its rival this many times the duration of the failed round.
+/// That round took two round trips, and the voters hear the rival again within about four.
+const GIVE_WAY_ROUNDS: u64 = 3;
 /// Id of an activation that no operator has requested.
 const TAKEOVER_OP: u64 = u64::MAX;
 
@@ -108,6 +111,8 @@ pub struct QuorumClient {
     heard: BTreeMap<VoterId, Hearing>,
     /// When the voters may be polled again.
     next_poll: Micros,
+    /// Until when this process leaves the takeover to a rival that has preempted it.
+    give_way_until: Micros,
     /// Only in a group.
     succession: Option<Succession>,
 }
@@ -148,6 +153,7 @@ impl QuorumClient {
             primary_silence: None,
             heard: BTreeMap::new(),
             next_poll: now,
+            give_way_until: now,
             succession: options.is_group.then(Succession::default),
         }
     }
@@ -454,6 +460,7 @@ impl QuorumClient {
         if (goal == Goal::PollSilence || knows_no_primary)
             && (config.is_in_sync(me) || newest.is_in_sync(me))
             && self.is_unheard(rival)
+            && self.give_way_until <= self.now
         {
             if let Some(evidence) = self.proposer.rolled_back(&newest) {
                 self.log_rollback(evidence, out);
@@ -543,7 +550,11 @@ impl QuorumClient {
     fn on_preempted(&mut self, by: Epoch, out: &mut Vec<Action>) {
         out.push(Action::Event(Event::Preempted { by }));
         match self.goal {
-            Goal::Activate { op, attempts_left: 0 | 1, .. } => {
+            Goal::Activate { op, nonce, attempts_left: 0 | 1, .. } => {
+                // Candidates that preempt each other see both nonces, so they agree on who gives way.
+                if op == TAKEOVER_OP && nonce < by.nonce {
+                    self.give_way();
+                }
                 self.goal = Goal::Idle;
                 return deny(op, text::preempted(by).into(), out);
             }
@@ -561,6 +572,18 @@ impl QuorumClient {
         let back_off = self.options.back_off_millis.saturating_mul(1000);
         let jitter = u64::try_from(self.next_random() >> 64).unwrap_or_default() % back_off.max(1);
         self.retry_at = Some(self.now.plus(back_off.saturating_add(jitter)));
+    }
+
+    /// Leaves the next attempt to a rival. The wait follows the duration of the failed round,
+    /// because on a long link any fixed pause runs out during a round, and both would tie again.
+    ///
+    /// Polls continue meanwhile, since they tell the voters that this candidate has given up.
+    fn give_way(&mut self) {
+        let longest_round = self.options.quorum_timeout_millis.saturating_mul(1000);
+        let round = self.now.since(self.goal_since).min(longest_round);
+        let takeover = u64::from(self.options.takeover_millis.unwrap_or(0)) * 1000;
+
+        self.give_way_until = self.now.plus(takeover).plus(round.saturating_mul(GIVE_WAY_ROUNDS));
     }
 
     fn tick(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
