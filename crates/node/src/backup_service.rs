@@ -5,13 +5,15 @@
 //! the other, so all rebuilds together use at most one processor and the configured rate. A client
 //! that does not read its answers is disconnected.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_net::rpc::{Reply, Services};
+use outrigger_net::rpc::{ClientHandle, Reply, Services};
+use outrigger_net::transport::ConnectionId;
 use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::StateStore;
 use outrigger_replica::transfer::{
@@ -116,7 +118,17 @@ fn serve(
 ) {
     let started = Instant::now();
     let now = || Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
+    let mut clients: BTreeMap<ConnectionId, ClientHandle> = BTreeMap::new();
+
     while !stopping.load(Ordering::Acquire) {
+        clients.retain(|connection, client| {
+            let is_closed = client.is_closed();
+            if is_closed {
+                server.connection_closed(now(), *connection);
+            }
+            !is_closed
+        });
+
         // While a client processes its last answer, the next one is prepared.
         let next = match queue.try_recv() {
             Ok(request) => Ok(request),
@@ -124,14 +136,19 @@ fn serve(
             Err(_) => queue.recv_timeout(EXPIRY_INTERVAL),
         };
         match next {
+            // A copy of the state can take long, so none is made for a client that has gone.
+            Ok((_, reply)) if reply.caller().is_closed() => {}
             Ok((request, reply)) => {
+                let connection = reply.caller().id();
+                clients.entry(connection).or_insert_with(|| reply.caller().clone());
+
                 while let wait @ 1.. = server.not_before(&request).since(now()) {
                     if stopping.load(Ordering::Acquire) {
                         return;
                     }
                     std::thread::park_timeout(Duration::from_micros(wait));
                 }
-                let response = server.answer(now(), &mut source, &request);
+                let response = server.answer(now(), connection, &mut source, &request);
                 if let Some(block) = response.unreadable() {
                     repairs.check_block(block.at);
                 }

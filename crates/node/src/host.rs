@@ -37,7 +37,7 @@ pub use crate::disk_probe::ProbeAge;
 
 /// A disk or a primary that makes no progress for this long makes a replica [`Unhealthy`].
 pub const HANG_LIMIT: Duration = Duration::from_secs(5);
-/// At a lower rate, a response to a base backup would take longer than its time limit.
+/// At a lower rate, repairs would time out while they wait behind a response to a base backup.
 const MIN_BACKUP_BYTES_PER_SECOND: u64 = 64 << 10;
 
 /// The locked directory of a replica that is about to open. Its disk is probed already, so that a

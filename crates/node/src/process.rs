@@ -4,6 +4,8 @@ use std::path::Path;
 use std::thread::JoinHandle;
 
 use outrigger_replica::runtime::ReplicaError;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 
 use crate::error::Error;
 
@@ -52,4 +54,29 @@ pub fn spawn_thread(
         let what = format!("the thread `{name}` cannot be started");
         Error::system(&what, cause, "check the process limit (ulimit -u)")
     })
+}
+
+/// A thread that runs tasks until this is dropped.
+pub(crate) struct TaskThread {
+    handle: Handle,
+    _running: oneshot::Sender<()>,
+}
+
+impl TaskThread {
+    pub(crate) fn start(name: &str) -> Result<Self, Error> {
+        let runtime = runtime()?;
+        let handle = runtime.handle().clone();
+        let (running, dropped) = oneshot::channel::<()>();
+
+        spawn_thread(name, move || {
+            // Nothing is ever sent, so this returns when the sender is dropped.
+            drop(runtime.block_on(dropped));
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { handle, _running: running })
+    }
+
+    pub(crate) const fn handle(&self) -> &Handle {
+        &self.handle
+    }
 }

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outrigger_net::message::Role;
-use outrigger_net::rpc::{Encoding, PendingResponse, RpcClient, RpcConnection, RpcTarget, Service};
+use outrigger_net::rpc::{
+    Encoding, PendingResponse, RpcClient, RpcConnection, RpcError, RpcTarget, Service,
+};
 use outrigger_net::transport::tls::Tls;
 use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{
@@ -25,6 +27,7 @@ use outrigger_wal::{InstanceId, Lsn, Micros};
 use crate::data_dir;
 use crate::error::Error;
 use crate::ownership::{self, OWNER_MARKER};
+use crate::process::TaskThread;
 use crate::repair_worker::{OfflineRepair, repair_offline};
 
 /// Time between two progress lines.
@@ -32,8 +35,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Requests that are sent before the current one is answered. Their answers, of 256 KiB each, must
 /// stay below the 4 MiB at which a source disconnects a client that does not read.
 const PREFETCHED_REQUESTS: usize = 7;
-/// Time limit of one answer.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of a rebuild.
 #[derive(Clone)]
@@ -119,7 +120,7 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
     plan.bytes_per_second = options.bytes_per_second;
     plan.keep_old = options.keep_old || options.keep_until_in_sync;
     let mut target = Target::open(&mut staging, plan).map_err(failed)?;
-    let mut source = SourceClient::new(&client, &options.from, identity);
+    let mut source = SourceClient::new(&client, &options.from, identity)?;
     let mut reporter = ProgressReporter::new(options);
     let born = Instant::now();
     let now = || Micros(u64::try_from(born.elapsed().as_micros()).unwrap_or(u64::MAX));
@@ -230,6 +231,8 @@ struct SourceClient<'a> {
     addresses: &'a [String],
     identity: Identity,
     connection: Option<RpcConnection>,
+    /// Runs the connection, so that its keepalives continue while the rebuild works on the disk.
+    network: TaskThread,
     /// Requests that were sent in advance, with their pending answers.
     prefetched: Vec<(TransferRequest, PendingResponse)>,
     /// Since when the source has been of no use, and why.
@@ -237,15 +240,34 @@ struct SourceClient<'a> {
 }
 
 impl<'a> SourceClient<'a> {
-    const fn new(client: &'a RpcClient, addresses: &'a [String], identity: Identity) -> Self {
-        Self {
+    fn new(
+        client: &'a RpcClient,
+        addresses: &'a [String],
+        identity: Identity,
+    ) -> Result<Self, Error> {
+        Ok(Self {
             client,
             addresses,
             identity,
             connection: None,
+            network: TaskThread::start("rebuild-network")?,
             prefetched: Vec::new(),
             unavailable: None,
-        }
+        })
+    }
+
+    async fn connect(&self) -> Result<RpcConnection, RpcError> {
+        let client = self.client.clone();
+        let target = RpcTarget {
+            addresses: self.addresses.to_vec(),
+            cluster: self.identity.cluster,
+            shard: self.identity.shard,
+            instance: InstanceId::default(),
+            role: Role::Operator,
+        };
+
+        let connecting = self.network.handle().spawn(async move { client.connect(&target).await });
+        connecting.await.map_err(|error| RpcError(error.to_string()))?
     }
 
     /// Sends a request, and the `upcoming` ones in advance. Runs `meanwhile` until the answer
@@ -262,16 +284,7 @@ impl<'a> SourceClient<'a> {
         let answer = async {
             let connection = match self.connection.take() {
                 Some(connection) => connection,
-                None => {
-                    let target = RpcTarget {
-                        addresses: self.addresses.to_vec(),
-                        cluster: self.identity.cluster,
-                        shard: self.identity.shard,
-                        instance: InstanceId::default(),
-                        role: Role::Operator,
-                    };
-                    self.client.connect(&target).await.map_err(|broken| broken.0)?
-                }
+                None => self.connect().await.map_err(|broken| broken.0)?,
             };
             let mut ask = |request: &TransferRequest| {
                 let known = before.iter().position(|(asked, _)| asked == request);
@@ -287,11 +300,9 @@ impl<'a> SourceClient<'a> {
             for request in upcoming {
                 prefetched.push((request.clone(), ask(&request)?));
             }
-            // ORDER: yield first, because the task that sends the request runs on this very thread.
-            tokio::task::yield_now().await;
             meanwhile();
-            let answer = tokio::time::timeout(RESPONSE_TIMEOUT, asked.wait()).await;
-            let answer = answer.map_err(|_| "no answer in time".to_owned())?;
+            // There is no time limit, because the source may have to copy its whole state first.
+            let answer = asked.wait().await;
             Ok((connection, answer.map_err(|broken| broken.0)?))
         };
         let answer: Result<_, String> = answer.await;

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::transport::ConnectionId;
 use outrigger_replica::core::BackupRefused;
 use outrigger_replica::rebuild::{Mode, NextAction, Plan, RebuildError, Staging, Step, Target};
 use outrigger_replica::store::StateStore;
@@ -18,8 +19,8 @@ use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros};
 
 use crate::rebuild_support::{
-    Directory, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, body, check_rebuilt, identity, plan,
-    unchanged,
+    CONNECTION, Directory, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, body, check_rebuilt,
+    identity, plan, unchanged,
 };
 
 fn filled(rows: u32) -> Primary {
@@ -628,11 +629,12 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
     let mut primary = filled(20);
     let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
     let second = 1_000_000;
-    let first = session_of(source.answer(Micros(0), &mut primary, &open_request(1)));
-    let again = session_of(source.answer(Micros(0), &mut primary, &open_request(1)));
+    let first = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
+    let again = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
     assert_ne!(first, again);
     let reply = source.answer(
         Micros(0),
+        CONNECTION,
         &mut primary,
         &TransferRequest::ListRanges { session: first, window: 1 },
     );
@@ -640,8 +642,9 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
         matches!(reply, TransferResponse::SessionGone(_)),
         "a new session ends the previous one"
     );
-    session_of(source.answer(Micros(10 * second), &mut primary, &open_request(2)));
-    let reply = source.answer(Micros(10 * second), &mut primary, &open_request(3));
+    source.connection_closed(Micros(0), CONNECTION);
+    session_of(source.answer(Micros(10 * second), CONNECTION, &mut primary, &open_request(2)));
+    let reply = source.answer(Micros(10 * second), CONNECTION, &mut primary, &open_request(3));
     assert!(matches!(reply, TransferResponse::Refused { retryable: true, .. }), "{reply:?}");
     assert_eq!(primary.held.len(), 2);
 
@@ -649,14 +652,17 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
     assert_eq!(primary.held.len(), 2);
     source.expire(Micros(60 * second), &mut primary);
     assert_eq!(primary.held.len(), 1);
-    let third = session_of(source.answer(Micros(61 * second), &mut primary, &open_request(3)));
+    let third =
+        session_of(source.answer(Micros(61 * second), CONNECTION, &mut primary, &open_request(3)));
     // A session without a snapshot does not count for the limit, and expires later.
     let reply = source.answer(
         Micros(62 * second),
+        CONNECTION,
         &mut primary,
         &TransferRequest::ReleaseSnapshot { session: third },
     );
     assert_eq!(reply, TransferResponse::Done);
+    source.connection_closed(Micros(62 * second), CONNECTION);
     source.expire(Micros(600 * second), &mut primary);
     assert_eq!(primary.held.len(), 1);
     source.expire(Micros(62 * second + 1_800 * second), &mut primary);
@@ -664,16 +670,46 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
 }
 
 #[test]
+fn a_session_lives_as_long_as_its_latest_connection() {
+    const DAY: u64 = 86_400_000_000;
+    let mut primary = filled(20);
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
+    let session = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
+    let list = TransferRequest::ListRanges { session, window: 1 };
+
+    // The copy of the state has taken a day.
+    let reply = source.answer(Micros(DAY), CONNECTION, &mut primary, &list);
+    assert!(matches!(reply, TransferResponse::Ranges { .. }), "{reply:?}");
+
+    // The client reconnects before the source notices that the first connection has closed.
+    let second = ConnectionId(2);
+    source.answer(Micros(DAY), second, &mut primary, &list);
+    source.connection_closed(Micros(DAY), CONNECTION);
+    let reply = source.answer(Micros(2 * DAY), second, &mut primary, &list);
+    assert!(matches!(reply, TransferResponse::Ranges { .. }), "{reply:?}");
+
+    source.connection_closed(Micros(2 * DAY), second);
+    source.expire(Micros(3 * DAY), &mut primary);
+    assert!(primary.held.is_empty());
+}
+
+#[test]
 fn concurrent_rebuilds_share_the_rate_limit_of_their_source() {
     let mut primary = filled(2_000);
     let mut source = TransferServer::new(identity(PRIMARY), 5, 1_000_000);
-    let both = [1, 2].map(|n| session_of(source.answer(Micros(7), &mut primary, &open_request(n))));
+    let both = [1, 2]
+        .map(|n| session_of(source.answer(Micros(7), CONNECTION, &mut primary, &open_request(n))));
     let mut given = 0;
     for session in both {
-        source.answer(Micros(7), &mut primary, &TransferRequest::ListRanges { session, window: 1 });
+        source.answer(
+            Micros(7),
+            CONNECTION,
+            &mut primary,
+            &TransferRequest::ListRanges { session, window: 1 },
+        );
         let chunk = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
         let TransferResponse::ChunkPart { bytes, .. } =
-            source.answer(Micros(7), &mut primary, &chunk)
+            source.answer(Micros(7), CONNECTION, &mut primary, &chunk)
         else {
             panic!("the response is no part of a chunk");
         };
@@ -688,8 +724,8 @@ fn concurrent_rebuilds_share_the_rate_limit_of_their_source() {
 fn invalid_requests_are_refused_and_do_not_block() {
     let mut primary = filled(20);
     let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
-    let session = session_of(source.answer(Micros(0), &mut primary, &open_request(1)));
-    let mut reply = |ask| source.answer(Micros(0), &mut primary, &ask);
+    let session = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
+    let mut reply = |ask| source.answer(Micros(0), CONNECTION, &mut primary, &ask);
     for window in [0, 2, u32::MAX] {
         assert!(matches!(
             reply(TransferRequest::ListRanges { session, window }),

@@ -198,6 +198,12 @@ impl ClientHandle {
         self.outbox.queued_bytes()
     }
 
+    /// Returns whether the connection has closed.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.outbox.is_closed()
+    }
+
     /// Waits until the connection has closed. No further answer reaches the client then.
     pub async fn closed(&self) {
         self.outbox.ended().await;

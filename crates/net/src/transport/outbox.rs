@@ -143,6 +143,10 @@ impl Outbox {
         self.shared.lock().bytes
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.shared.lock().closed
+    }
+
     /// Returns when the connection has closed.
     ///
     /// # Cancel safety

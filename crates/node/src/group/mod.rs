@@ -64,6 +64,8 @@ mod state_tests;
 mod switchover;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod transfer_tests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,8 +75,7 @@ use outrigger_replica::runtime::{ReadLevel, ReadToken, RequestPort};
 use outrigger_wal::{ClusterId, Epoch};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
-use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
@@ -84,6 +85,7 @@ use self::protocol::{NodeRequest, NodeResponse};
 use self::running::Running;
 use crate::ErrorKind;
 use crate::error::Error;
+use crate::process::TaskThread;
 use crate::state_machine::encoding::decode_message;
 use crate::state_machine::write::{Attempt, Execution, encode_command};
 use crate::state_machine::{ReplicatedState, WriteName};
@@ -221,7 +223,8 @@ struct Shared<S: ReplicatedState> {
     replacing: tokio::sync::Mutex<()>,
     closing: watch::Sender<bool>,
     forwarder: Forwarder,
-    control: ControlThread,
+    /// Runs the tasks of the node, even while the embedder's runtime is busy.
+    control: TaskThread,
 }
 
 impl<S: ReplicatedState> Clone for Node<S> {
@@ -281,7 +284,7 @@ impl<S: ReplicatedState> Node<S> {
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
         let local = LocalNode::new(config, files)?;
-        let control = ControlThread::start()?;
+        let control = TaskThread::start("node")?;
         let shared = Arc::new(Shared {
             options,
             running: RwLock::default(),
@@ -550,32 +553,5 @@ impl<S: ReplicatedState> Shared<S> {
             NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
             _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),
         }
-    }
-}
-
-/// Thread for the tasks of a node, so that they run even if the embedder's runtime is busy. It
-/// exits soon after this is dropped.
-#[derive(Debug)]
-struct ControlThread {
-    handle: Handle,
-    _running: oneshot::Sender<()>,
-}
-
-impl ControlThread {
-    fn start() -> Result<Self, Error> {
-        let runtime = crate::process::runtime()?;
-        let handle = runtime.handle().clone();
-        let (running, ended) = oneshot::channel::<()>();
-        let work = move || {
-            // This ends when the sender is dropped.
-            drop(runtime.block_on(ended));
-            runtime.shutdown_background();
-        };
-        crate::process::spawn_thread("node", work)?;
-        Ok(Self { handle, _running: running })
-    }
-
-    const fn handle(&self) -> &Handle {
-        &self.handle
     }
 }

@@ -30,9 +30,6 @@ pub enum BackupRefused {
         "cannot rebuild an in-sync replica; stop it and retry once it has left the in-sync set"
     )]
     InSync,
-    /// The source would have to retain log for the replica.
-    #[error("the disk of the source is nearly full; free some space, or choose another source")]
-    DiskFull,
     /// The replica is still running.
     #[error("the replica is still connected to its primary; stop it before the rebuild")]
     Connected,
@@ -107,8 +104,7 @@ impl ReplicaCore {
     /// Grants `to` a base backup of this primary.
     ///
     /// # Errors
-    /// [`BackupRefused`] if this replica does not serve, has no disk space, or if commits wait for
-    /// `to`.
+    /// [`BackupRefused`] if this replica does not serve, or if commits wait for `to`.
     pub fn grant_backup(&self, to: InstanceId) -> Result<BackupGrant, BackupRefused> {
         let (Some(primary), Some(config)) = (self.phase.primary(), self.config()) else {
             return Err(BackupRefused::NotServing);
@@ -126,9 +122,6 @@ impl ReplicaCore {
         };
         if to == self.instance() {
             return Err(BackupRefused::SameInstance);
-        }
-        if self.slots.is_disk_critical() {
-            return Err(BackupRefused::DiskFull);
         }
         let peer = peers.get(to);
         let is_joining = peers.is_join_requested(to) || peer.is_some_and(Peer::is_joining);

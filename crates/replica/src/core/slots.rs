@@ -222,10 +222,14 @@ impl Slots {
         self.free_bytes
     }
 
-    /// Returns whether the free space is below a quarter of `min_free_bytes`. Then no log is
-    /// retained for rebuilds either.
-    pub(super) fn is_disk_critical(&self) -> bool {
-        self.free_bytes.is_some_and(|free| free < self.budget.min_free_bytes / 4)
+    /// Returns how much log the disk can spare for rebuilds and repairs. Below a quarter of
+    /// `min_free_bytes` that is as much as is still free, so that a rebuild can finish on a small
+    /// volume, but cannot fill it.
+    const fn spare_bytes_for_holds(&self) -> u64 {
+        match self.free_bytes {
+            Some(free) if free < self.budget.min_free_bytes / 4 => free,
+            _ => u64::MAX,
+        }
     }
 
     /// Returns whether writes wait until a replica has caught up or is removed.
@@ -251,13 +255,7 @@ impl Slots {
     pub(super) fn retain_from(&self, end: Lsn, recent_bytes: u64, max_hold_bytes: u64) -> Lsn {
         let is_disk_low = self.free_bytes.is_some_and(|free| free < self.budget.min_free_bytes);
         let recent = end.0.saturating_sub(if is_disk_low { 0 } else { recent_bytes });
-        let held = if self.is_disk_critical() {
-            // Running rebuilds must start again. A primary with a full disk would be of no use to
-            // them either.
-            Lsn(u64::MAX)
-        } else {
-            self.holds.retain_from(end, max_hold_bytes)
-        };
+        let held = self.holds.retain_from(end, max_hold_bytes.min(self.spare_bytes_for_holds()));
         let is_within_budget =
             |from: &Lsn| !is_disk_low && end.since(*from) <= self.budget.max_bytes;
         self.archive.filter(is_within_budget).unwrap_or(held).min(held).min(Lsn(recent))
@@ -476,6 +474,19 @@ mod tests {
         assert_eq!(retained(&slots, 102 * SEGMENT), 102 * SEGMENT);
         slots.set_free_bytes(BUDGET.min_free_bytes - 1);
         assert_eq!(retained(&slots, 5 * SEGMENT), 5 * SEGMENT);
+    }
+
+    #[test]
+    fn a_small_volume_retains_log_for_a_rebuild_but_is_not_filled_by_it() {
+        let mut slots = Slots::new(BUDGET);
+        slots.set_hold(RetainReason::Rebuild(InstanceId(2)), Some(Lsn(SEGMENT)), Lsn::ZERO);
+        let end = Lsn(50 * SEGMENT);
+
+        slots.set_free_bytes(100 * SEGMENT);
+        assert_eq!(slots.retain_from(end, 0, u64::MAX), Lsn(SEGMENT));
+
+        slots.set_free_bytes(40 * SEGMENT);
+        assert_eq!(slots.retain_from(end, 0, u64::MAX), end);
     }
 
     #[test]

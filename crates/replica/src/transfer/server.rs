@@ -2,10 +2,14 @@
 //!
 //! A session is one snapshot of the state, so all its responses belong to the same LSN. For a base
 //! backup, the log is retained from before the snapshot was taken until the session ends. The
-//! number of sessions and the memory of each are limited, and idle sessions expire.
+//! number of sessions and the memory of each are limited.
+//!
+//! A session never expires while its connection is open, because copying or verifying a large state
+//! can take any time. The connection's keepalives reveal a client that has gone.
 
 use std::collections::BTreeMap;
 
+use outrigger_net::transport::ConnectionId;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::blocks::{read_blocks, read_digests};
@@ -24,9 +28,9 @@ use crate::store::{KeyRange, StoreError};
 const MAX_BACKUPS: usize = 2;
 /// Snapshots for comparisons. Nobody releases them, so a further one displaces the most idle.
 const MAX_COMPARISONS: usize = 4;
-/// Idle time after which a session with a snapshot ends.
-const IDLE_MICROS: u64 = 60_000_000;
-/// Idle time after which the log is no longer retained for a replica that has its base backup.
+/// How long a snapshot outlives its connection, so that the client can continue on another one.
+const RECONNECT_MICROS: u64 = 60_000_000;
+/// How long the log is retained for a replica that has its base backup and has disconnected.
 const LOG_RETENTION_MICROS: u64 = 1_800_000_000;
 /// Approximate size of a window of a base backup, in bytes. The next one is prepared in advance.
 const WINDOW_BYTES: u64 = 4 << 20;
@@ -60,6 +64,21 @@ struct Session {
     /// The next window, as far as it was prepared before the request for it.
     prefetched: ChunkWindow,
     last_request: Micros,
+    client: Client,
+}
+
+/// Whether the client of a session is still there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Client {
+    Connected(ConnectionId),
+    GoneSince(Micros),
+}
+
+/// When, and on which connection, a request has arrived.
+#[derive(Clone, Copy)]
+struct Arrival {
+    at: Micros,
+    connection: ConnectionId,
 }
 
 impl std::fmt::Debug for TransferServer {
@@ -83,15 +102,18 @@ impl TransferServer {
         }
     }
 
-    /// Answers a request.
+    /// Answers a request. The session that it opens or uses belongs to `connection` from then on.
     pub fn answer(
         &mut self,
         now: Micros,
+        connection: ConnectionId,
         source: &mut dyn TransferSource,
         request: &TransferRequest,
     ) -> TransferResponse {
         self.expire(now, source);
-        let response = self.try_answer(now, source, request).unwrap_or_else(|refusal| refusal);
+
+        let arrival = Arrival { at: now, connection };
+        let response = self.try_answer(arrival, source, request).unwrap_or_else(|refusal| refusal);
         if let Some(target) = self.backup_target(request) {
             let bytes: u64 = response.raw_bytes().iter().map(|bytes| bytes.len() as u64).sum();
             source.count_sent(target, bytes);
@@ -109,11 +131,23 @@ impl TransferServer {
         self.backup_target(request).map_or(Micros(0), |_| self.next_response_at)
     }
 
-    /// Ends the sessions that are idle for too long.
+    /// Records that a connection has closed, after which its sessions can expire.
+    pub fn connection_closed(&mut self, now: Micros, connection: ConnectionId) {
+        for session in self.sessions.values_mut() {
+            if session.client == Client::Connected(connection) {
+                session.client = Client::GoneSince(now);
+            }
+        }
+    }
+
+    /// Ends the sessions whose clients have not come back in time.
     pub fn expire(&mut self, now: Micros, source: &mut dyn TransferSource) {
         self.sessions.retain(|_, session| {
-            let limit = if session.ranges.is_some() { IDLE_MICROS } else { LOG_RETENTION_MICROS };
-            let lives = now.since(session.last_request) < limit;
+            let Client::GoneSince(closed_at) = session.client else { return true };
+
+            let limit =
+                if session.ranges.is_some() { RECONNECT_MICROS } else { LOG_RETENTION_MICROS };
+            let lives = now.since(closed_at) < limit;
             if !lives && let Some(target) = session.target {
                 tracing::info!(%target, "a base backup has expired; its log is no longer retained");
                 source.retain_log(target, None);
@@ -140,7 +174,7 @@ impl TransferServer {
 
     fn try_answer(
         &mut self,
-        now: Micros,
+        arrival: Arrival,
         source: &mut dyn TransferSource,
         request: &TransferRequest,
     ) -> Answer {
@@ -154,39 +188,40 @@ impl TransferServer {
             }
             TransferRequest::ReadBlocks { session, range } => {
                 if let Some(session) = session {
-                    self.session(now, session)?;
+                    self.session(arrival, session)?;
                 }
                 read_blocks(source, range)
             }
             TransferRequest::PauseApply { at, max_millis } => {
                 TransferResponse::ApplyPaused(source.pause_apply(at, max_millis.into()))
             }
-            TransferRequest::TakeSnapshot(at) => self.open_comparison(now, source, at)?,
-            TransferRequest::OpenBackup(params) => self.open_backup(now, source, &params)?,
+            TransferRequest::TakeSnapshot(at) => self.open_comparison(arrival, source, at)?,
+            TransferRequest::OpenBackup(params) => self.open_backup(arrival, source, &params)?,
             TransferRequest::ListRanges { session, window } => {
-                self.session(now, session)?.list_ranges(window)?
+                self.session(arrival, session)?.list_ranges(window)?
             }
             TransferRequest::ReadChunk { session, window, index, offset } => {
-                self.session(now, session)?.read_chunk(window, index, offset)
+                self.session(arrival, session)?.read_chunk(window, index, offset)
             }
             TransferRequest::ReleaseSnapshot { session } => {
-                let session = self.session(now, session)?;
+                let session = self.session(arrival, session)?;
                 (session.ranges, session.current, session.prefetched) = Default::default();
                 TransferResponse::Done
             }
         })
     }
 
-    fn session(&mut self, now: Micros, id: u64) -> Answer<&mut Session> {
+    fn session(&mut self, arrival: Arrival, id: u64) -> Answer<&mut Session> {
         let gone = || TransferResponse::SessionGone("this session has ended".to_owned());
         let session = self.sessions.get_mut(&id).ok_or_else(gone)?;
-        session.last_request = now;
+        session.last_request = arrival.at;
+        session.client = Client::Connected(arrival.connection);
         Ok(session)
     }
 
     fn add_session(
         &mut self,
-        now: Micros,
+        arrival: Arrival,
         target: Option<InstanceId>,
         ranges: Box<dyn ChunkSource>,
         chunk_bytes: usize,
@@ -201,13 +236,19 @@ impl TransferServer {
             state_hash: None,
             failed: None,
             prefetched: ChunkWindow::default(),
-            last_request: now,
+            last_request: arrival.at,
+            client: Client::Connected(arrival.connection),
         };
         self.sessions.insert(self.next_session, session);
         self.next_session
     }
 
-    fn open_comparison(&mut self, now: Micros, source: &mut dyn TransferSource, at: Lsn) -> Answer {
+    fn open_comparison(
+        &mut self,
+        arrival: Arrival,
+        source: &mut dyn TransferSource,
+        at: Lsn,
+    ) -> Answer {
         let state = source.store().snapshot(&KeyRange::all()).map_err(TransferResponse::refused)?;
         if state.at() != at {
             return Err(TransferResponse::OtherState(state.at()));
@@ -221,7 +262,7 @@ impl TransferServer {
         }
         let ranges = Box::new(SnapshotChunker::new(state));
         Ok(TransferResponse::SnapshotTaken(self.add_session(
-            now,
+            arrival,
             None,
             ranges,
             COMPARED_RANGE_BYTES,
@@ -230,7 +271,7 @@ impl TransferServer {
 
     fn open_backup(
         &mut self,
-        now: Micros,
+        arrival: Arrival,
         source: &mut dyn TransferSource,
         params: &OpenParams,
     ) -> Answer {
@@ -243,7 +284,7 @@ impl TransferServer {
         }
         // An instance has one session.
         self.sessions.retain(|_, session| session.target != Some(params.target));
-        let opened = self.start_backup(now, source, params);
+        let opened = self.start_backup(arrival, source, params);
         if opened.is_err() {
             source.retain_log(params.target, None);
         }
@@ -252,7 +293,7 @@ impl TransferServer {
 
     fn start_backup(
         &mut self,
-        now: Micros,
+        arrival: Arrival,
         source: &mut dyn TransferSource,
         params: &OpenParams,
     ) -> Answer {
@@ -290,7 +331,7 @@ impl TransferServer {
         let chunk_bytes = usize::try_from(chunk_bytes).unwrap_or(PART_BYTES);
         tracing::info!(%target, %at, "started a base backup");
         Ok(TransferResponse::BackupOpened(Box::new(SessionInfo {
-            session: self.add_session(now, Some(target), ranges, chunk_bytes),
+            session: self.add_session(arrival, Some(target), ranges, chunk_bytes),
             state_lsn: at,
             log_start: from,
             log_end,

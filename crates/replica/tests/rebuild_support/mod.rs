@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::transport::ConnectionId;
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::core::{BackupGrant, BackupRefused, PauseAt};
 use outrigger_replica::log_recovery::recover_log;
@@ -47,6 +48,7 @@ pub use killable_disk::{Fuse, KillableDisk};
 pub const SEGMENT: u64 = 1 << 20;
 pub const PRIMARY: InstanceId = InstanceId(10);
 pub const REPLICA: InstanceId = InstanceId(20);
+pub const CONNECTION: ConnectionId = ConnectionId(1);
 
 pub const fn identity(instance: InstanceId) -> Identity {
     Identity {
@@ -461,7 +463,7 @@ impl Wire {
             _ => "other",
         };
         *self.asked.entry(name).or_default() += 1;
-        let answer = body(&self.source.answer(self.now, primary, &ask));
+        let answer = body(&self.source.answer(self.now, CONNECTION, primary, &ask));
         self.moved_bytes += answer.len() as u64;
         answer
     }
