@@ -15,9 +15,23 @@ pub(crate) fn encode_message(message: &impl Serialize) -> postcard::Result<Vec<u
     postcard::to_stdvec(message)
 }
 
-/// Decodes a command or a reply.
-pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<T> {
-    postcard::from_bytes(bytes)
+/// Why bytes are not a command or a reply of this program.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MessageError {
+    #[error(transparent)]
+    Malformed(#[from] postcard::Error),
+    #[error("{0} bytes are left over, as if another release had added a field")]
+    BytesLeftOver(usize),
+}
+
+/// Decodes a command or a reply, which must use all bytes. A replica that ignored a field that it
+/// does not know would silently diverge from those that apply it.
+pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
+    let (message, rest) = postcard::take_from_bytes(bytes)?;
+    if !rest.is_empty() {
+        return Err(MessageError::BytesLeftOver(rest.len()));
+    }
+    Ok(message)
 }
 
 /// What a state was before it was encoded.

@@ -8,7 +8,7 @@ use outrigger_wal::format::Record;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::encoding::{decode_message, encode_message};
+use super::encoding::{MessageError, decode_message, encode_message};
 use crate::sessions::WriteName;
 
 const VERSION: u8 = 2;
@@ -51,9 +51,8 @@ pub(super) fn encode(head: &Head, command: &[u8]) -> Result<Vec<u8>, postcard::E
 }
 
 pub(crate) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), StoreError> {
-    let unreadable = |error: postcard::Error| {
-        failure(record, &format!("the command cannot be decoded: {error}"))
-    };
+    let unreadable =
+        |error: MessageError| failure(record, &format!("the command cannot be decoded: {error}"));
     let (version, body) =
         record.body.split_first().ok_or_else(|| failure(record, "the record is empty"))?;
     if *version != VERSION {
@@ -62,7 +61,8 @@ pub(crate) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), 
             &format!("the record has version {version}, and this release reads version {VERSION}"),
         ));
     }
-    let (head, command) = postcard::take_from_bytes(body).map_err(unreadable)?;
+    let (head, command) =
+        postcard::take_from_bytes(body).map_err(|error| unreadable(error.into()))?;
     Ok((head, catch_panic(record, || decode_message(command))?.map_err(unreadable)?))
 }
 

@@ -8,7 +8,7 @@ use outrigger_replica::store::StoreError;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
-use super::encoding::decode_message;
+use super::encoding::{MessageError, decode_message};
 use super::entry::{self, Head, Stamp};
 use crate::sessions::{Known, Sessions, WriteName};
 
@@ -77,7 +77,7 @@ impl<R> Replies<R> {
         name: Option<WriteName>,
         stamp: Stamp,
         command: &[u8],
-    ) -> Result<(ReplyTicket<'_, R>, Vec<u8>), postcard::Error> {
+    ) -> Result<(ReplyTicket<'_, R>, Vec<u8>), MessageError> {
         decode_message::<C>(command)?;
         let mut waiting = self.waiting.lock();
         waiting.last_number = waiting.last_number.wrapping_add(1);

@@ -286,3 +286,19 @@ fn a_new_release_reads_the_snapshot_and_the_log_of_the_old_one() {
     let state = MachineStore::<Versioned>::open(dir.path()).unwrap().read(Versioned::clone);
     assert_eq!(state, Ok(Versioned::V2 { accounts: [(1, 100), (2, 5)].into(), is_frozen: true }));
 }
+
+#[test]
+fn a_command_with_a_field_that_this_release_lacks_is_neither_written_nor_applied() {
+    type NextRelease = (Command, u8);
+    let dir = tempfile::tempdir().unwrap();
+    let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
+    let command = postcard::to_stdvec(&(Command::Set(1, 5), 7_u8)).unwrap();
+
+    assert!(store.replies.prepare::<Command>(None, Stamp::default(), &command).is_err());
+
+    let (_, body) = store.replies.prepare::<NextRelease>(None, Stamp::default(), &command).unwrap();
+    let record = Record { lsn: Lsn(0), end: Lsn(10), flag: RecordFlag::Record, body: body.into() };
+    let error = store.apply(&[record]).unwrap_err();
+    assert!(error.to_string().contains("left over"), "{error}");
+    assert_eq!(store.applied(), Lsn::ZERO);
+}
