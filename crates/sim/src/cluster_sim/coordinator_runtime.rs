@@ -169,6 +169,7 @@ impl ClusterSim {
                     let mut actions = Vec::new();
                     runtime.quorum.set_position((&process.core).into());
                     runtime.quorum.step(now, input, &mut actions);
+                    runtime.quorum.check_invariants();
                     for action in actions {
                         self.perform_quorum_action(node, action, &mut waiting);
                     }

@@ -264,6 +264,7 @@ impl GroupSim {
         let mut actions = Vec::new();
         quorum.set_position(position);
         quorum.step(self.nodes[node].clock.node_now(self.now), input, &mut actions);
+        quorum.check_invariants();
         for action in actions {
             match action {
                 Action::Send(request) => self.route_to_voter(node, &request),

@@ -139,6 +139,7 @@ impl<C: Voters> World<C> {
             disk.saving_until = now.plus(micros);
             disk.saving_until
         });
+        voter.check_invariants();
         let finished = disk.saving_until.max(now);
         let mut reply = match handled {
             Ok(reply) => reply,

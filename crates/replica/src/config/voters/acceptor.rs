@@ -88,6 +88,13 @@ impl Acceptor {
                 PaxosRequest::Accept { value } => self.accept(value, rules),
             },
         };
+
+        if cfg!(debug_assertions) {
+            let after = next.as_ref().unwrap_or(self);
+            after.check_follows(self, rules);
+            after.check_reply(self, &reply);
+        }
+
         let reply = VoterReply {
             cluster: self.cluster,
             voter: self.id,

@@ -101,6 +101,10 @@ impl VoterFile {
     /// An I/O error, as for [`Self::handle`].
     pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
         let next = self.acceptor.caught_up(others, self.rules);
+        if cfg!(debug_assertions) {
+            next.check_follows(&self.acceptor, self.rules);
+        }
+
         let is_new = next != self.acceptor;
         if is_new {
             self.replace(next)?;

@@ -9,6 +9,7 @@
 mod acceptor;
 mod event;
 mod file;
+mod invariants;
 mod list;
 pub mod membership;
 mod message;

@@ -46,25 +46,25 @@ const FORCED_STEP: u64 = 1_000_000;
 /// The proposer of one candidate.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PaxosProposer {
-    identity: ProposerIdentity,
+    pub(super) identity: ProposerIdentity,
     rules: Rules,
     /// The newest list that is known, and the key of its value.
     voters: VoterList,
-    voters_order: (u64, u64),
+    pub(super) voters_order: (u64, u64),
     /// The last id that was assigned.
     last_op: u64,
     /// Id of the current request.
     op: u64,
-    stage: Stage,
+    pub(super) stage: Stage,
     /// The highest epoch number seen.
-    highest_epoch: u64,
-    highest_version: ConfigVersion,
+    pub(super) highest_epoch: u64,
+    pub(super) highest_version: ConfigVersion,
     /// The highest epoch that a voter has missed. No older value is the newest one.
-    missed_epoch: u64,
+    pub(super) missed_epoch: u64,
     outcome: Option<ElectionOutcome>,
     /// Number of voters that suffice until a majority holds a forced value.
-    forced_quorum: Option<usize>,
-    watch_op: Option<u64>,
+    pub(super) forced_quorum: Option<usize>,
+    pub(super) watch_op: Option<u64>,
     /// The only replica of a catalog that replaces a lost one.
     sole_replica: Option<ReplicaInfo>,
     position: Option<ReplicaPosition>,
@@ -379,6 +379,10 @@ impl PaxosProposer {
             }
             Stage::Accepting { .. } => self.finish_accept(out),
         }
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
     }
 
     fn finish_read(&mut self, all_replied: bool, out: &mut Vec<ProposerAction>) {
@@ -619,7 +623,7 @@ impl PaxosProposer {
     }
 
     /// Returns whether a majority has replied in the current phase.
-    fn has_majority(&self) -> bool {
+    pub(super) fn has_majority(&self) -> bool {
         let has_replied = |voter| self.stage.has_reply_from(voter);
         self.deciding_value().is_some_and(|value| value.voters.is_quorum(has_replied, self.rules))
             && self.missed_epoch().is_none()

@@ -38,7 +38,7 @@ use crate::rules::{Rule, Rules};
 
 /// Current goal of the client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum Goal {
+pub(super) enum Goal {
     Idle,
     Read,
     /// Reads after a refused start. It leads to no other start, which would be refused again.
@@ -56,7 +56,7 @@ enum Goal {
 
 impl Goal {
     /// Returns whether the goal changes nothing at the voters, so that another one may replace it.
-    const fn is_passive(self) -> bool {
+    pub(super) const fn is_passive(self) -> bool {
         matches!(self, Self::Idle | Self::Read | Self::ReadAfterRefusal | Self::PollSilence)
     }
 }
@@ -88,12 +88,12 @@ pub struct QuorumClient {
     rules: Rules,
     seed: u128,
     draws: u64,
-    proposer: PaxosProposer,
-    goal: Goal,
+    pub(super) proposer: PaxosProposer,
+    pub(super) goal: Goal,
     /// The configuration that the process's own replica was told last.
-    last_notified: Option<ShardConfig>,
+    pub(super) last_notified: Option<ShardConfig>,
     /// Whether the proposer has ever held an epoch.
-    has_held_epoch: bool,
+    pub(super) has_held_epoch: bool,
     /// The last evidence against the process's own replica that was logged.
     logged_rollback: Option<RolledBack>,
     durable_marks: BTreeMap<InstanceId, DurableMark>,
@@ -103,7 +103,7 @@ pub struct QuorumClient {
     goal_since: Micros,
     /// Doubles whenever a start or takeover times out while voters save it.
     timeout_factor: u64,
-    retry_at: Option<Micros>,
+    pub(super) retry_at: Option<Micros>,
     watched_at: Micros,
     /// How long the process's own replica has not heard its primary.
     primary_silence: Option<u32>,
@@ -216,6 +216,10 @@ impl QuorumClient {
             }
         }
         self.consider_step_down(out);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
     }
 
     /// Returns when the next [`Input::Tick`] is due.

@@ -53,6 +53,7 @@ impl Voter {
         now_after_save: impl FnOnce() -> Micros,
     ) -> Result<VoterReply, Error> {
         let saves = self.file.saves();
+        let may_save = self.may_save(now, request);
         let mut reply = self.file.handle(request)?;
         let config = &self.file.acceptor().accepted().config;
         let is_watching_primary = match (&request.request, &reply.reply) {
@@ -71,6 +72,7 @@ impl Voter {
         }
         let mut finished = now;
         if self.file.saves() != saves {
+            debug_assert!(may_save, "the voter saved although it had promised not to block");
             finished = now_after_save();
             let pause = finished.since(now).saturating_mul(COMMIT_SAVE_PAUSE_FACTOR);
             self.next_commit_save = finished.plus(pause.max(COMMIT_SAVE_PAUSE_MICROS));
@@ -92,6 +94,10 @@ impl Voter {
         let silence = heard.and_then(|heard| u32::try_from(finished.since(heard) / 1_000).ok());
         reply.primary_silence_millis = silence.unwrap_or(u32::MAX);
         reply.commit = reply.commit.max(self.commit);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
         Ok(reply)
     }
 
