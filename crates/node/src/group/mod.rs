@@ -190,7 +190,10 @@ impl NodeStatus {
 /// # }
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 /// let peers = ["db1:7000", "db2:7000", "db3:7000"];
-/// let node = Node::<Counter>::open(NodeConfig::new("/var/lib/counter", "db1:7000", peers)).await?;
+/// let config = NodeConfig::new("/var/lib/counter", "db1:7000", peers)
+///     // Only for a private network. Elsewhere, name the certificates with `with_tls`.
+///     .with_plaintext(true);
+/// let node = Node::<Counter>::open(config).await?;
 /// # let is_first_start = true;
 /// if is_first_start {
 ///     node.init().await?;
