@@ -51,6 +51,7 @@ impl Drop for BackupThread {
         // Requests that are still queued get no answer.
         self.stopping.store(true, Ordering::Release);
         drop(self.dispatcher.backup_queue.lock().take());
+
         if let Some(thread) = self.thread.take() {
             // The thread may be delaying an answer to keep the rate.
             thread.thread().unpark();
@@ -74,6 +75,7 @@ impl RequestDispatcher {
         if reply.caller().queued_bytes() > MAX_UNSENT_BYTES {
             return reply.caller().hang_up();
         }
+
         let sent = match &*self.backup_queue.lock() {
             Some(queue) => queue.try_send((request, reply)),
             None => Err(TrySendError::Full((request, reply))),

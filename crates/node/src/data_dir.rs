@@ -36,6 +36,7 @@ pub fn create(dir: &Path, identity: Identity) -> Result<(), Error> {
 fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     create_dir(dir)?;
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
+
     // Not even the lock file is written into a directory of unrelated files.
     ownership::check_available(dir, ownership::owner(dir))?;
     let _lock = DirLock::acquire(dir)?;
@@ -43,6 +44,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     if marker_id.is_some() && has_control_file(dir)? {
         return Ok(false);
     }
+
     // An agent repeats `--init` at each start until the replica is in sync.
     if Replica::read_identity(dir).is_ok_and(|found| found.instance == wanted) {
         return Ok(false);
@@ -56,6 +58,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
             "remove the directory, or choose another one",
         ));
     }
+
     for entry in ownership::entries(dir).map_err(unreadable)? {
         let name = entry.file_name();
         let unfinished = marker_id.is_some() && PARTIAL_ENTRIES.iter().any(|ours| name == *ours);
@@ -67,9 +70,11 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
             ));
         }
     }
+
     if marker_id.is_none() {
         return ownership::write_marker(dir, INIT_MARKER, wanted).map(|()| true);
     }
+
     PARTIAL_ENTRIES.iter().try_for_each(|name| remove_entry(&dir.join(name)))?;
     Ok(true)
 }

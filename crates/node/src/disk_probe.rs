@@ -38,6 +38,7 @@ impl DiskProbe {
             interval,
             last_success: Arc::new(AtomicU64::new(0)),
         };
+
         let (ends, ended) = mpsc::channel();
         let thread_age = age.clone();
         let mut prober = DirectoryProber { dirs, probes: Vec::new(), failing: false };
@@ -148,6 +149,7 @@ mod tests {
         let log = home.path().join("wal");
         let mut prober = prober(&[home.path(), &log]);
         assert!(!prober.probe(), "there is no log directory");
+
         std::fs::create_dir(&log).unwrap();
         assert!(prober.probe());
         for dir in [home.path(), &log] {
@@ -164,6 +166,7 @@ mod tests {
             last_success: Arc::new(AtomicU64::new(0)),
         };
         assert!(age.micros() >= 5_000_000);
+
         age.record_success();
         assert!(age.micros() < 5_000_000);
     }
@@ -178,7 +181,9 @@ mod tests {
         while std::fs::read(&path).map_or(true, |page| page.first().is_none_or(|n| *n < 3)) {
             std::thread::yield_now();
         }
+
         drop(probe);
+
         // The thread held the only other reference.
         while Arc::strong_count(&age.last_success) > 1 {
             std::thread::yield_now();

@@ -77,6 +77,7 @@ impl LockedReplica {
         release::check(dir)?;
         let identity = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
         release::record(dir);
+
         let probed = vec![dir.to_owned(), dir.join("wal")];
         let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
         Ok(Self {
@@ -144,7 +145,8 @@ impl LockedReplica {
             ClientService::Connections,
         );
         let open = |lock| {
-            let (store, config_store) = (Arc::clone(&store), Arc::clone(&config_store));
+            let store = Arc::clone(&store);
+            let config_store = Arc::clone(&config_store);
             Replica::open_locked(lock, options.clone(), store, config_store, clients.clone())
                 .map_err(|error| replica_error(&dir, error))
         };
@@ -197,6 +199,7 @@ fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<DirLo
         %corruption,
         "the log is corrupt and no in-sync replica can take over; repairing it from the others"
     );
+
     let lock = DirLock::acquire(dir)?;
     runtime()?.block_on(repair_offline(dir, &[], tls)).map_err(|cause| {
         let cause = format!("{corruption}; it could not be repaired: {cause}");
@@ -282,6 +285,7 @@ impl ReplicaHost {
         if status.disk_full.is_some() || self.disk_wait(status) > HANG_LIMIT {
             return Err(Unhealthy::DiskUnwritable);
         }
+
         let me = self.replica.instance();
         let is_in_sync = status.config.as_ref().is_some_and(|config| config.is_in_sync(me));
         let is_heard = status.primary_heard_micros.is_some_and(|at| age(status, at) <= HANG_LIMIT);
@@ -304,6 +308,7 @@ impl ReplicaHost {
         // that, because otherwise a slow close would be reported as a disk that hangs.
         let (readers, _probe) = self.threads.lock().take().unzip();
         drop(readers);
+
         match self.replica.close() {
             Err(error @ ReplicaError::InDoubt { .. }) => {
                 tracing::warn!(

@@ -100,6 +100,7 @@ pub fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), E
     if owner.is_some() && owner == instance {
         return Ok(());
     }
+
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
     for entry in entries(dir).map_err(unreadable)? {
         let name = entry.file_name();
@@ -117,6 +118,7 @@ pub fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), E
             ));
         }
     }
+
     Ok(())
 }
 
@@ -147,12 +149,15 @@ pub fn remove(dir: &Path, instance: InstanceId) -> Result<Removal, Error> {
         let _lock = DirLock::acquire(dir)?;
         crate::set_aside::preserve_kept(dir)?;
         remove_log_dir(&dir.join("wal"), Dir::Log).map_err(failed)?;
+
         for name in ENTRIES {
             plain::remove_all(&dir.join(name)).map_err(io::Error::other).map_err(failed)?;
         }
+
         // This fails for a mount point, a link, and a directory with other files, which all stay.
         fs::remove_dir(dir).ok();
     }
+
     let is_empty = entries(dir).map_err(failed)?.iter().all(is_without_data);
     Ok(if is_empty { Removal::Complete } else { Removal::OtherFilesRemain })
 }
@@ -163,6 +168,7 @@ fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
     if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
         return Ok(());
     }
+
     for entry in entries(path)? {
         let name = entry.file_name();
         if kind == Dir::Log && name == "saved" {
@@ -171,6 +177,7 @@ fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
             fs::remove_file(entry.path())?;
         }
     }
+
     fs::remove_dir(path).ok();
     Ok(())
 }
@@ -185,11 +192,14 @@ fn is_log_file(kind: Dir, name: &OsStr) -> bool {
 /// Moves what the log has not named from `wal/` to `found-in-wal/`, because a rebuild replaces
 /// `wal/` as a whole.
 pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
-    let (log, found) = (dir.join("wal"), dir.join("found-in-wal"));
+    let log = dir.join("wal");
+    let found = dir.join("found-in-wal");
+
     // A link is replaced, and its target stays as it is.
     if !log.symlink_metadata().is_ok_and(|it| it.is_dir()) {
         return Ok(());
     }
+
     for entry in entries(&log).map_err(|cause| Error::file("cannot be read", &log, cause))? {
         let name = entry.file_name();
         if !is_log_file(Dir::Log, &name) && name != "saved" {
@@ -202,6 +212,7 @@ pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
             )?;
         }
     }
+
     Ok(())
 }
 
@@ -236,9 +247,11 @@ mod tests {
     #[test]
     fn nothing_is_removed_without_proof_even_if_the_names_are_ours() {
         let home = tempfile::tempdir().unwrap();
-        let (foreign, other) = (home.path().join("foreign"), home.path().join("other"));
+        let foreign = home.path().join("foreign");
+        let other = home.path().join("other");
         write(&foreign, "store/table");
         create_replica(&other, InstanceId(8));
+
         for dir in [foreign, other] {
             assert!(check_available(&dir, Some(OWN)).is_err());
             assert_eq!(remove(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
@@ -251,6 +264,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("data");
         create_replica(&dir, OWN);
+
         let kept = ["data/notes", "data/wal/notes", "data/lost+found/1", "elsewhere/table"];
         kept.iter().for_each(|name| write(home.path(), name));
         std::os::unix::fs::symlink(home.path().join("elsewhere"), dir.join("rebuilding")).unwrap();
@@ -280,6 +294,7 @@ mod tests {
         write_marker(&dir, OWNER_MARKER, OWN).unwrap();
         ["control-0", "control-1"].iter().for_each(|name| write(&dir, name));
         check_available(&dir, Some(OWN)).unwrap();
+
         let lock = DirLock::acquire(&dir).unwrap();
         assert!(remove(&dir, OWN).is_err(), "a process uses it");
         drop(lock);

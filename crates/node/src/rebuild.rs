@@ -91,8 +91,10 @@ pub fn claim_directory(dir: &Path, instance: InstanceId) -> Result<DirLock, Erro
     // A rebuild replaces `wal/` and `store/`, so they must be this instance's.
     ownership::check_available(dir, Some(instance))?;
     data_dir::create_dir(dir)?;
+
     let lock = DirLock::acquire(dir)?;
     crate::release::check(dir)?;
+
     // ORDER: the marker is durable before the rebuild writes anything that it must cover.
     if ownership::owner(dir) != Some(instance) {
         ownership::write_marker(dir, OWNER_MARKER, instance)?;
@@ -105,6 +107,7 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
     if options.repair && try_log_repair(dir, tls, options).await? {
         return Ok(());
     }
+
     crate::set_aside::preserve_kept(dir)?;
     ownership::move_other_files_out_of_log(dir)?;
     let failed = |error: RebuildError| rebuild_error(dir, &error);
@@ -113,17 +116,20 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
         StagingDir::new(dir, move |path: &Path| open(path))
     }
     .map_err(|error| failed(error.into()))?;
+
     let identity = identity(&mut staging, dir, options)?;
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let mut plan = Plan::new(identity);
     plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
     plan.keep_old = options.keep_old || options.keep_until_in_sync;
+
     let mut target = Target::open(&mut staging, plan).map_err(failed)?;
     let mut source = SourceClient::new(&client, &options.from, identity)?;
     let mut reporter = ProgressReporter::new(options);
     let born = Instant::now();
     let now = || Micros(u64::try_from(born.elapsed().as_micros()).unwrap_or(u64::MAX));
+
     loop {
         reporter.report(&target);
         match target.next(now(), &mut staging).map_err(failed)? {
@@ -160,6 +166,7 @@ pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error
     if !dir.join(FileId::Rebuild.name()).exists() {
         return Ok(());
     }
+
     let failed = |error: RebuildError| rebuild_error(dir, &error);
     let staging = StagingDir::new(dir, move |path: &Path| open_store(path));
     let mut staging = staging.map_err(|error| failed(error.into()))?;
@@ -171,11 +178,13 @@ pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error
             "remove the directory, and start the node again",
         )
     })?;
+
     let mut target = Target::open(&mut staging, Plan::new(identity)).map_err(failed)?;
     if target.progress().step < Step::Placing {
         drop(target);
         return staging.discard().map_err(|cause| Error::file("cannot be cleaned up", dir, cause));
     }
+
     while !matches!(target.next(Micros(0), &mut staging).map_err(failed)?, NextAction::Ready) {}
     Ok(())
 }
@@ -186,6 +195,7 @@ async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Res
     if dir.join(FileId::Rebuild.name()).exists() {
         return Ok(false);
     }
+
     match repair_offline(dir, &options.from, tls).await {
         Ok(OfflineRepair { repaired_ranges: 0, .. }) => Ok(false),
         Ok(OfflineRepair { unrepaired_ranges: 1.., .. }) => {
@@ -296,19 +306,24 @@ impl<'a> SourceClient<'a> {
                     }
                 }
             };
+
             let asked = ask(&request)?;
             for request in upcoming {
                 prefetched.push((request.clone(), ask(&request)?));
             }
+
             meanwhile();
+
             // There is no time limit, because the source may have to copy its whole state first.
             let answer = asked.wait().await;
             Ok((connection, answer.map_err(|broken| broken.0)?))
         };
+
         let answer: Result<_, String> = answer.await;
         match answer {
             Ok((connection, answer)) => {
-                (self.connection, self.prefetched) = (Some(connection), prefetched);
+                self.connection = Some(connection);
+                self.prefetched = prefetched;
                 Some(answer)
             }
             Err(why) => {
@@ -331,6 +346,7 @@ impl<'a> SourceClient<'a> {
             target.connection_lost(now);
             return Ok(());
         };
+
         target.handle_response(now, staging, answer)?;
         match target.waiting_for() {
             None => self.unavailable = None,
@@ -347,7 +363,9 @@ impl<'a> SourceClient<'a> {
         if since.elapsed() < options.source_timeout {
             return Ok(());
         }
-        let (address, cause) = (self.addresses.join(", "), waits_for.unwrap_or(why).to_owned());
+
+        let address = self.addresses.join(", ");
+        let cause = waits_for.unwrap_or(why).to_owned();
         Err(Error::peer(
             address,
             "no base backup",

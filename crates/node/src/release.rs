@@ -64,10 +64,12 @@ pub fn serve(services: Services) -> Services {
 
 /// Refuses a directory that a newer release has used.
 pub fn check(dir: &Path) -> Result<(), Error> {
-    let (own, last) = (Release::own().version, last_version(dir));
+    let own = Release::own().version;
+    let last = last_version(dir);
     if series(&last) <= series(&own) {
         return Ok(());
     }
+
     Err(Error::path(
         dir,
         format!("was used by release {last}, and this program is the older release {own}"),
@@ -77,13 +79,15 @@ pub fn check(dir: &Path) -> Result<(), Error> {
 
 /// Records that this release uses a locked directory. On a full disk, the next start does that.
 pub fn record(dir: &Path) {
-    let (own, new) = (Release::own().version, dir.join("release-new"));
+    let own = Release::own().version;
+    let new = dir.join("release-new");
     let write = || {
         let mut file = private::create(&new)?;
         writeln!(file, "{own}")?;
         file.sync_all()?;
         plain::replace(&new, &dir.join(FILE_NAME)).map_err(io::Error::other)
     };
+
     if last_version(dir) != own
         && let Err(error) = write()
     {

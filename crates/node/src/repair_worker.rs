@@ -81,7 +81,8 @@ impl RepairWorker {
         bytes_per_second: u64,
         tls: Option<&Tls>,
     ) -> Result<Self, Error> {
-        let ((sender, receiver), (stop, stopping)) = (channel(), watch::channel(false));
+        let (sender, receiver) = channel();
+        let (stop, stopping) = watch::channel(false);
         let identity = replica.identity();
         let repair_loop = RepairLoop {
             tls: tls.cloned(),
@@ -151,12 +152,14 @@ impl RepairLoop {
         for at in std::mem::replace(&mut self.suspects, still_written) {
             self.scrub.add_suspect(at);
         }
+
         let now = self.now();
         let due = match self.scrub.next_step(now, &cold) {
             ScrubStep::Wait { until } => Duration::from_micros(until.since(now)),
             ScrubStep::Read { file, at, len } => {
                 let device = self.disk.blocking().read_device(file, at, len);
                 let read = device.or_else(|_| self.disk.blocking().read(file, at, len));
+
                 // ORDER: read after the disk, so that a segment that was recycled meanwhile is
                 // recognized.
                 let start = self.replica.log_start();
@@ -168,11 +171,13 @@ impl RepairLoop {
                 Duration::ZERO
             }
         };
+
         let is_due = self.retry_at.is_none_or(|again| Instant::now() >= again);
         let known = self.replica.corrupt_ranges().len();
         if is_due && (!self.scrub.corrupt_ranges().is_empty() || known > 0) {
             self.repair_all();
         }
+
         let again = self.retry_at.map(|again| again.saturating_duration_since(Instant::now()));
         due.min(again.unwrap_or(Duration::MAX)).min(Duration::from_secs(10))
     }
@@ -184,16 +189,19 @@ impl RepairLoop {
             .iter()
             .map(|found| (found.from..found.to, found.cause.clone()))
             .collect();
+
         // The last range first: the log after a range proves what the range contained.
         ranges.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
         let identity = self.replica.identity();
         let config = self.replica.status().config;
         let mut peers = peers(config.iter().flat_map(|at| &at.replicas), &identity);
         let mut corrupt_ranges = Vec::new();
+
         for (range, cause) in ranges {
             if *self.stopping.borrow() {
                 return;
             }
+
             match self.repair(&range, &mut peers) {
                 Ok(moved_bytes) => {
                     self.scrub.mark_repaired(range.start);
@@ -212,6 +220,7 @@ impl RepairLoop {
                 }
             }
         }
+
         self.retry_at = (!corrupt_ranges.is_empty()).then(|| Instant::now() + RETRY_INTERVAL);
         self.replica.set_corrupt_ranges(corrupt_ranges);
     }
@@ -225,11 +234,13 @@ impl RepairLoop {
             self.replica.retain_log(RetainReason::Repair, None);
             return Ok(0);
         }
+
         let repaired = self.fetch_and_replace(range, peers);
         if repaired.is_err() {
             // A partial segment only takes space, so a failed cleanup is ignored.
             drop(RepairJob::discard(&mut self.disk));
         }
+
         self.replica.retain_log(RetainReason::Repair, None);
         repaired
     }
@@ -239,13 +250,15 @@ impl RepairLoop {
         range: &Range<Lsn>,
         peers: &mut [Peer],
     ) -> Result<u64, (bool, String)> {
-        let (identity, openings) = (self.replica.identity(), self.replica.log_generation());
+        let identity = self.replica.identity();
+        let openings = self.replica.log_generation();
         let job = fetch_from_peers(self.tls.as_ref(), &mut self.disk, &identity, range, peers);
         let repaired = self.runtime.block_on(until_stopped(&mut self.stopping, job));
         let repaired =
             repaired.unwrap_or_else(|| Err((false, "the instance is stopping".to_owned())))?;
         let failed = |error: &dyn std::fmt::Display| (false, error.to_string());
         repaired.sync(&mut self.disk).map_err(|error| failed(&error))?;
+
         match self.replica.replace_segment(openings, repaired.segment()) {
             Ok(true) => Ok(repaired.received_bytes()),
             Ok(false) => Err((false, "the log was truncated meanwhile".to_owned())),
@@ -302,7 +315,9 @@ async fn fetch_from_peers(
     let log = (identity.log, identity.segment_bytes);
     let begun = RepairJob::start(disk, log.0, log.1, range.clone());
     let mut job = begun.map_err(|error| (false, error.to_string()))?;
-    let (mut lost, mut reasons) = (0, Vec::new());
+    let mut lost = 0;
+    let mut reasons = Vec::new();
+
     for peer in peers.iter_mut() {
         match fetch_from(&client, &mut job, disk, peer).await {
             Ok(()) => return Ok(job),
@@ -313,6 +328,7 @@ async fn fetch_from_peers(
         }
         job.restart(disk).map_err(|error| (false, error.to_string()))?;
     }
+
     if reasons.is_empty() {
         reasons.push("there is no other replica".to_owned());
     }
@@ -329,11 +345,13 @@ async fn fetch_from(
     if let Some(reason) = unreachable {
         return Err(RepairError::Refused(reason.clone()));
     }
+
     let mut unasked = |RpcError(cause): RpcError| {
         let reason = format!("another replica cannot be reached: {cause}");
         *unreachable = Some(reason.clone());
         RepairError::Refused(reason)
     };
+
     let line = client.connect(target).await.map_err(&mut unasked)?;
     while let Some(range) = job.missing() {
         let request = TransferRequest::ReadBlocks { session: None, range };
@@ -369,10 +387,12 @@ pub(crate) async fn repair_offline(
     let mut options = PlainOptions::new(dir.join("wal"));
     options.instance_dir = Some(dir.to_owned());
     options.threads = 1;
+
     let mut disk = PlainDisk::open(options).map_err(|fault| text_of(&fault))?;
     let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(|error| text_of(&error))?;
     let identity = control.identity;
     let mut peers = peers(control.config.iter().flat_map(|at| &at.replicas), &identity);
+
     if !sources.is_empty() {
         let target = RpcTarget {
             addresses: sources.to_vec(),
@@ -383,6 +403,7 @@ pub(crate) async fn repair_offline(
         };
         peers = vec![Peer { target, unreachable: None }];
     }
+
     let mut done = OfflineRepair { repaired_ranges: 0, unrepaired_ranges: 0, moved_bytes: 0 };
     let mut lost = String::new();
     for range in
@@ -398,6 +419,7 @@ pub(crate) async fn repair_offline(
             }
             Err((_, reason)) => {
                 drop(RepairJob::discard(&mut disk));
+
                 // An unacknowledged write may have left a hole in the torn tail, which no other
                 // replica can fill. The ranges before it are repaired nevertheless.
                 tracing::warn!(
@@ -410,6 +432,7 @@ pub(crate) async fn repair_offline(
             }
         }
     }
+
     if done.repaired_ranges == 0 && done.unrepaired_ranges > 0 { Err(lost) } else { Ok(done) }
 }
 
@@ -436,6 +459,7 @@ mod tests {
         let runtime = crate::process::runtime()?;
         let (end, mut ends) = watch::channel(false);
         assert_eq!(runtime.block_on(until_stopped(&mut ends, ready(7))), Some(7));
+
         end.send_replace(true);
         for _ in 0..3 {
             let ended = runtime.block_on(async {
@@ -447,6 +471,7 @@ mod tests {
             });
             assert!(ended, "the stop did not cancel the repair");
         }
+
         Ok(())
     }
 }

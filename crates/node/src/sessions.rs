@@ -149,6 +149,7 @@ impl<T> Sessions<T> {
             let ended = self.ended.by_id.get(&name.session);
             return ended.map_or(Known::New, |&at| Known::SessionEnded { at: Lsn(at) });
         };
+
         match session.replies.get(&name.sequence) {
             Some(reply) => Known::Decided(&reply.value),
             None if name.sequence < session.oldest_known => Known::Forgotten,
@@ -176,15 +177,18 @@ impl<T> Sessions<T> {
                 self.end_oldest(at);
             }
         }
+
         let begin = || Session {
             last_used: 0,
             oldest_known: 0,
             replies: BTreeMap::new(),
             is_stored: false,
         };
+
         let session = self.open.entry(id).or_insert_with(begin);
         session.last_used = at.0;
         session.replies.insert(sequence, Reply { value, is_stored: false });
+
         while session.replies.len() > limits.writes_per_client.max(1)
             && let Some((sequence, reply)) = session.replies.pop_first()
         {
@@ -199,11 +203,13 @@ impl<T> Sessions<T> {
         let Some((id, session)) = oldest.and_then(|(_, id)| self.open.remove_entry(&id)) else {
             return;
         };
+
         self.changed.remove(&id);
         let stored = session.replies.iter().filter(|(_, reply)| reply.is_stored);
         self.removed.extend(stored.map(|(sequence, _)| write_key(id, *sequence)));
         self.removed.extend(session.is_stored.then(|| session_key(id)));
         self.ended.push(at.0, id);
+
         if self.ended.oldest_first.len() > MAX_ENDED
             && let Some((at, id)) = self.ended.oldest_first.pop_front()
         {
@@ -232,6 +238,7 @@ impl<T: Serialize + DeserializeOwned> Sessions<T> {
         for key in self.removed.drain(..) {
             change(key, None);
         }
+
         for id in std::mem::take(&mut self.changed) {
             let Some(session) = self.open.get_mut(&id) else { continue };
             session.is_stored = true;
@@ -241,11 +248,13 @@ impl<T: Serialize + DeserializeOwned> Sessions<T> {
                 change(write_key(id, *sequence), Some(reply.encode()));
             }
         }
+
         let EndedSessions { oldest_first, stored_until, .. } = &mut self.ended;
         let unstored = oldest_first.iter().rev().take_while(|(at, _)| Some(*at) > *stored_until);
         for (key, value) in unstored.map(ended_pair) {
             change(key, Some(value));
         }
+
         *stored_until = oldest_first.back().map(|(at, _)| *at);
         changes
     }
@@ -285,6 +294,7 @@ impl<T: Serialize + DeserializeOwned> Sessions<T> {
             }
             _ => return None,
         }
+
         Some(())
     }
 }
@@ -369,18 +379,21 @@ mod tests {
     #[test]
     fn the_stored_changes_add_up_to_the_export_also_across_restarts() {
         for interval in 1..20 {
-            let (mut table, mut stored) = (Sessions::default(), BTreeMap::new());
+            let mut table = Sessions::default();
+            let mut stored = BTreeMap::new();
             for at in 1..200_u64 {
                 table.insert(name((at / 9 + at % 2).into(), at), Lsn(at), at, SMALL);
                 if at % interval != 0 {
                     continue;
                 }
+
                 for (key, value) in table.drain_changed(7) {
                     match value {
                         Some(value) => drop(stored.insert(key, value)),
                         None => assert!(stored.remove(&key).is_some()),
                     }
                 }
+
                 assert!(table.export(7).eq(stored.clone()), "{interval}, {at}");
                 if at % 3 == 0 {
                     table = Sessions::default();

@@ -30,6 +30,7 @@ pub fn preserve_kept(dir: &Path) -> Result<(), Error> {
     if !kept.exists() || is_empty || is_rebuilding || kept.join(MARKER).exists() {
         return Ok(());
     }
+
     let mut names = (1..u32::MAX).map(|number| kept.with_extension(number.to_string()));
     let free = names.find(|name| !name.exists()).unwrap_or_default();
     plain::move_to(&kept, &free)
@@ -44,6 +45,7 @@ pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
         while !replica.status().config.is_some_and(|config| config.is_in_sync(own)) {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
+
         let removal = tokio::task::spawn_blocking(|| std::fs::remove_dir_all(directory));
         if let Ok(Err(error)) = removal.await {
             tracing::warn!(
@@ -53,5 +55,6 @@ pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
             );
         }
     }
+
     std::future::pending().await
 }

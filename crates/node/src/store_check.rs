@@ -30,6 +30,7 @@ const PASS_INTERVAL: Duration = Duration::from_secs(3600);
 /// shows it. Returns `None` for a primary.
 pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<String> {
     let control = Replica::read_control(dir);
+
     // A primary is not delayed, because the whole shard waits for it.
     let is_mirror = |ControlFile { identity, config, .. }: ControlFile| {
         config.is_some_and(|config| config.primary != identity.instance)
@@ -37,10 +38,12 @@ pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<St
     if !control.is_ok_and(is_mirror) {
         return None;
     }
+
     let mark = marker_path(dir);
     if let Ok(text) = std::fs::read_to_string(&mark) {
         return Some(text);
     }
+
     let began = Instant::now();
     match store.verify(&mut |_| began.elapsed() < STARTUP_CHECK_LIMIT) {
         Err(error @ StoreError::Corrupt { .. }) => Some(mark_corrupt(&mark, &error)),
@@ -91,13 +94,16 @@ impl StoreCheck {
         bytes_per_second: u64,
     ) -> Result<Self, Error> {
         let (ends, ended) = mpsc::channel();
-        let (mark, replica) = (marker_path(dir), replica.clone());
+        let mark = marker_path(dir);
+        let replica = replica.clone();
+
         // Nothing is ever sent: the channel closes when the owner is dropped.
         let is_over = move |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
         let check = move || {
             if bytes_per_second == 0 {
                 return;
             }
+
             loop {
                 let mut ends = false;
                 let read = store.verify(&mut |bytes| {
@@ -105,18 +111,21 @@ impl StoreCheck {
                     ends = is_over(Duration::from_micros(micros));
                     !ends
                 });
+
                 if let Err(error) = read {
                     let role = replica.status().role;
                     tracing::error!(
                         %error, ?role,
                         "the store is corrupt or cannot be read; this replica needs a rebuild"
                     );
+
                     let is_needed = !matches!(role, Role::Mirror | Role::Waiting);
                     if !is_needed && matches!(error, StoreError::Corrupt { .. }) {
                         replica.mark_store_corrupt(mark_corrupt(&mark, &error));
                         return;
                     }
                 }
+
                 if ends || is_over(PASS_INTERVAL) {
                     return;
                 }
@@ -177,7 +186,8 @@ mod tests {
         }
 
         fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-            let (place, what) = ("a table".to_owned(), "rotten".to_owned());
+            let place = "a table".to_owned();
+            let what = "rotten".to_owned();
             if self.0 { Err(StoreError::Corrupt { place, what }) } else { Ok(()) }
         }
     }
@@ -194,6 +204,7 @@ mod tests {
         };
         Replica::init(dir.path(), identity).unwrap();
         std::fs::create_dir(dir.path().join("store")).unwrap();
+
         let replica = |instance| ReplicaInfo {
             instance: InstanceId(instance),
             addresses: Vec::new(),
@@ -202,6 +213,7 @@ mod tests {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
+
         let config = ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch { number: 1, nonce: 1 },
@@ -210,6 +222,7 @@ mod tests {
             min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
+
         let mut options = PlainOptions::new(dir.path().join("wal"));
         options.instance_dir = Some(dir.path().to_owned());
         let mut disk = PlainDisk::open(options).unwrap();
@@ -226,6 +239,7 @@ mod tests {
         assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), None);
         let text = check_before_open(dir.path(), &FaultyStore(true)).unwrap();
         assert!(text.contains("rotten"), "{text}");
+
         // The marker file suffices, even if the check finds nothing.
         assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), Some(text));
         std::fs::remove_dir_all(dir.path().join("store")).unwrap();

@@ -122,6 +122,7 @@ impl VoterClient {
             seed,
             Micros(0),
         );
+
         let session = VoterTask {
             tls,
             quorum,
@@ -261,9 +262,11 @@ impl VoterTask {
                 () = tokio::time::sleep(Duration::from_micros(due.min(MAX_IDLE_MICROS))) => Some(Input::Tick),
             };
             let Some(event) = event else { continue };
+
             if let Some(status) = self.config_sink.as_ref().and_then(ConfigSink::status) {
                 self.quorum.set_position((&status).into());
             }
+
             let mut out = Vec::new();
             self.quorum.step(self.now(), event, &mut out);
             for action in out {
@@ -283,7 +286,8 @@ impl VoterTask {
                 None
             }
             TaskCommand::Begin(voters, own_voter, places) => {
-                (self.own_voter, self.places) = (own_voter, places);
+                self.own_voter = own_voter;
+                self.places = places;
                 self.configured = voters.iter().flat_map(|(_, at)| at.to_vec()).collect();
                 self.has_begun = true;
                 self.quorum.step(self.now(), Input::Voters(voters), &mut Vec::new());
@@ -318,6 +322,7 @@ impl VoterTask {
                 let voters = self.quorum.recorded_voters().unwrap_or(self.quorum.voters()).clone();
                 let value = RegisterValue { config: config.clone(), voters };
                 (self.on_event)(VoterEvent::Recorded(value));
+
                 if let Some(sink) = &self.config_sink {
                     let epoch = config.epoch.number;
                     sink.config_recorded(config, epoch);
@@ -382,6 +387,7 @@ impl VoterTask {
         if Instant::now() < self.next_search {
             return;
         }
+
         let Identity { cluster, instance: from, .. } = self.identity;
         let is_new = |at: &&String| !self.quorum.voters().iter().any(|(_, it)| it.contains(at));
         for address in self.configured.iter().filter(is_new).cloned() {
@@ -407,6 +413,7 @@ impl VoterTask {
         if let Some(connection) = known {
             return Arc::clone(connection);
         }
+
         let connection = Arc::new(VoterConnection::new(self.identity, self.tls.clone(), addresses));
         self.connections.insert(voter, Arc::clone(&connection));
         connection
@@ -418,6 +425,7 @@ impl VoterTask {
         if let Some(reply) = own.and_then(|own| own.host.try_lock()?.as_mut()?.try_handle(&ask)) {
             return drop(self.commands.send(TaskCommand::VoterResponse(Ok(reply))));
         }
+
         let endpoint = match own.map(|own| Arc::clone(&own.host)) {
             Some(host) => Ok(host),
             None => Err(self.connection(voter)),
@@ -479,6 +487,7 @@ impl VoterConnection {
         if current.is_some() {
             return current;
         }
+
         let target = RpcTarget {
             addresses: self.addresses.clone(),
             cluster: self.identity.cluster,
@@ -486,6 +495,7 @@ impl VoterConnection {
             instance: InstanceId::default(),
             role: Role::Operator,
         };
+
         let line = Arc::new(RpcConnection::connect(&target, self.tls.as_ref()).await.ok()?);
         *self.line.lock() = Some(Arc::clone(&line));
         Some(line)

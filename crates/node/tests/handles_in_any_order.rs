@@ -44,6 +44,7 @@ impl Group<'_> {
             NodeConfig::new(self.dir.join(at.to_string()), &self.peers[at], &self.peers);
         config.write_timeout = Duration::from_millis(500);
         config.init = true;
+
         // A dropped node may still hold its files for a moment.
         let until = std::time::Instant::now() + TIMEOUT;
         let node = loop {
@@ -91,22 +92,27 @@ fn use_handles(group: &Group<'_>, mut rng: Rng, stop: &AtomicBool, acked: &Atomi
 #[test]
 fn no_write_is_lost_however_handles_are_dropped_and_closed() {
     let seed = u64::from(std::process::id());
-    let (dir, mut rng) = (tempfile::tempdir().unwrap(), Rng::new(seed));
+    let dir = tempfile::tempdir().unwrap();
+    let mut rng = Rng::new(seed);
     let [_, _, high, low] = std::process::id().to_be_bytes();
     let peers = (1..=3).map(|node| format!("127.8{node}.{high}.{low}:7400")).collect();
     let nodes = (0..3).map(|_| Mutex::default()).collect();
     let group = Group { dir: dir.path(), peers, nodes };
     (0..3).for_each(|at| group.open(at));
+
     let until = std::time::Instant::now() + TIMEOUT;
     while let Err(error) = group.node(0).unwrap().init_blocking() {
         assert!(std::time::Instant::now() < until, "{error}");
     }
-    let (stop, acked) = (AtomicBool::new(false), AtomicU64::new(0));
+
+    let stop = AtomicBool::new(false);
+    let acked = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for thread in 0..4_u64 {
             let rng = Rng::new(seed.wrapping_add(thread + 1));
             scope.spawn(|| use_handles(&group, rng, &stop, &acked));
         }
+
         for _ in 0..STEPS {
             let at = place(&mut rng);
             let node = group.nodes[at].lock().take().unwrap();
@@ -120,6 +126,7 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
             }
             group.open(at);
         }
+
         // The steps can follow each other so fast that the group never serves between them.
         let until = std::time::Instant::now() + TIMEOUT;
         while acked.load(Ordering::Relaxed) == 0 && std::time::Instant::now() < until {
@@ -127,6 +134,7 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
         }
         stop.store(true, Ordering::Relaxed);
     });
+
     let last = group.node(0).unwrap();
     let until = std::time::Instant::now() + TIMEOUT;
     let total = loop {

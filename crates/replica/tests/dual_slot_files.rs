@@ -39,13 +39,16 @@ fn a_crash_between_the_slot_writes_leaves_one_value() {
         let slots = MemorySlots::default();
         let mut store = create(&slots);
         slots.fail_after(Some(left));
+
         let failed = store.save(&Bytes::from("new"));
         assert!(matches!(failed, Err(Error::Io { .. })));
         slots.fail_after(None);
+
         let poisoned = store.save(&Bytes::from("newer"));
         assert!(matches!(poisoned, Err(Error::Io { .. })), "a failed write is not retried");
         let found = open(&slots).unwrap();
         assert_eq!(found, if left == 0 { "old" } else { "new" });
+
         slots.set(0, None);
         assert_eq!(open(&slots).unwrap(), found);
     }
@@ -57,12 +60,14 @@ fn a_corrupt_file_and_one_of_another_release_are_refused() {
     create(&slots);
     let register = slots.clone().read(0).unwrap().unwrap();
     let magic = register[..8].try_into().unwrap();
+
     for found in [1, 3] {
         let other = SlotFormat { magic, version: found };
         slots.set(0, Some(other.encode(1, b"")));
         let refused = open(&slots).unwrap_err();
         assert!(matches!(refused, Error::UnknownVersion { found: at, .. } if at == found));
     }
+
     slots.set(0, None);
     slots.set(1, Some(Bytes::from_static(b"rot")));
     assert!(
@@ -78,6 +83,7 @@ fn every_flipped_bit_of_a_slot_is_detected() {
     create(&slots);
     let whole = slots.clone().read(1).unwrap().unwrap();
     slots.set(0, None);
+
     for bit in 0..whole.len() * 8 {
         let mut bytes = whole.to_vec();
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -85,6 +91,7 @@ fn every_flipped_bit_of_a_slot_is_detected() {
         assert!(open(&slots).is_err(), "bit {bit}");
         slots.set(0, None);
     }
+
     for len in 0..whole.len() {
         slots.set(1, Some(whole.slice(..len)));
         assert!(open(&slots).is_err(), "{len} bytes");
@@ -97,17 +104,20 @@ fn file_slots_keep_the_last_value_and_check_its_kind() {
     let slots = || Box::new(FileSlots::new(dir.path(), "catalog"));
     let (mut saved, found) = DualSlotFile::open(slots(), FileKind::Catalog).unwrap();
     assert_eq!(found, None);
+
     for body in ["first, and longer", "second"] {
         saved.save(&Bytes::from_static(body.as_bytes())).unwrap();
         let (_, found) = DualSlotFile::open(slots(), FileKind::Catalog).unwrap();
         assert_eq!(found.unwrap(), body);
     }
+
     let mut names: Vec<_> = std::fs::read_dir(dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     names.sort();
     assert_eq!(names, ["catalog-0", "catalog-1", "catalog-new"]);
+
     let other = DualSlotFile::open(slots(), FileKind::Voter).unwrap_err();
     assert!(matches!(other, Error::Corrupt { .. }), "a catalog is not a register");
     let lost =
@@ -121,6 +131,7 @@ fn file_slots_keep_the_last_value_and_check_its_kind() {
 #[test]
 fn replacing_a_value_allocates_no_disk_space() {
     use std::os::unix::fs::MetadataExt;
+
     let dir = tempfile::tempdir().unwrap();
     let (mut saved, _) =
         DualSlotFile::open(Box::new(FileSlots::new(dir.path(), "agent")), FileKind::Agent).unwrap();
@@ -132,13 +143,16 @@ fn replacing_a_value_allocates_no_disk_space() {
         files.sort_unstable();
         files
     };
+
     (0..2).for_each(|_| save(300));
     let before = taken();
     assert_eq!(before.len(), 3);
+
     for len in [0, 1, 5000, 60_000, 10] {
         save(len);
         assert_eq!(taken(), before, "{len} bytes");
     }
+
     let (_, found) =
         DualSlotFile::open(Box::new(FileSlots::new(dir.path(), "agent")), FileKind::Agent).unwrap();
     assert_eq!(found.unwrap().len(), 10);

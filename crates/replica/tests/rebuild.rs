@@ -31,14 +31,18 @@ fn filled(rows: u32) -> Primary {
 
 #[test]
 fn a_full_rebuild_reproduces_its_source() {
-    let (mut primary, mut directory, mut wire) = (filled(200), Directory::default(), Wire::new(1));
+    let mut primary = filled(200);
+    let mut directory = Directory::default();
+    let mut wire = Wire::new(1);
     let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     let progress = target.progress();
     assert_eq!(progress.mode, Mode::Full);
     assert_eq!(progress.received_bytes, wire.moved_bytes);
+
     let given = primary.given[&REPLICA];
     assert!(given < wire.moved_bytes && given > wire.moved_bytes / 10 * 9, "{given}: {progress:?}");
     assert_eq!(progress.done_bytes, progress.total_bytes, "{progress:?}");
+
     let log_start = check_rebuilt(&mut primary, &mut directory).0 / SEGMENT * SEGMENT;
     assert!(log_start > 0, "this test needs a log with several segments");
     assert_eq!(primary.held.len(), 1, "the log is retained until the replica streams");
@@ -56,10 +60,15 @@ fn a_client_cannot_make_a_stale_range_pass_for_the_current_one() {
         range[128..136].copy_from_slice(&[b"\xde\xd4\x6d\xe9", second].concat());
         range
     };
-    let (old, new) = (value(b"0001", b"9999"), value(b"9999", b"0001"));
+
+    let old = value(b"0001", b"9999");
+    let new = value(b"9999", b"0001");
     assert_eq!(xxhash_rust::xxh3::xxh3_128(&old), xxhash_rust::xxh3::xxh3_128(&new));
-    let (mut primary, mut wire) = (Primary::new(1), Wire::new(1));
+
+    let mut primary = Primary::new(1);
+    let mut wire = Wire::new(1);
     primary.put("rk", &old[10..]);
+
     let mut directory = Directory::replica_of(&mut primary);
     primary.put("rk", &new[10..]);
     wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
@@ -68,7 +77,9 @@ fn a_client_cannot_make_a_stale_range_pass_for_the_current_one() {
 
 #[test]
 fn ranges_larger_than_a_message_are_reassembled() {
-    let (mut primary, mut directory, mut wire) = (filled(50), Directory::default(), Wire::new(1));
+    let mut primary = filled(50);
+    let mut directory = Directory::default();
+    let mut wire = Wire::new(1);
     let mut wide = plan();
     wide.chunk_bytes = 1 << 20;
     wire.run(&mut primary, &mut directory, wide, unchanged).unwrap();
@@ -87,7 +98,9 @@ fn run_with_prefetch(
 ) -> (u32, usize) {
     let mut target = Target::open(directory, plan).unwrap();
     let mut known: Vec<(TransferRequest, Bytes)> = Vec::new();
-    let (mut used, mut chunks) = (0, 0);
+    let mut used = 0;
+    let mut chunks = 0;
+
     for _ in 0..100_000 {
         match target.next(wire.now, directory).unwrap() {
             NextAction::Ready => return (used, known.len()),
@@ -101,12 +114,14 @@ fn run_with_prefetch(
                     Some(at) => known.remove(at),
                     None => (body.clone(), wire.carry(primary, body)),
                 };
+
                 used += u32::from(before.is_some());
                 for body in soon {
                     if !known.iter().any(|(asked, _)| *asked == body) {
                         known.push((body.clone(), wire.carry(primary, body)));
                     }
                 }
+
                 if matches!(
                     TransferResponse::decode(&answer),
                     Ok(TransferResponse::ChunkPart { .. })
@@ -118,21 +133,25 @@ fn run_with_prefetch(
                     }
                     chunks += 1;
                 }
+
                 target.process_pending(directory).unwrap();
                 target.handle_response(wire.now, directory, answer).unwrap();
             }
         }
     }
+
     panic!("the rebuild does not end");
 }
 
 #[test]
 fn prefetched_requests_match_the_next_requests() {
     for old in [true, false] {
-        let (mut primary, mut wire) = (filled(3000), Wire::new(1));
+        let mut primary = filled(3000);
+        let mut wire = Wire::new(1);
         let mut directory =
             if old { Directory::replica_of(&mut primary) } else { Directory::default() };
         (0..3000).step_by(3).for_each(|row| primary.put(&format!("row-{row:05}"), b"changed"));
+
         let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut directory, plan(), None);
         assert!(used > 50, "{used}");
         assert_eq!(left, 0, "a prefetched response that no request used");
@@ -146,9 +165,11 @@ fn prefetched_requests_match_the_next_requests() {
 #[test]
 fn prefetching_the_next_window_does_not_lose_large_ranges() {
     for chunk_bytes in [300 << 10, 512 << 10, 1 << 20, 4 << 20] {
-        let (mut primary, mut directory, mut wire) =
-            (filled(50), Directory::default(), Wire::new(1));
+        let mut primary = filled(50);
+        let mut directory = Directory::default();
+        let mut wire = Wire::new(1);
         (0..60).for_each(|row| primary.put(&format!("large-{row:02}"), &[7; 200_000]));
+
         let mut wide = plan();
         wide.chunk_bytes = chunk_bytes;
         let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut directory, wide, None);
@@ -160,7 +181,9 @@ fn prefetching_the_next_window_does_not_lose_large_ranges() {
 
 #[test]
 fn an_oversized_range_is_refused_before_allocating() {
-    let (mut primary, mut directory, mut wire) = (filled(50), Directory::default(), Wire::new(1));
+    let mut primary = filled(50);
+    let mut directory = Directory::default();
+    let mut wire = Wire::new(1);
     let boast = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
         let TransferResponse::Ranges { window, mut ranges, state_hash: whole } =
             TransferResponse::decode(&answer).unwrap()
@@ -177,8 +200,9 @@ fn an_oversized_range_is_refused_before_allocating() {
 #[test]
 fn a_corrupt_range_is_refetched_while_prefetching() {
     for flipped in [0, 5, 15, 16, 17, 40] {
-        let (mut primary, mut directory, mut wire) =
-            (filled(3000), Directory::default(), Wire::new(1));
+        let mut primary = filled(3000);
+        let mut directory = Directory::default();
+        let mut wire = Wire::new(1);
         run_with_prefetch(&mut wire, &mut primary, &mut directory, plan(), Some(flipped));
         assert!(wire.asked["chunk"] > 50, "{:?}", wire.asked);
         check_rebuilt(&mut primary, &mut directory);
@@ -189,8 +213,10 @@ fn a_corrupt_range_is_refetched_while_prefetching() {
 fn a_rebuild_waits_for_disk_space_and_changes_nothing() {
     let mut primary = filled(200);
     let mut directory = Directory::replica_of(&mut primary);
-    let (room, before) = (Arc::clone(&directory.room_bytes), directory.control());
+    let room = Arc::clone(&directory.room_bytes);
+    let before = directory.control();
     room.store(10_000, Ordering::Relaxed);
+
     let mut refused = 0;
     let make_room = |wire: &mut Wire, _: &mut Primary, target: &mut Target, answer: Bytes| {
         if target.waiting_for().is_some_and(|text| text.contains("room for 10000")) {
@@ -202,6 +228,7 @@ fn a_rebuild_waits_for_disk_space_and_changes_nothing() {
         }
         answer
     };
+
     let mut wire = Wire::new(1);
     wire.run(&mut primary, &mut directory, plan(), make_room).unwrap();
     assert_eq!((refused, wire.asked["open"]), (3, 4));
@@ -211,8 +238,9 @@ fn a_rebuild_waits_for_disk_space_and_changes_nothing() {
 
 #[test]
 fn an_empty_state_and_log_can_be_rebuilt() {
-    let (mut primary, mut directory, mut wire) =
-        (Primary::new(1), Directory::default(), Wire::new(1));
+    let mut primary = Primary::new(1);
+    let mut directory = Directory::default();
+    let mut wire = Wire::new(1);
     wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     check_rebuilt(&mut primary, &mut directory);
 }
@@ -228,11 +256,14 @@ fn a_rebuild_killed_at_any_operation_resumes_and_never_starts_half_done() {
             if old { Directory::replica_of(&mut primary) } else { Directory::default() };
         primary.put("row-00007", b"changed");
         primary.put("row-00050", b"changed");
-        let (before, had) = (directory.store.clone(), old.then(|| directory.control()));
+
+        let before = directory.store.clone();
+        let had = old.then(|| directory.control());
         let mut came_through = false;
         for operations in 0..4000 {
             let fuse = Fuse::of(operations);
             directory.with_fuse(&fuse);
+
             // Each process finds a source that does not know the earlier sessions.
             let mut wire = Wire::new(1000 * u64::try_from(operations).unwrap());
             let end = wire.run(&mut primary, &mut directory, plan(), unchanged);
@@ -240,22 +271,26 @@ fn a_rebuild_killed_at_any_operation_resumes_and_never_starts_half_done() {
                 came_through = true;
                 break;
             }
+
             assert!(fuse.is_used_up(), "{:?}", end.err());
             let placed =
                 directory.store.as_ref().map(Arc::as_ptr) != before.as_ref().map(Arc::as_ptr);
             if directory.is_unfinished() {
                 continue;
             }
+
             // The replica would start, so it must be the old one, or complete.
             if placed {
                 came_through = true;
                 break;
             }
+
             match &had {
                 Some(had) => assert_eq!(directory.control(), *had, "{operations}"),
                 None => assert!(!directory.has_control(), "{operations}"),
             }
         }
+
         assert!(came_through);
         directory.with_fuse(&Fuse::of(i64::MAX));
         check_rebuilt(&mut primary, &mut directory);
@@ -268,6 +303,7 @@ fn a_rebuild_killed_once_at_each_operation_reaches_the_same_state() {
         let mut primary = filled(40);
         let mut directory = Directory::replica_of(&mut primary);
         primary.put("row-00011", b"changed");
+
         let fuse = Fuse::of(operations);
         directory.with_fuse(&fuse);
         let first = Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged);
@@ -275,6 +311,7 @@ fn a_rebuild_killed_once_at_each_operation_reaches_the_same_state() {
             assert!(operations > 20, "no operation was killed");
             break;
         }
+
         directory.with_fuse(&Fuse::of(i64::MAX));
         primary.put("row-00012", b"changed meanwhile");
         Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
@@ -287,8 +324,10 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
     // In each round, one response has a flipped bit in its payload.
     let mut flipped = 0;
     for victim in 0.. {
-        let (mut primary, mut directory) = (filled(40), Directory::default());
-        let (mut count, mut done) = (0, false);
+        let mut primary = filled(40);
+        let mut directory = Directory::default();
+        let mut count = 0;
+        let mut done = false;
         let flip = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
             let payload = match TransferResponse::decode(&answer).unwrap() {
                 TransferResponse::ChunkPart { window, index, offset, bytes } => {
@@ -305,6 +344,7 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
                 }
                 _ => return answer,
             };
+
             count += 1;
             if count - 1 == victim {
                 done = true;
@@ -314,11 +354,13 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
         };
         Wire::new(1).run(&mut primary, &mut directory, plan(), flip).unwrap();
         check_rebuilt(&mut primary, &mut directory);
+
         if !done {
             break;
         }
         flipped += 1;
     }
+
     assert!(flipped > 5, "{flipped} responses with a payload");
 }
 
@@ -326,8 +368,11 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
 /// retained at the source, for ever.
 #[test]
 fn a_corrupt_source_log_ends_the_rebuild() {
-    let (mut primary, mut directory, mut wire) = (filled(2000), Directory::default(), Wire::new(1));
-    let (mut asked, last) = (0, primary.blocks.last().unwrap().stored().clone());
+    let mut primary = filled(2000);
+    let mut directory = Directory::default();
+    let mut wire = Wire::new(1);
+    let mut asked = 0;
+    let last = primary.blocks.last().unwrap().stored().clone();
     let rot = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
         let response = TransferResponse::decode(&answer).unwrap();
         let mut bytes = answer.to_vec();
@@ -349,6 +394,7 @@ fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
     let mut primary = filled(40);
     let mut directory = Directory::replica_of(&mut primary);
     primary.put("row-00000", b"changed");
+
     let before = directory.control();
     let lie = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
         match TransferResponse::decode(&answer).unwrap() {
@@ -359,10 +405,12 @@ fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
             _ => answer,
         }
     };
+
     let end = Wire::new(1).run(&mut primary, &mut directory, plan(), lie);
     assert!(matches!(end, Err(RebuildError::ChecksumMismatch(_))), "{end:?}");
     assert_eq!(directory.control(), before);
     assert!(directory.is_unfinished());
+
     // A correct source completes the rebuild.
     Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     check_rebuilt(&mut primary, &mut directory);
@@ -370,7 +418,8 @@ fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
 
 #[test]
 fn a_backup_of_a_changing_source_is_consistent() {
-    let (mut primary, mut directory) = (filled(100), Directory::default());
+    let mut primary = filled(100);
+    let mut directory = Directory::default();
     let mut row = 0;
     let change = |_: &mut Wire, primary: &mut Primary, _: &mut Target, answer: Bytes| {
         row += 1;
@@ -384,16 +433,20 @@ fn a_backup_of_a_changing_source_is_consistent() {
 
 #[test]
 fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
-    let (mut primary, mut directory) = (filled(2000), Directory::default());
+    let mut primary = filled(2000);
+    let mut directory = Directory::default();
     let mut full = Wire::new(1);
     full.run(&mut filled(2000), &mut Directory::default(), plan(), unchanged).unwrap();
-    let (mut chunks, mut died) = (0, false);
+
+    let mut chunks = 0;
+    let mut died = false;
     let mut wire = Wire::new(1);
     let die = |wire: &mut Wire, primary: &mut Primary, target: &mut Target, answer: Bytes| {
         chunks += u32::from(matches!(
             TransferResponse::decode(&answer),
             Ok(TransferResponse::ChunkPart { .. })
         ));
+
         if chunks == 40 && !died {
             died = true;
             primary.put("row-00003", b"changed between the snapshots");
@@ -405,10 +458,13 @@ fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
     };
     wire.run(&mut primary, &mut directory, plan(), die).unwrap();
     assert!(died && wire.asked["open"] == 2, "{:?}", wire.asked);
+
     check_rebuilt(&mut primary, &mut directory);
+
     // The existing data is compared by hash. Only the changed range and the current window are
     // fetched again.
-    let (again, once) = (wire.asked["chunk"], full.asked["chunk"]);
+    let again = wire.asked["chunk"];
+    let once = full.asked["chunk"];
     assert!(again < once + 20, "{again} parts, while the whole state has {once}");
 }
 
@@ -418,12 +474,15 @@ fn differential_moves_only_the_ranges_that_differ() {
     let mut directory = Directory::replica_of(&mut primary);
     let mut full = Wire::new(1);
     full.run(&mut primary, &mut Directory::default(), plan(), unchanged).unwrap();
+
     for row in [5, 1500, 2999] {
         primary.put(&format!("row-{row:05}"), b"changed");
     }
+
     let mut wire = Wire::new(2);
     let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     assert_eq!(target.progress().mode, Mode::Differential);
+
     check_rebuilt(&mut primary, &mut directory);
     assert!(wire.asked["chunk"] <= 4, "{:?}", wire.asked);
     assert!(full.asked["chunk"] > 80, "{:?}", full.asked);
@@ -479,10 +538,12 @@ fn an_unreadable_old_store_forces_a_full_rebuild_unless_differential_was_request
     let mut primary = filled(40);
     let mut directory = Directory::replica_of(&mut primary);
     directory.old_store_is_corrupt = true;
+
     let mut asked_for = plan();
     asked_for.mode = Some(Mode::Differential);
     let end = Wire::new(1).run(&mut primary, &mut directory, asked_for, unchanged);
     assert!(matches!(end, Err(RebuildError::Store(_))), "{end:?}");
+
     let target = Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     assert_eq!(target.progress().mode, Mode::Full);
     check_rebuilt(&mut primary, &mut directory);
@@ -490,16 +551,20 @@ fn an_unreadable_old_store_forces_a_full_rebuild_unless_differential_was_request
 
 #[test]
 fn a_corrupt_stored_chunk_is_refetched() {
-    let (mut primary, mut directory) = (filled(100), Directory::default());
+    let mut primary = filled(100);
+    let mut directory = Directory::default();
+
     // The rebuild is killed after a few chunks.
     let fuse = Fuse::of(60);
     directory.with_fuse(&fuse);
     assert!(Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged).is_err());
+
     directory.with_fuse(&Fuse::of(i64::MAX));
     let file = FileId::Chunk(0);
     let len = directory.staging_dir().blocking().len(file).unwrap().expect("the chunk was fetched");
     let mut bytes = directory.staging_dir().blocking().read(file, len / 2, 1).unwrap().to_vec();
     bytes[0] ^= 0x20;
+
     let write = DiskOp::Write { file, at: len / 2, parts: vec![bytes.into()], dsync: true };
     directory.staging_dir().blocking().run(write).unwrap();
     Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
@@ -518,16 +583,20 @@ fn an_in_sync_replica_is_not_rebuilt_until_it_has_left_the_in_sync_set() {
         let NextAction::Send(body) = target.next(Micros(0), &mut directory).unwrap() else {
             panic!()
         };
+
         let answer = wire.carry(&mut primary, body);
         target.handle_response(Micros(0), &mut directory, answer).unwrap();
         assert_eq!(target.waiting_for(), Some(refusal.to_string().as_str()));
+
         let NextAction::Wait(until) = target.next(Micros(0), &mut directory).unwrap() else {
             panic!()
         };
+
         assert!(until > Micros(0));
         assert_eq!(directory.control(), before);
         assert!(!directory.is_unfinished(), "a replica whose rebuild is refused can still start");
     }
+
     assert!(primary.held.is_empty());
     primary.refuses = None;
     Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
@@ -551,6 +620,7 @@ fn a_source_behind_the_accepted_configuration_is_refused() {
         outrigger_replica::control::ControlFile { coordinator_epoch: 2, ..accepted.clone() },
         outrigger_replica::control::ControlFile { commit: above, ..accepted.clone() },
     ];
+
     for control in controls {
         let mut directory = Directory::replica_of(&mut primary);
         control.create(&mut directory.instance_dir().blocking()).unwrap();
@@ -559,11 +629,13 @@ fn a_source_behind_the_accepted_configuration_is_refused() {
         let NextAction::Send(body) = target.next(Micros(0), &mut directory).unwrap() else {
             panic!()
         };
+
         let answer = wire.carry(&mut primary, body);
         target.handle_response(Micros(0), &mut directory, answer).unwrap();
         assert!(target.waiting_for().is_some(), "{control:?}");
         assert!(matches!(target.next(Micros(0), &mut directory), Ok(NextAction::Wait(_))));
     }
+
     let mut directory = Directory::replica_of(&mut primary);
     let foreign = Epoch { nonce: 666, ..accepted.epoch };
     outrigger_replica::control::ControlFile { epoch: foreign, ..accepted }
@@ -591,9 +663,11 @@ fn a_directory_or_source_of_another_replica_is_refused() {
 
 #[test]
 fn resuming_a_rebuild_as_another_instance_is_refused() {
-    let (mut primary, mut directory) = (filled(5), Directory::default());
+    let mut primary = filled(5);
+    let mut directory = Directory::default();
     directory.with_fuse(&Fuse::of(20));
     assert!(Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged).is_err());
+
     directory.with_fuse(&Fuse::of(i64::MAX));
     let mut other = plan();
     other.identity.instance = InstanceId(99);
@@ -699,6 +773,7 @@ fn concurrent_rebuilds_share_the_rate_limit_of_their_source() {
     let mut source = TransferServer::new(identity(PRIMARY), 5, 1_000_000);
     let both = [1, 2]
         .map(|n| session_of(source.answer(Micros(7), CONNECTION, &mut primary, &open_request(n))));
+
     let mut given = 0;
     for session in both {
         source.answer(
@@ -707,12 +782,14 @@ fn concurrent_rebuilds_share_the_rate_limit_of_their_source() {
             &mut primary,
             &TransferRequest::ListRanges { session, window: 1 },
         );
+
         let chunk = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
         let TransferResponse::ChunkPart { bytes, .. } =
             source.answer(Micros(7), CONNECTION, &mut primary, &chunk)
         else {
             panic!("the response is no part of a chunk");
         };
+
         assert!(!bytes.is_empty());
         given += bytes.len() as u64;
         assert_eq!(source.not_before(&chunk), Micros(7 + given));
@@ -725,6 +802,7 @@ fn invalid_requests_are_refused_and_do_not_block() {
     let mut primary = filled(20);
     let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
     let session = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
+
     let mut reply = |ask| source.answer(Micros(0), CONNECTION, &mut primary, &ask);
     for window in [0, 2, u32::MAX] {
         assert!(matches!(
@@ -732,6 +810,7 @@ fn invalid_requests_are_refused_and_do_not_block() {
             TransferResponse::SessionGone(_)
         ));
     }
+
     let chunk = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
     assert!(
         matches!(reply(chunk), TransferResponse::SessionGone(_)),
@@ -741,15 +820,18 @@ fn invalid_requests_are_refused_and_do_not_block() {
         reply(TransferRequest::ListRanges { session, window: 1 }),
         TransferResponse::Ranges { .. }
     ));
+
     let twice = reply(TransferRequest::ListRanges { session, window: 1 });
     assert!(
         matches!(twice, TransferResponse::Ranges { .. }),
         "a lost response can be requested again"
     );
+
     let past_end = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: u64::MAX };
     assert!(
         matches!(reply(past_end), TransferResponse::ChunkPart { bytes, .. } if bytes.is_empty())
     );
+
     for (from, skip) in [(Lsn(1), 0), (Lsn(u64::MAX), 0), (Lsn(SEGMENT), u32::MAX)] {
         let range = BlockRange { from, skip, to: Lsn(u64::MAX) };
         let answer = reply(TransferRequest::ReadBlocks { session: Some(session), range });
@@ -762,10 +844,13 @@ fn invalid_requests_are_refused_and_do_not_block() {
 
 #[test]
 fn the_rate_limit_of_the_target_is_kept_by_waiting() {
-    let (mut primary, mut directory, mut wire) = (filled(200), Directory::default(), Wire::new(1));
+    let mut primary = filled(200);
+    let mut directory = Directory::default();
+    let mut wire = Wire::new(1);
     let mut slowly = plan();
     slowly.bytes_per_second = Some(100_000);
     wire.run(&mut primary, &mut directory, slowly, unchanged).unwrap();
+
     // The rebuild has waited for all responses except the last one.
     let least = (wire.moved_bytes - 1000) * 1_000_000 / 100_000;
     assert!(wire.now.0 >= least, "{} us for {} bytes", wire.now.0, wire.moved_bytes);
@@ -778,6 +863,7 @@ fn the_old_files_are_kept_when_requested() {
     let mut directory = Directory::replica_of(&mut primary);
     let old = directory.store.clone().unwrap();
     primary.put("row-00000", b"changed");
+
     let mut keep = plan();
     keep.keep_old = true;
     Wire::new(1).run(&mut primary, &mut directory, keep, unchanged).unwrap();
@@ -790,10 +876,12 @@ fn the_old_files_are_kept_when_requested() {
 #[test]
 fn the_old_files_are_kept_if_an_interrupted_attempt_was_told_to_keep_them() {
     for step in [Step::Fetching, Step::Placing, Step::Clearing] {
-        let (mut primary, mut wire) = (filled(20), Wire::new(1));
+        let mut primary = filled(20);
+        let mut wire = Wire::new(1);
         let mut directory = Directory::replica_of(&mut primary);
         let mut keep = plan();
         keep.keep_old = true;
+
         let mut target = Target::open(&mut directory, keep).unwrap();
         while target.progress().step < step {
             if let NextAction::Send(request) = target.next(wire.now, &mut directory).unwrap() {
@@ -801,6 +889,7 @@ fn the_old_files_are_kept_if_an_interrupted_attempt_was_told_to_keep_them() {
                 target.handle_response(wire.now, &mut directory, answer).unwrap();
             }
         }
+
         Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
         assert!(directory.aside_store.is_some(), "interrupted while {step:?}");
     }
@@ -811,12 +900,14 @@ fn a_corrupt_block_of_the_source_is_named_and_the_rebuild_stops() {
     let mut primary = filled(20);
     primary.put("last", b"row");
     let at = primary.blocks.last().unwrap().lsn();
-    let (file, parts) = (FileId::Segment(at.0 / SEGMENT), vec!["corrupt".into()]);
+    let file = FileId::Segment(at.0 / SEGMENT);
+    let parts = vec!["corrupt".into()];
     primary
         .disk
         .blocking()
         .run(DiskOp::Write { file, at: at.0 % SEGMENT, parts, dsync: true })
         .unwrap();
+
     let ended = Wire::new(1).run(&mut primary, &mut Directory::default(), plan(), unchanged);
     let Err(RebuildError::Refused(reason)) = ended else { panic!("{ended:?}") };
     assert!(reason.contains(&at.to_string()), "{reason}");

@@ -49,7 +49,8 @@ fn tables(store: &Path) -> Vec<PathBuf> {
 
 fn flip(path: &Path) {
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
-    let (at, mut byte) = (file.metadata().unwrap().len() / 2, [0]);
+    let at = file.metadata().unwrap().len() / 2;
+    let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ 0x08], at).unwrap();
 }
@@ -57,7 +58,9 @@ fn flip(path: &Path) {
 #[test]
 fn an_empty_replica_receives_the_store_files() {
     let mut fixture = Fixture::new(500);
-    let (dir, mut wire, mut mode) = (fixture.target_dir(), Wire::new(1), None);
+    let dir = fixture.target_dir();
+    let mut wire = Wire::new(1);
+    let mut mode = None;
     assert!(live(&dir, &mut wire, &mut fixture.primary, &plan(), |target| {
         mode = Some(target.progress().mode);
         false
@@ -69,7 +72,9 @@ fn an_empty_replica_receives_the_store_files() {
         "it finds out that it has no \
         state, and opens another session"
     );
+
     check(&dir, &fixture.primary);
+
     // The tables are identical, byte for byte.
     let read =
         |store: &Path| tables(store).iter().map(std::fs::read).collect::<Result<Vec<_>, _>>();
@@ -81,7 +86,8 @@ fn an_empty_replica_receives_the_store_files() {
 #[test]
 fn a_replica_with_an_empty_store_receives_the_store_files() {
     let mut fixture = Fixture::new(20);
-    let (dir, mut wire) = (fixture.target_dir(), Wire::new(1));
+    let dir = fixture.target_dir();
+    let mut wire = Wire::new(1);
     drop(open_store(&dir.join("store")).unwrap());
     assert!(live(&dir, &mut wire, &mut fixture.primary, &plan(), never));
     assert_eq!(wire.asked["open files"], 1);
@@ -91,7 +97,8 @@ fn a_replica_with_an_empty_store_receives_the_store_files() {
 #[test]
 fn the_source_may_write_while_its_files_are_sent() {
     let mut fixture = Fixture::new(50);
-    let (mut row, mut wire) = (0, Wire::new(1));
+    let mut row = 0;
+    let mut wire = Wire::new(1);
     let resume = |primary: &mut Primary, answer| {
         for _ in 0..3 {
             row += 1;
@@ -99,9 +106,11 @@ fn the_source_may_write_while_its_files_are_sent() {
         }
         answer
     };
+
     let mut staging = fixture.staging();
     assert!(run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), resume, never).unwrap());
     assert!(row > 100, "{row} rows");
+
     drop(staging);
     check(&fixture.target_dir(), &fixture.primary);
 }
@@ -109,26 +118,30 @@ fn the_source_may_write_while_its_files_are_sent() {
 #[test]
 fn a_rebuild_interrupted_after_each_step_reaches_the_same_state() {
     let mut fixture = Fixture::new(30);
-    let (dir, mut wire) = (fixture.target_dir(), Wire::new(1));
+    let dir = fixture.target_dir();
+    let mut wire = Wire::new(1);
     for steps in 1.. {
         let mut left = steps;
         let ended = live(&dir, &mut wire, &mut fixture.primary, &plan(), |_| {
             left -= 1;
             left == 0
         });
+
         // A replica that would start must be complete.
         if ended || Replica::read_identity(&dir).is_ok() {
             break;
         }
         fixture.primary.put("row-00002", format!("after {steps} steps").as_bytes());
     }
+
     check(&dir, &fixture.primary);
 }
 
 #[test]
 fn valid_files_of_an_earlier_attempt_are_reused_and_others_removed() {
     let mut fixture = Fixture::new(300);
-    let (dir, mut first) = (fixture.target_dir(), Wire::new(1));
+    let dir = fixture.target_dir();
+    let mut first = Wire::new(1);
     let logging = |target: &Target| target.progress().step == Step::FetchingLog;
     assert!(!live(&dir, &mut first, &mut fixture.primary, &plan(), logging));
     let made = dir.join("rebuilding/store");
@@ -154,9 +167,11 @@ fn valid_files_of_an_earlier_attempt_are_reused_and_others_removed() {
 fn leftovers_of_an_earlier_attempt_do_not_block_a_rebuild() {
     for broken in ["file for a directory", "directory for a file"] {
         let mut fixture = Fixture::new(50);
-        let (dir, made) = (fixture.target_dir(), fixture.target_dir().join("rebuilding/store"));
+        let dir = fixture.target_dir();
+        let made = fixture.target_dir().join("rebuilding/store");
         let logging = |target: &Target| target.progress().step == Step::FetchingLog;
         assert!(!live(&dir, &mut Wire::new(1), &mut fixture.primary, &plan(), logging));
+
         if broken == "file for a directory" {
             std::fs::remove_dir_all(made.join("tables")).unwrap();
             std::fs::write(made.join("tables"), "a file").unwrap();
@@ -165,6 +180,7 @@ fn leftovers_of_an_earlier_attempt_do_not_block_a_rebuild() {
             std::fs::remove_file(&table).unwrap();
             std::fs::create_dir_all(table.join("and/more")).unwrap();
         }
+
         assert!(live(&dir, &mut Wire::new(2), &mut fixture.primary, &plan(), never), "{broken}");
         check(&dir, &fixture.primary);
     }
@@ -173,8 +189,10 @@ fn leftovers_of_an_earlier_attempt_do_not_block_a_rebuild() {
 #[test]
 fn a_disk_failure_at_the_end_keeps_the_fetched_files() {
     let mut fixture = Fixture::new(300);
-    let (dir, made) = (fixture.target_dir(), fixture.target_dir().join("rebuilding/store"));
-    let (mut staging, mut first) = (fixture.staging(), Wire::new(1));
+    let dir = fixture.target_dir();
+    let made = fixture.target_dir().join("rebuilding/store");
+    let mut staging = fixture.staging();
+    let mut first = Wire::new(1);
     let mut lost = false;
     let lose_one = |_: &mut Primary, answer: Bytes| {
         if matches!(TransferResponse::decode(&answer), Ok(TransferResponse::Done)) && !lost {
@@ -183,9 +201,11 @@ fn a_disk_failure_at_the_end_keeps_the_fetched_files() {
         }
         answer
     };
+
     let ended = run_in(&mut staging, &mut first, &mut fixture.primary, &plan(), lose_one, never);
     assert!(matches!(ended, Err(RebuildError::Store(StoreError::Io { .. }))), "{ended:?}");
     drop(staging);
+
     let mut second = Wire::new(2);
     assert!(live(&dir, &mut second, &mut fixture.primary, &plan(), never));
     assert_eq!((second.asked["open files"], second.asked["chunk"]), (1, 1));
@@ -197,7 +217,9 @@ fn a_source_that_cannot_list_its_files_sends_pairs() {
     let mut fixture = Fixture::new(100);
     fixture.primary.files.as_ref().unwrap().checkpoint().unwrap();
     std::fs::remove_file(fixture.home.path().join("source/current")).unwrap();
-    let (dir, mut wire) = (fixture.target_dir(), Wire::new(1));
+
+    let dir = fixture.target_dir();
+    let mut wire = Wire::new(1);
     assert!(live(&dir, &mut wire, &mut fixture.primary, &plan(), never));
     assert_eq!((wire.asked["open files"], wire.asked["open"]), (1, 2));
     check(&dir, &fixture.primary);
@@ -206,7 +228,8 @@ fn a_source_that_cannot_list_its_files_sends_pairs() {
 #[test]
 fn each_corrupt_file_chunk_is_refetched() {
     let mut fixture = Fixture::new(30);
-    let (mut pieces, mut wire) = (0, Wire::new(1));
+    let mut pieces = 0;
+    let mut wire = Wire::new(1);
     let flip_every_other = |_: &mut Primary, answer: Bytes| match TransferResponse::decode(&answer)
     {
         Ok(TransferResponse::ChunkPart { window, index, offset, bytes }) => {
@@ -219,10 +242,12 @@ fn each_corrupt_file_chunk_is_refetched() {
         }
         _ => answer,
     };
+
     let mut staging = fixture.staging();
     let ended =
         run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), flip_every_other, never);
     assert!(ended.unwrap() && pieces > 100, "{pieces}");
+
     drop(staging);
     check(&fixture.target_dir(), &fixture.primary);
 }
@@ -233,14 +258,18 @@ fn a_corrupt_source_table_is_named_and_the_rebuild_stops() {
     fixture.primary.files.as_ref().unwrap().checkpoint().unwrap();
     let rotten = tables(&fixture.home.path().join("source")).pop().unwrap();
     flip(&rotten);
-    let (mut staging, mut wire) = (fixture.staging(), Wire::new(1));
+
+    let mut staging = fixture.staging();
+    let mut wire = Wire::new(1);
     let ended =
         run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), |_, answer| answer, never);
     let Err(RebuildError::Refused(text)) = ended else { panic!("{ended:?}") };
+
     assert!(text.contains(rotten.to_str().unwrap()) && text.contains("checksum"), "{text}");
     drop(staging);
     let dir = fixture.target_dir();
     assert!(matches!(Replica::read_identity(&dir), Err(ReplicaError::Rebuilding { .. })));
+
     // Once the table is intact again, the source sends what is still missing.
     flip(&rotten);
     assert!(live(&dir, &mut Wire::new(2), &mut fixture.primary, &plan(), never));
@@ -257,12 +286,14 @@ fn store_files_that_cannot_be_opened_are_replaced_by_pairs() {
         }
         open_store(path)
     };
-    let (mut staging, mut wire) =
-        (StagingDir::new(&fixture.target_dir(), open).unwrap(), Wire::new(1));
+
+    let mut staging = StagingDir::new(&fixture.target_dir(), open).unwrap();
+    let mut wire = Wire::new(1);
     let ended =
         run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), |_, answer| answer, never);
     assert!(ended.unwrap());
     assert_eq!((wire.asked["open"], wire.asked["open files"]), (2, 1));
+
     drop(staging);
     check(&fixture.target_dir(), &fixture.primary);
 }

@@ -13,18 +13,21 @@ fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
     let dir = home.path();
     let mut primary = Primary::new(1);
     primary.fill(100);
+
     // First into an empty directory, then over the result.
     for (round, mode) in [(1, Mode::Full), (2, Mode::Differential)] {
         primary.put("row-00001", format!("round {round}").as_bytes());
         let mut wire = Wire::new(100 * round);
         let placing = |target: &Target| target.progress().step >= Step::Placing;
         assert!(!live(dir, &mut wire, &mut primary, &plan(), placing));
+
         let asked = wire.asked.clone();
         let mut lives = 0;
         loop {
             for refused in [Replica::lock(dir).map(drop), Replica::read_identity(dir).map(drop)] {
                 assert!(matches!(refused, Err(ReplicaError::Rebuilding { .. })), "{refused:?}");
             }
+
             lives += 1;
             let ended = live(dir, &mut wire, &mut primary, &plan(), |target| {
                 assert!(placing(target), "the rebuild started again from the beginning");
@@ -34,10 +37,13 @@ fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
                 break;
             }
         }
+
         assert!(lives >= 5, "{lives} renames");
         assert_eq!(wire.asked, asked, "the remaining steps need no source");
         check(dir, &primary);
-        let (chunks, differential) = (wire.asked["chunk"], mode == Mode::Differential);
+
+        let chunks = wire.asked["chunk"];
+        let differential = mode == Mode::Differential;
         assert!(if differential { chunks <= 3 } else { chunks > 5 }, "{mode:?}: {chunks}");
     }
 }
@@ -48,6 +54,7 @@ fn a_rebuild_interrupted_after_each_step_reaches_the_same_state() {
     let dir = home.path();
     let mut primary = Primary::new(1);
     primary.fill(30);
+
     let mut wire = Wire::new(1);
     for steps in 1.. {
         let mut left = steps;
@@ -58,11 +65,13 @@ fn a_rebuild_interrupted_after_each_step_reaches_the_same_state() {
         if ended {
             break;
         }
+
         // A replica that would start must be complete.
         if Replica::read_identity(dir).is_ok() {
             break;
         }
         primary.put("row-00002", format!("after {steps} steps").as_bytes());
     }
+
     check(dir, &primary);
 }

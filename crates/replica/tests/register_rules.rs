@@ -41,6 +41,7 @@ fn the_primary_shrinks_and_grows_the_in_sync_set_within_its_epoch() {
     let without = changed(|new| new.replicas[1].in_sync = false);
     register.compare_and_swap(ConfigVersion(5), &without, BY_A, Rules::all()).unwrap();
     assert!(!register.config().unwrap().is_in_sync(B));
+
     let with = next(&without, |new| new.replicas[1].in_sync = true);
     register.compare_and_swap(ConfigVersion(6), &with, BY_A, Rules::all()).unwrap();
     assert!(register.config().unwrap().is_in_sync(B));
@@ -52,6 +53,7 @@ fn a_primary_can_neither_shrink_the_set_below_its_floor_nor_lower_the_floor() {
     let config = ShardConfig { min_in_sync: MinInSync::new(Copies::Majority), ..pair() };
     let mut register = Register::default();
     register.create(config.clone()).unwrap();
+
     let refusal = |change: fn(&mut ShardConfig)| {
         register.decide(config.version, &next(&config, change), BY_A, Rules::all()).unwrap_err()
     };
@@ -93,7 +95,8 @@ fn every_forbidden_change_is_refused_with_its_reason() {
     let old_nonce = Epoch { number: 2, nonce: epoch(1).nonce };
     let operator = Initiator::Operator;
     let by_coordinator = Initiator::Coordinator;
-    let (proposed, recorded) = (epoch(0), epoch(1));
+    let proposed = epoch(0);
+    let recorded = epoch(1);
     let refused: Vec<(ShardConfig, Initiator, Conflict)> = vec![
         (
             changed(|new| new.version = ConfigVersion(7)),
@@ -187,9 +190,11 @@ fn a_replica_outside_the_in_sync_set_is_not_promoted() {
 #[test]
 fn a_swap_needs_the_current_version_and_the_last_version_has_no_successor() {
     let mut register = register();
-    let (seen, current) = (ConfigVersion(4), ConfigVersion(5));
+    let seen = ConfigVersion(4);
+    let current = ConfigVersion(5);
     let late = register.decide(seen, &changed(|_| {}), BY_A, Rules::all());
     assert_eq!(late, Err(Conflict::VersionMoved { seen, current }));
+
     let last = ShardConfig { version: ConfigVersion(u64::MAX), ..pair() };
     register = Register::default();
     register.create(last.clone()).unwrap();
@@ -203,9 +208,11 @@ fn a_shard_is_created_once_and_before_any_change() {
     let swap = register.compare_and_swap(ConfigVersion(0), &pair(), BY_A, Rules::all());
     assert_eq!(swap, Err(Conflict::NotCreated));
     assert_eq!(register.promotion(B, 1), Err(Conflict::NotCreated));
+
     let mut unsound = pair();
     unsound.replicas[0].in_sync = false;
     assert_eq!(register.create(unsound), Err(Conflict::PrimaryNotInSync));
+
     register.create(pair()).unwrap();
     assert_eq!(register.create(pair()), Err(Conflict::Exists));
 }
@@ -217,6 +224,7 @@ fn a_repeated_winning_proposal_succeeds_and_a_competing_one_fails() {
     register.compare_and_swap(ConfigVersion(5), &epoch_2, BY_A, Rules::all()).unwrap();
     register.compare_and_swap(ConfigVersion(5), &epoch_2, BY_A, Rules::all()).unwrap();
     assert_eq!(register.config().unwrap().version, ConfigVersion(6));
+
     let other_nonce = changed(|new| new.epoch = Epoch { number: 2, nonce: 1 });
     let lost = register.compare_and_swap(ConfigVersion(5), &other_nonce, BY_A, Rules::all());
     assert!(matches!(lost, Err(Conflict::VersionMoved { .. })));
@@ -227,10 +235,12 @@ fn a_recorded_configuration_carries_the_durable_mark_of_each_replica() {
     let mut register = register();
     register.report(&report(B, 1, 300)).unwrap();
     register.report(&report(A, 1, 400)).unwrap();
+
     let promotion = register.promotion(B, 3).unwrap();
     register
         .compare_and_swap(ConfigVersion(5), &promotion, Initiator::Coordinator, Rules::all())
         .unwrap();
+
     let config = register.config().unwrap();
     assert_eq!(
         config.replica(B).unwrap().durable.lsn,
@@ -247,10 +257,12 @@ fn a_replica_joining_the_in_sync_set_takes_the_mark_its_primary_observed() {
     let alone = changed(|new| new.replicas[1].in_sync = false);
     register.compare_and_swap(ConfigVersion(5), &alone, BY_A, Rules::all()).unwrap();
     register.report(&report(B, 0, 500)).unwrap();
+
     // The epoch in the proposal does not matter.
     let grown = next(&alone, |new| new.replicas[1] = replica(B, true, 120));
     register.compare_and_swap(ConfigVersion(6), &grown, BY_A, Rules::all()).unwrap();
     assert_eq!(register.config().unwrap().replica(B).unwrap().durable.lsn, Lsn(120));
+
     let again = next(&grown, |_| {});
     register.compare_and_swap(ConfigVersion(7), &again, BY_A, Rules::all()).unwrap();
     assert_eq!(
@@ -266,19 +278,23 @@ fn a_durable_mark_names_the_epoch_of_its_history() {
     // counts up to 400.
     let mut register = register();
     register.report(&report(A, 1, 400)).unwrap();
+
     let promotion = register.promotion(B, 3).unwrap();
     register
         .compare_and_swap(ConfigVersion(5), &promotion, Initiator::Coordinator, Rules::all())
         .unwrap();
+
     let held = |register: &Register, of| register.config().unwrap().replica(of).unwrap().durable;
     assert_eq!(held(&register, A), DurableMark { epoch: 1, lsn: Lsn(400) });
     let alone = next(register.config().unwrap(), |new| new.replicas[0].in_sync = false);
     register
         .compare_and_swap(ConfigVersion(6), &alone, Initiator::Instance(B), Rules::all())
         .unwrap();
+
     // A joins again. B's observation belongs to B's own epoch, and does not lower what A has
     // reported in that epoch.
     register.report(&report(A, 2, 130)).unwrap();
+
     let grown = next(&alone, |new| new.replicas[0] = replica(A, true, 120));
     register
         .compare_and_swap(ConfigVersion(7), &grown, Initiator::Instance(B), Rules::all())
@@ -293,12 +309,14 @@ fn a_truncation_lowers_the_floor_and_late_reports_do_not_raise_it() {
     // promoted again.
     let mut register = register();
     register.report(&report(A, 1, 100)).unwrap();
+
     let promotion = register.promotion(B, 3).unwrap();
     register
         .compare_and_swap(ConfigVersion(5), &promotion, Initiator::Coordinator, Rules::all())
         .unwrap();
     register.report(&report(A, 2, 50)).unwrap();
     assert_eq!(register.durable_floor(A).lsn, Lsn(50));
+
     let late = register.report(&report(A, 1, 100));
     assert_eq!(late, Err(ReportError::Stale { reported: 1, floor_epoch: 2 }));
     let back = register.promotion(A, 4).unwrap();
@@ -315,12 +333,14 @@ fn reports_keep_the_highest_lsn_of_the_newest_epoch() {
     register
         .compare_and_swap(ConfigVersion(5), &promotion, Initiator::Coordinator, Rules::all())
         .unwrap();
+
     for (epoch, durable, expected) in
         [(0, 50, 90), (0, 95, 95), (1, 80, 80), (1, 70, 80), (1, 85, 85), (2, 10, 10)]
     {
         register.report(&report(B, epoch, durable)).unwrap();
         assert_eq!(register.durable_floor(B).lsn, Lsn(expected), "{epoch} {durable}");
     }
+
     let ahead = register.report(&report(B, 3, 10));
     assert_eq!(ahead, Err(ReportError::Ahead { reported: 3, recorded: 2 }));
     assert_eq!(register.report(&report(C, 1, 1)), Err(ReportError::NotAReplica));
@@ -335,6 +355,7 @@ fn the_candidate_with_the_longest_log_is_promoted() {
     let mut register = Register::default();
     register.create(config).unwrap();
     assert_eq!(register.candidate(|_| true), Some(C));
+
     register.report(&report(B, 1, 20)).unwrap();
     assert_eq!(
         register.candidate(|_| true),
@@ -350,10 +371,12 @@ fn the_candidate_with_the_longest_log_is_promoted() {
 #[test]
 fn without_s3_a_replica_that_lacks_commits_is_promoted() {
     use outrigger_replica::rules::Rule;
+
     let rules = Rules::without(Rule::S3Member);
     let mut register = register();
     let alone = changed(|new| new.replicas[1].in_sync = false);
     register.compare_and_swap(ConfigVersion(5), &alone, BY_A, rules).unwrap();
+
     let promotion = register.promotion(B, 9).unwrap();
     register.compare_and_swap(ConfigVersion(6), &promotion, Initiator::Coordinator, rules).unwrap();
     assert_eq!(register.config().unwrap().primary, B);
@@ -386,12 +409,15 @@ fn only_an_operator_readmits_an_excluded_replica() {
         let refused = register.decide(ConfigVersion(6), &back, proposer, Rules::all());
         assert_eq!(refused, Err(Conflict::ExclusionChanged));
     }
+
     let coordinator =
         register.decide(ConfigVersion(6), &back, Initiator::Coordinator, Rules::all());
     assert_eq!(coordinator, Err(Conflict::ExclusionChanged));
+
     let grown = next(&current, |new| new.replicas[1].in_sync = true);
     let joined = register.decide(ConfigVersion(6), &grown, BY_A, Rules::all());
     assert_eq!(joined, Err(Conflict::ExcludedInSync { instance: B }));
+
     register.compare_and_swap(ConfigVersion(6), &back, Initiator::Operator, Rules::all()).unwrap();
     let grown = next(&back, |new| new.replicas[1].in_sync = true);
     register.compare_and_swap(ConfigVersion(7), &grown, BY_A, Rules::all()).unwrap();
@@ -403,6 +429,7 @@ fn an_unchanged_configuration_excludes_no_replica() {
     let mut register = with_excluded_mirror();
     let back = next(register.config().unwrap(), |new| new.replicas[1].excluded = false);
     register.compare_and_swap(ConfigVersion(6), &back, Initiator::Operator, Rules::all()).unwrap();
+
     let same = next(&back, |_| {});
     register.compare_and_swap(ConfigVersion(7), &same, BY_A, Rules::all()).unwrap();
     assert!(
@@ -417,9 +444,11 @@ fn an_operator_may_exclude_a_replica_that_is_not_in_sync() {
     let mut register = with_excluded_mirror();
     let back = next(register.config().unwrap(), |new| new.replicas[1].excluded = false);
     register.compare_and_swap(ConfigVersion(6), &back, Initiator::Operator, Rules::all()).unwrap();
+
     let out = next(&back, |new| new.replicas[1].excluded = true);
     register.compare_and_swap(ConfigVersion(7), &out, Initiator::Operator, Rules::all()).unwrap();
     assert!(register.config().unwrap().is_excluded(B));
+
     let proposal = next(&out, |new| new.replicas[1].excluded = false);
     assert!(!register.is_recorded(&ShardConfig { version: out.version, ..proposal }));
 }
@@ -432,13 +461,16 @@ fn an_operator_may_remove_a_replica_that_is_not_in_sync() {
     let moved = next(&current, |new| new.replicas[1] = replica(C, false, 0));
     let by_primary = register.decide(ConfigVersion(6), &moved, BY_A, Rules::all());
     assert_eq!(by_primary, Err(Conflict::ReplicasChanged));
+
     let at_the_front = next(&current, |new| new.replicas.insert(0, replica(C, false, 0)));
     let wrong = register.decide(ConfigVersion(6), &at_the_front, Initiator::Operator, Rules::all());
     assert_eq!(wrong, Err(Conflict::ReplicasChanged));
+
     let primary = next(&current, |new| new.replicas.truncate(0));
     assert!(
         register.decide(ConfigVersion(6), &primary, Initiator::Operator, Rules::all()).is_err()
     );
+
     register.compare_and_swap(ConfigVersion(6), &moved, Initiator::Operator, Rules::all()).unwrap();
     let config = register.config().unwrap();
     assert_eq!(config.replicas.iter().map(|replica| replica.instance).collect::<Vec<_>>(), [A, C]);
@@ -459,6 +491,7 @@ fn an_accepted_loss_makes_one_replica_primary_and_excludes_the_rest() {
     let mut register = with_diverged_mirror();
     let new = register.accept_loss(B, 9, Lsn(120)).unwrap();
     register.compare_and_swap(ConfigVersion(6), &new, Initiator::Operator, Rules::all()).unwrap();
+
     let config = register.config().unwrap();
     assert_eq!((config.primary, config.epoch), (B, Epoch { number: 2, nonce: 9 }));
     assert_eq!(config.in_sync_set().collect::<Vec<_>>(), [B]);
@@ -467,11 +500,14 @@ fn an_accepted_loss_makes_one_replica_primary_and_excludes_the_rest() {
         config.accepted_loss,
         Some(AcceptedDataLoss { instance: B, epoch: 2, end: Lsn(120) })
     );
+
     let floor = DurableMark { epoch: 2, lsn: Lsn(120) };
     assert_eq!(config.replica(B).unwrap().durable, floor, "the floor drops to the end of its log");
     assert_eq!(register.durable_floor(B), floor);
+
     let late = register.report(&report(B, 1, 300));
     assert_eq!(late, Err(ReportError::Stale { reported: 1, floor_epoch: 2 }));
+
     // The same request again succeeds without a change. A different one finds a newer version.
     register.compare_and_swap(ConfigVersion(6), &new, Initiator::Operator, Rules::all()).unwrap();
     assert_eq!(register.config().unwrap().version, ConfigVersion(7));
@@ -491,14 +527,17 @@ fn an_accepted_loss_stays_recorded_until_the_next_one() {
     let mut register = with_diverged_mirror();
     let new = register.accept_loss(B, 9, Lsn(120)).unwrap();
     register.compare_and_swap(ConfigVersion(6), &new, Initiator::Operator, Rules::all()).unwrap();
+
     let restarted = next(register.config().unwrap(), |new| new.epoch = epoch(3));
     register.compare_and_swap(ConfigVersion(7), &restarted, BY_B, Rules::all()).unwrap();
     assert_eq!(register.config().unwrap().accepted_loss, new.accepted_loss);
+
     for proposer in [BY_B, Initiator::Coordinator, Initiator::Operator] {
         let without = next(register.config().unwrap(), |new| new.accepted_loss = None);
         let refused = register.decide(ConfigVersion(8), &without, proposer, Rules::all());
         assert_eq!(refused, Err(Conflict::LossChanged), "{proposer:?}");
     }
+
     let again = register.accept_loss(A, 10, Lsn(400)).unwrap();
     register.compare_and_swap(ConfigVersion(8), &again, Initiator::Operator, Rules::all()).unwrap();
     assert_eq!(register.config().unwrap().accepted_loss.unwrap().instance, A);
@@ -514,6 +553,7 @@ fn an_invalid_loss_is_refused_with_its_reason() {
         change(&mut new);
         new
     };
+
     let by = |new: &ShardConfig, proposer| {
         register.decide(ConfigVersion(6), new, proposer, Rules::all())
     };
@@ -521,6 +561,7 @@ fn an_invalid_loss_is_refused_with_its_reason() {
         assert!(by(&loss, proposer).is_err(), "{proposer:?}");
     }
     assert_eq!(by(&loss, Initiator::Coordinator), Err(Conflict::ExclusionChanged));
+
     let refused: Vec<(ShardConfig, Conflict)> = vec![
         (
             but(|new| new.epoch.number = 1),

@@ -59,6 +59,7 @@ fn repair_range(
         let response = TransferResponse::decode(&body(&read_blocks(from, missing)));
         job.handle_response(disk, response.unwrap())?;
     }
+
     job.install(disk)?;
     Ok(job.received_bytes())
 }
@@ -74,7 +75,8 @@ fn repair_all(disk: &mut dyn Disk, from: &mut Primary) -> Result<u64, RepairErro
 }
 
 fn write(disk: &mut MemoryDisk, at: u64, bytes: &[u8]) {
-    let (file, at) = (FileId::Segment(at / SEGMENT), at % SEGMENT);
+    let file = FileId::Segment(at / SEGMENT);
+    let at = at % SEGMENT;
     let parts = vec![Bytes::copy_from_slice(bytes)];
     disk.blocking().run(DiskOp::Write { file, at, parts, dsync: true }).unwrap();
 }
@@ -91,7 +93,8 @@ type Corruption = Box<dyn Fn(&mut MemoryDisk)>;
 fn corruptions(primary: &Primary) -> Vec<(&'static str, Corruption)> {
     let blocks: Vec<Lsn> = primary.blocks.iter().map(Block::lsn).collect();
     let large = primary.blocks.iter().find(|block| block.stored().len() > 200_000).unwrap();
-    let (middle, large) = (blocks[blocks.len() / 2], Lsn(large.lsn().0 + 150_000));
+    let middle = blocks[blocks.len() / 2];
+    let large = Lsn(large.lsn().0 + 150_000);
     let head = Lsn(2 * SEGMENT);
     let last = blocks[blocks.len() - 2];
     vec![
@@ -140,6 +143,7 @@ fn any_corruption_is_repaired_even_if_the_repair_is_killed() {
         for left in (0..40).chain((40..2000).step_by(61)) {
             let mut disk = KilledDisk { disk: replica_of(&mut corrupt), left, refused: Vec::new() };
             let result = repair_all(&mut disk, &mut primary);
+
             // The next process starts again, and overwrites the incomplete segment.
             let mut disk = disk.disk;
             repair_all(&mut disk, &mut primary)
@@ -161,17 +165,21 @@ fn blocks_that_the_other_replica_cannot_prove_are_not_installed() {
     let at = primary.blocks[primary.blocks.len() / 2].lsn();
     let mut corrupt = replica_of(&mut primary.disk);
     flip(&mut corrupt, Lsn(at.0 + 30));
+
     let before = replica_of(&mut corrupt);
     let unharmed = |corrupt: &mut MemoryDisk| {
         RepairJob::discard(corrupt).unwrap();
         assert!(logs_equal(corrupt, &mut before.clone()));
     };
+
     // Another log with the same id, and other rows.
     let mut other = Primary::new(1);
     (0..900).for_each(|row| other.put(&format!("other-{row}"), &[1; 5_000]));
+
     let found = repair_all(&mut corrupt, &mut other).unwrap_err();
     assert!(!matches!(found, RepairError::Disk(_)), "{found}");
     unharmed(&mut corrupt);
+
     // The same block is corrupt on the other replica, in its payload.
     flip(&mut primary.disk, Lsn(at.0 + 96));
     let found = repair_all(&mut corrupt, &mut primary).unwrap_err();
@@ -185,6 +193,7 @@ fn the_last_block_is_repaired_only_after_a_clean_close() {
     let last = primary.blocks.last().unwrap().lsn();
     let mut corrupt = replica_of(&mut primary.disk);
     flip(&mut corrupt, Lsn(last.0 + 20));
+
     // It looks like an incomplete write.
     assert_eq!(find_corrupt_ranges(&mut corrupt, SEGMENT).unwrap(), []);
     let mark =
@@ -193,6 +202,7 @@ fn the_last_block_is_repaired_only_after_a_clean_close() {
         let bytes = Bytes::copy_from_slice(&mark.encode());
         disk.blocking().replace(FileId::NEW_CLEAN_MARK, FileId::CleanMark, bytes).unwrap();
     }
+
     assert!(repair_all(&mut corrupt, &mut primary).unwrap() > 0);
     assert!(logs_equal(&mut corrupt, &mut primary.disk));
 }

@@ -60,10 +60,12 @@ impl Voters {
                     proposer.receive(reply, &mut actions);
                 }
             }
+
             if actions.is_empty() {
                 proposer.stop_waiting(&mut actions);
             }
         }
+
         proposer.recorded().cloned()
     }
 
@@ -101,6 +103,7 @@ fn a_voter_that_has_missed_an_epoch_counts_beside_one_that_has_it() {
     voters.0[2].1 = 2;
     let mut b = candidate(B);
     assert_eq!(voters.run(&mut b, &[0, 2], |b, out| b.start(epoch(3), out)), None);
+
     // Voter 0 receives the value after its reply, and is asked again.
     voters.0[0].0 = snapshot(0).caught_up(std::slice::from_ref(&voters.0[1].0), Rules::all());
     let started = voters.run(&mut b, &[0, 2], |b, out| b.resend(out)).unwrap();
@@ -120,13 +123,16 @@ fn catching_up_regains_promises_and_breaks_none() {
     let rules = Rules::all();
     let promise = |voter: Acceptor| {
         let request = PaxosRequest::Prepare { epoch: epoch(9) };
-        let (cluster, id) = (voter.cluster(), voter.id());
+        let cluster = voter.cluster();
+        let id = voter.id();
         voter.step(&VoterRequest { cluster, voter: id, from: A, op: 1, request }, rules).0.unwrap()
     };
+
     let others = [promise(snapshot(0)), Voters::restored().0[1].0.clone()];
     let regained = snapshot(2).caught_up(&others, rules);
     assert_eq!((regained.promised(), regained.accepted()), (epoch(9), others[1].accepted()));
     assert_eq!(promise(snapshot(2)).caught_up(&others, rules), promise(snapshot(2)));
+
     let stranger = promise(Acceptor::create(ClusterId(99), VoterId(0), first_value()).unwrap());
     assert_eq!(snapshot(2).caught_up(&[stranger], rules), snapshot(2));
 }

@@ -59,6 +59,7 @@ impl TestQuorum {
             watch_millis: self.watch_millis,
             ..QuorumOptions::default()
         };
+
         let seed = self.seeds << 70;
         let quorum_client =
             QuorumClient::new(CLUSTER, me, &list, options, Rules::all(), seed, self.now);
@@ -130,6 +131,7 @@ impl TestQuorum {
         if told.primary != candidate.me {
             return Some(told);
         }
+
         let epoch = Epoch { number: told.epoch.number + 1, nonce };
         let new = next(&told, |new| new.epoch = epoch);
         self.swap(candidate, &told, &new);
@@ -138,7 +140,9 @@ impl TestQuorum {
     }
 
     fn swap(&self, candidate: &mut Candidate, seen: &ShardConfig, new: &ShardConfig) {
-        let (seen, new, by) = (seen.version, new.clone(), Initiator::Instance(candidate.me));
+        let seen = seen.version;
+        let new = new.clone();
+        let by = Initiator::Instance(candidate.me);
         self.step(candidate, Input::Swap { seen, new, by });
     }
 }
@@ -201,6 +205,7 @@ fn a_start_takes_a_new_epoch_and_version_with_the_requested_nonce() {
     let config = quorum.start(&mut a, 42, &[0, 1]).unwrap();
     assert_eq!((config.epoch, config.version), (Epoch { number: 2, nonce: 42 }, ConfigVersion(6)));
     assert!(a.is_coordinator());
+
     quorum.advance(&mut a, 200);
     quorum.deliver(&mut a, &ALL);
     assert_eq!(&quorum.voters[2].accepted().config, &config, "a voter that returns catches up");
@@ -211,6 +216,7 @@ fn a_minority_cannot_start_a_coordinator_and_the_missing_voters_are_reported() {
     let mut quorum = TestQuorum::new(3);
     let mut a = quorum.candidate(A);
     assert_eq!(quorum.start(&mut a, 42, &[1]), None);
+
     quorum.advance(&mut a, 3000);
     let missing = vec![VoterId(0), VoterId(2)];
     let event = Event::NoMajority { answered: 1, voters: 3, missing };
@@ -225,6 +231,7 @@ fn changes_are_serialized_and_a_retry_repeats_the_same_proposal() {
     let config = quorum.start(&mut a, 42, &ALL).unwrap();
     let alone = without(&config, B);
     quorum.swap(&mut a, &config, &alone);
+
     let first = a.requests.clone();
     quorum.deliver_once(&mut a, &[0]);
     let other = next(&config, |_| {});
@@ -233,6 +240,7 @@ fn changes_are_serialized_and_a_retry_repeats_the_same_proposal() {
         a.requests.is_empty(),
         "the next change waits until a majority has accepted the last one"
     );
+
     quorum.advance(&mut a, 200);
     assert_eq!(
         a.requests,
@@ -240,6 +248,7 @@ fn changes_are_serialized_and_a_retry_repeats_the_same_proposal() {
         "the same id, numbers and value go to the voters that have \
                                     not replied"
     );
+
     quorum.deliver(&mut a, &[1]);
     assert_eq!(a.recorded(), Some(alone.clone()));
     quorum.swap(&mut a, &config, &other);
@@ -252,12 +261,14 @@ fn duplicate_late_and_foreign_replies_are_ignored() {
     let mut a = quorum.candidate(A);
     let config = quorum.start(&mut a, 42, &ALL).unwrap();
     quorum.swap(&mut a, &config, &without(&config, B));
+
     let ask = a.requests[0].clone();
     let say = quorum.vote(&ask);
     let told = a.out.len();
     for _ in 0..5 {
         quorum.step(&mut a, Input::Reply(say.clone()));
     }
+
     let stranger = VoterReply { voter: VoterId(9), ..say.clone() };
     let other_op = VoterReply { voter: VoterId(1), op: say.op - 1, ..say.clone() };
     let cluster = outrigger_wal::ClusterId(1);
@@ -266,6 +277,7 @@ fn duplicate_late_and_foreign_replies_are_ignored() {
         quorum.step(&mut a, Input::Reply(say));
     }
     assert_eq!(a.out.len(), told, "duplicate replies of one voter are no majority");
+
     quorum.deliver(&mut a, &[1]);
     assert!(!a.recorded().unwrap().is_in_sync(B));
 }
@@ -273,13 +285,16 @@ fn duplicate_late_and_foreign_replies_are_ignored() {
 #[test]
 fn an_in_sync_standby_is_activated_and_the_old_coordinator_learns_it_from_the_voters() {
     let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
+    let mut a = quorum.candidate(A);
+    let mut b = quorum.candidate(B);
     quorum.start(&mut a, 42, &ALL);
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &[1, 2]);
+
     let (config, _) = b.activated().unwrap();
     assert_eq!((config.primary, config.epoch.number, config.version), (B, 3, ConfigVersion(7)));
     assert!(config.is_in_sync(A), "the in-sync set does not change with the epoch");
+
     // The old coordinator learns of it at its next check, and takes no new epoch.
     quorum.advance(&mut a, 1000);
     quorum.deliver(&mut a, &ALL);
@@ -287,6 +302,7 @@ fn an_in_sync_standby_is_activated_and_the_old_coordinator_learns_it_from_the_vo
     quorum.deliver(&mut a, &ALL);
     assert_eq!((a.deposed_by(), a.is_coordinator()), (Some(B), false));
     assert_eq!(a.recorded(), Some(config.clone()));
+
     // Its next process learns of it, too.
     let mut again = quorum.candidate(A);
     assert_eq!(quorum.start(&mut again, 43, &ALL), Some(config));
@@ -296,10 +312,12 @@ fn an_in_sync_standby_is_activated_and_the_old_coordinator_learns_it_from_the_vo
 #[test]
 fn a_refused_activation_changes_nothing() {
     let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
+    let mut a = quorum.candidate(A);
+    let mut b = quorum.candidate(B);
     let config = quorum.start(&mut a, 42, &ALL).unwrap();
     quorum.swap(&mut a, &config, &without(&config, B));
     quorum.deliver(&mut a, &ALL);
+
     let before = quorum.voters.clone();
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &ALL);
@@ -318,6 +336,7 @@ fn an_instance_without_a_catalog_replica_is_refused_with_advice() {
         assert!(c.denied().unwrap().contains("init-standby"));
         c.out.clear();
     }
+
     quorum.step(&mut c, Input::Read);
     quorum.deliver(&mut c, &ALL);
     assert!(c.out.iter().any(|out| matches!(out, Action::Event(Event::NotAReplica { .. }))));
@@ -326,8 +345,10 @@ fn an_instance_without_a_catalog_replica_is_refused_with_advice() {
 #[test]
 fn a_preempted_coordinator_takes_a_new_epoch_while_it_is_still_primary() {
     let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
+    let mut a = quorum.candidate(A);
+    let mut b = quorum.candidate(B);
     let config = quorum.start(&mut a, 42, &ALL).unwrap();
+
     // An activation that stops after its promises.
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver_once(&mut b, &ALL);
@@ -335,6 +356,7 @@ fn a_preempted_coordinator_takes_a_new_epoch_while_it_is_still_primary() {
     quorum.swap(&mut a, &config, &without(&config, B));
     quorum.deliver(&mut a, &ALL);
     assert!(!a.is_coordinator(), "rejected by the voters that promised");
+
     quorum.advance(&mut a, 200);
     quorum.deliver(&mut a, &ALL);
     let config = a.recorded().unwrap();
@@ -345,9 +367,11 @@ fn a_preempted_coordinator_takes_a_new_epoch_while_it_is_still_primary() {
 #[test]
 fn two_competing_candidates_end_with_one_coordinator() {
     let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
+    let mut a = quorum.candidate(A);
+    let mut b = quorum.candidate(B);
     quorum.start(&mut a, 42, &ALL);
     quorum.step(&mut b, ACTIVATE);
+
     let config = a.recorded().unwrap();
     for turn in 0..40 {
         quorum.swap(&mut a, &config, &without(&config, B));
@@ -360,6 +384,7 @@ fn two_competing_candidates_end_with_one_coordinator() {
                 || a.client.recorded().unwrap().epoch != b.client.recorded().unwrap().epoch
         );
     }
+
     for _ in 0..5 {
         quorum.deliver(&mut a, &ALL);
         quorum.deliver(&mut b, &ALL);
@@ -375,23 +400,28 @@ fn a_value_held_by_a_minority_is_accepted_again_before_its_coordinator_acts() {
     // reads {A} and commits alone. B is activated by the other two, reads {A,B}, and lacks the
     // commit.
     let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
+    let mut a = quorum.candidate(A);
+    let mut b = quorum.candidate(B);
     let config = quorum.start(&mut a, 42, &ALL).unwrap();
     quorum.swap(&mut a, &config, &without(&config, B));
     quorum.deliver_once(&mut a, &[0]);
+
     let mut a = quorum.candidate(A);
     quorum.step(&mut a, Input::Read);
     for _ in 0..2 {
         // A reads and gets its promises; its accept requests are lost.
         quorum.deliver_once(&mut a, &ALL);
     }
+
     quorum.advance(&mut a, 0);
     assert!(!a.is_coordinator(), "not before a majority has accepted it again");
     let told = a.recorded();
     assert!(told.is_none_or(|told| told.is_in_sync(B)), "no replica commits alone");
+
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &[1, 2]);
     assert!(b.is_coordinator() && b.recorded().unwrap().is_in_sync(A));
+
     quorum.deliver(&mut a, &ALL);
     assert!(!a.is_coordinator(), "its epoch has ended");
 }
@@ -401,14 +431,18 @@ fn a_start_is_checked_like_an_activation() {
     // Counterexample 2: B is activated and shrinks the set to {B}. A, which had read before, starts
     // with a majority.
     let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
+    let mut a = quorum.candidate(A);
+    let mut b = quorum.candidate(B);
+
     quorum.step(&mut a, Input::Read);
     quorum.deliver(&mut a, &ALL);
     let told = a.recorded().unwrap();
     quorum.swap(&mut a, &told, &next(&told, |new| new.epoch = epoch(2)));
+
     let late = std::mem::take(&mut a.requests);
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &[1, 2]);
+
     let config = b.recorded().unwrap();
     quorum.swap(&mut b, &config, &without(&config, A));
     quorum.deliver(&mut b, &[1, 2]);
@@ -427,14 +461,17 @@ fn a_version_is_never_used_for_two_values() {
     let config = quorum.start(&mut a, 42, &ALL).unwrap();
     quorum.swap(&mut a, &config, &without(&config, B));
     quorum.deliver(&mut a, &ALL);
+
     let alone = a.recorded().unwrap();
     let grown = next(&alone, |new| new.replicas[1].in_sync = true);
     quorum.swap(&mut a, &alone, &grown);
     quorum.deliver_once(&mut a, &[0]);
+
     // A abandons the grow with the same version: not before the first proposal is decided.
     let given_up = next(&alone, |_| {});
     quorum.swap(&mut a, &alone, &given_up);
     assert!(a.requests.is_empty());
+
     // A voter that gets both keeps the first.
     let accept = |config: &ShardConfig, voter_id| VoterRequest {
         cluster: CLUSTER,
@@ -445,9 +482,11 @@ fn a_version_is_never_used_for_two_values() {
             value: RegisterValue { config: config.clone(), voters: list(3) },
         },
     };
+
     let before = quorum.voters[0].clone();
     quorum.vote(&accept(&given_up, 0));
     assert_eq!(quorum.voters[0], before);
+
     quorum.advance(&mut a, 200);
     quorum.deliver(&mut a, &[1]);
     let recorded = a.recorded().unwrap();
@@ -463,15 +502,18 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
     quorum.advance(&mut b, 3000);
     assert!(b.denied().unwrap().contains("1 of 3 voters answered, not 0, 1"));
     assert_eq!(quorum.voters[2].promised(), epoch(1), "no voter promised anything");
+
     b.requests.clear();
     quorum.step(&mut b, FORCE);
     quorum.deliver_once(&mut b, &[2]);
+
     for _ in 0..3 {
         for voter_id in [0, 1] {
             quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
         }
         quorum.deliver_once(&mut b, &[2]);
     }
+
     let (config, text) = b.activated().unwrap();
     assert!(text.contains("1 of 3 voters promised") && text.contains("not proved"));
     assert_eq!(
@@ -484,10 +526,12 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
         "above everything that the \
         missing voters may hold"
     );
+
     // The other voters return and accept the value. A majority is required again from now on.
     quorum.advance(&mut b, 200);
     quorum.deliver(&mut b, &ALL);
     assert!(b.out.contains(&Action::Event(Event::MajorityRestored)));
+
     // A majority for the value does not restore what the catalog may lack. The value keeps the loss
     // for later coordinators, through changes, a start and an activation without force.
     let forced = config.accepted_loss;
@@ -497,9 +541,11 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
         started.epoch.number > config.epoch.number && started.accepted_loss == forced,
         "{started:?}"
     );
+
     let mut a = quorum.candidate(A);
     quorum.step(&mut a, ACTIVATE);
     quorum.deliver(&mut a, &ALL);
+
     let (activated, _) = a.activated().unwrap();
     assert!(activated.primary == A && activated.accepted_loss == forced, "{activated:?}");
     quorum.swap(&mut a, &activated, &without(&activated, B));
@@ -521,26 +567,32 @@ fn a_forced_activation_with_every_voter_records_no_loss() {
 #[test]
 fn a_deposed_forced_coordinator_does_not_force_itself_back() {
     let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
+    let mut a = quorum.candidate(A);
+    let mut b = quorum.candidate(B);
     quorum.step(&mut b, FORCE);
+
     for _ in 0..4 {
         for voter_id in [0, 1] {
             quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
         }
         quorum.deliver_once(&mut b, &[2]);
     }
+
     assert!(b.is_coordinator());
+
     // All voters are back, and A is activated without force.
     quorum.step(&mut a, ACTIVATE);
     quorum.deliver(&mut a, &ALL);
     quorum.advance(&mut a, 200);
     quorum.deliver(&mut a, &ALL);
     assert!(a.is_coordinator());
+
     b.requests.clear();
     for _ in 0..4 {
         quorum.advance(&mut b, 1000);
         quorum.deliver(&mut b, &ALL);
     }
+
     assert!(!b.is_coordinator() && a.is_coordinator());
     assert_eq!(b.deposed_by(), Some(A));
 }
@@ -550,9 +602,11 @@ fn force_needs_at_least_one_voter() {
     let mut quorum = TestQuorum::new(3);
     let mut b = quorum.candidate(B);
     quorum.step(&mut b, FORCE);
+
     for voter_id in ALL {
         quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
     }
+
     quorum.advance(&mut b, 3000);
     assert!(b.denied().unwrap().contains("without any voter"));
     assert!(!b.is_coordinator());
@@ -565,11 +619,13 @@ fn with_two_voters_activation_needs_force_and_later_changes_succeed() {
     quorum.step(&mut b, ACTIVATE);
     assert!(b.denied().unwrap().contains("--force"));
     assert!(b.requests.is_empty());
+
     quorum.step(&mut b, FORCE);
     for _ in 0..4 {
         quorum.step(&mut b, Input::Unreachable(VoterId(0)));
         quorum.deliver_once(&mut b, &[1]);
     }
+
     let (config, _) = b.activated().unwrap();
     quorum.swap(&mut b, &config, &without(&config, A));
     quorum.deliver(&mut b, &[1]);
@@ -603,22 +659,26 @@ fn a_voter_is_replaced_by_majorities_of_the_old_and_the_new_list() {
     let mut quorum = TestQuorum::new(3);
     let mut a = quorum.candidate(A);
     quorum.start(&mut a, 42, &ALL).unwrap();
+
     let new = quorum.join();
     quorum.step(&mut a, replace(0, new));
     let again = a.requests.clone();
     quorum.deliver(&mut a, &[2, 3]);
     assert_eq!(voter_ids(&a), ALL, "only one of the old voters has agreed");
+
     quorum.step(&mut a, replace(1, VoterId(4)));
     assert!(a.requests.is_empty(), "one change at a time");
     a.requests = again;
     quorum.deliver(&mut a, &[1, 2, 3]);
     assert_eq!(voter_ids(&a), [1, 2, 3]);
     assert!(a.client.recorded_voters().is_some_and(|list| !list.is_changing()));
+
     // The replaced voter counts no more.
     let recorded = a.recorded().unwrap();
     quorum.swap(&mut a, &recorded, &without(&recorded, B));
     quorum.deliver(&mut a, &[0, 1]);
     assert_eq!(a.recorded().unwrap(), recorded);
+
     quorum.advance(&mut a, 200);
     quorum.deliver(&mut a, &[3]);
     assert!(!a.recorded().unwrap().is_in_sync(B));
@@ -641,13 +701,16 @@ fn a_serving_coordinator_without_a_majority_can_be_forced() {
     let mut a = quorum.candidate(A);
     quorum.start(&mut a, 42, &ALL).unwrap();
     quorum.step(&mut a, FORCE);
+
     for _ in 0..4 {
         for voter in [1, 2] {
             quorum.step(&mut a, Input::Unreachable(VoterId(voter)));
         }
         quorum.deliver_once(&mut a, &[0]);
     }
+
     let recorded = a.activated().unwrap().0;
+
     // The lost voters are replaced, although no majority of the old ones is left.
     let mut new = quorum.join();
     for lost in [1, 2] {
@@ -656,6 +719,7 @@ fn a_serving_coordinator_without_a_majority_can_be_forced() {
         assert!(voter_ids(&a).contains(&new.0) && !voter_ids(&a).contains(&lost), "{lost}");
         new = quorum.join();
     }
+
     let last = a.recorded().unwrap();
     quorum.swap(&mut a, &last, &without(&last, B));
     quorum.deliver(&mut a, &[0, 3]);
@@ -667,13 +731,16 @@ fn a_candidate_with_an_old_list_finds_the_new_voters() {
     let mut quorum = TestQuorum::new(3);
     let mut a = quorum.candidate(A);
     quorum.start(&mut a, 42, &ALL).unwrap();
+
     let new = quorum.join();
     quorum.step(&mut a, replace(0, new));
     quorum.deliver(&mut a, &[1, 2, 3]);
+
     let mut b = quorum.candidate(B);
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &[0, 1]);
     assert!(b.activated().is_none(), "one of the current voters is no majority");
+
     quorum.advance(&mut b, 200);
     quorum.deliver(&mut b, &[1, 3]);
     assert_eq!(b.activated().unwrap().0.primary, B);
@@ -685,13 +752,16 @@ fn a_change_of_the_voters_that_a_primary_left_pending_is_finished_by_the_next() 
     let mut quorum = TestQuorum::new(3);
     let mut a = quorum.candidate(A);
     quorum.start(&mut a, 42, &ALL).unwrap();
+
     let new = quorum.join();
     quorum.step(&mut a, replace(0, new));
     quorum.deliver_once(&mut a, &[1]);
+
     let mut b = quorum.candidate(B);
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &[0, 1]);
     assert!(b.activated().is_none(), "the new list needs a majority, too");
+
     quorum.advance(&mut b, 200);
     quorum.deliver(&mut b, &[0, 1, 3]);
     assert_eq!(voter_ids(&b), [1, 2, 3]);
@@ -702,7 +772,8 @@ fn a_change_of_the_voters_that_a_primary_left_pending_is_finished_by_the_next() 
 /// Starts A as the primary, and returns the voters, A, and B, which is in sync.
 fn primary_and_mirror() -> (TestQuorum, Candidate, Candidate) {
     let mut quorum = TestQuorum::new(3);
-    let (mut primary, mut mirror) = (quorum.candidate(A), quorum.candidate(B));
+    let mut primary = quorum.candidate(A);
+    let mut mirror = quorum.candidate(B);
     assert_eq!(quorum.start(&mut primary, 7, &[0, 1, 2]).unwrap().primary, A);
     quorum.start(&mut mirror, 8, &[0, 1, 2]);
     (quorum, primary, mirror)
@@ -714,10 +785,12 @@ fn a_mirror_takes_over_when_a_majority_does_not_hear_the_primary() {
     quorum.silence_millis = [0, TAKEOVER_MILLIS, TAKEOVER_MILLIS];
     quorum.step(&mut mirror, Input::PrimarySilence(Some(TAKEOVER_MILLIS - 1)));
     assert!(mirror.requests.is_empty(), "the mirror has heard its primary");
+
     quorum.step(&mut mirror, Input::PrimarySilence(Some(TAKEOVER_MILLIS)));
     quorum.deliver(&mut mirror, &[1, 2]);
     let recorded = mirror.recorded().unwrap();
     assert_eq!((recorded.primary, recorded.epoch.number), (B, 3));
+
     // The old primary can record nothing any more.
     let old = primary.recorded().unwrap();
     quorum.swap(&mut primary, &old, &next(&old, |new| new.replicas[1].in_sync = false));
@@ -745,6 +818,7 @@ fn a_mirror_that_alone_does_not_hear_the_primary_leaves_it_alone() {
         quorum.deliver(&mut mirror, &[0, 1, 2]);
         quorum.advance(&mut mirror, 100);
     }
+
     assert_eq!(mirror.recorded().unwrap().primary, A);
     assert!(quorum.voters.iter().all(|voter| voter.promised().number == 2), "no vote was taken");
 }
@@ -775,6 +849,7 @@ fn a_frequent_watch_does_not_put_off_the_repetition_of_a_lost_request() {
     let alone = next(&old, |new| new.replicas[1].in_sync = false);
     quorum.swap(&mut primary, &old, &alone);
     primary.requests.clear();
+
     // The watch is more frequent than the repetition.
     for _ in 0..20 {
         quorum.advance(&mut primary, 100);

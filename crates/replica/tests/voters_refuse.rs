@@ -79,16 +79,19 @@ fn lower_epochs_and_foreign_nonces_are_rejected() {
     assert!(promise(&mut voter, epoch(4)).0);
     let foreign = Epoch { number: 4, nonce: 1 };
     let rows = [(epoch(3), RejectReason::LowerEpoch), (foreign, RejectReason::ForeignNonce)];
+
     for (epoch_asked, refusal) in rows {
         let (changed, reply) = promise(&mut voter, epoch_asked);
         assert_eq!((changed, reject_reason(&reply)), (false, Some(refusal)));
         let late = next(&pair(), |new| new.epoch = epoch_asked);
         let (changed, reply) = accept(&mut voter, &late);
         assert_eq!((changed, reject_reason(&reply)), (false, Some(refusal)));
+
         let current =
             PaxosReply::Rejected { reason: refusal, promised: epoch(4), newest: value(pair()) };
         assert_eq!(reply, current, "a rejection names the current epoch and value");
     }
+
     let (_, reply) = accept(&mut voter, &next(&pair(), |_| {}));
     assert_eq!(
         reject_reason(&reply),
@@ -114,10 +117,12 @@ fn epoch_and_version_identify_one_value_forever() {
     let six = next(&pair(), |new| new.replicas[1].in_sync = false);
     let seven = next(&six, |_| {});
     assert!(accept(&mut voter, &six).0);
+
     let other = next(&pair(), |_| {});
     let (changed, reply) = accept(&mut voter, &other);
     assert_eq!((changed, reject_reason(&reply)), (false, Some(RejectReason::ConflictingValue)));
     assert!(accept(&mut voter, &seven).0);
+
     let (changed, reply) = accept(&mut voter, &six);
     assert_eq!(
         (changed, reject_reason(&reply)),
@@ -136,10 +141,12 @@ fn a_misdirected_request_changes_nothing() {
         matches!(replaced.reply, PaxosReply::Misdirected { newest: got, .. } if got == newest),
         "a candidate with an old list learns the new one"
     );
+
     let strangers = [
         (VoterRequest { cluster: ClusterId(0xBAD), ..promise() }, "belongs to cluster"),
         (VoterRequest { voter: VoterId(2), ..promise() }, "this is voter 1"),
     ];
+
     for (ask, text) in strangers {
         let (next, response) = voter.step(&ask, Rules::all());
         assert_eq!(next, None);
@@ -163,9 +170,11 @@ fn promises_survive_a_restart() {
     let mut file = VoterFile::create(boxed(), voter(), Rules::all()).unwrap();
     let response = file.handle(&request(PaxosRequest::Prepare { epoch: epoch(4) })).unwrap();
     assert_eq!(response.reply, PaxosReply::Promised { epoch: epoch(4), newest: value(pair()) });
+
     let again = VoterFile::open(boxed(), Rules::all()).unwrap();
     assert_eq!(again.acceptor(), file.acceptor());
     assert_eq!(again.acceptor().promised(), epoch(4));
+
     let twice = VoterFile::create(boxed(), voter(), Rules::all());
     assert!(matches!(twice, Err(Error::Exists { .. })));
 }
@@ -176,9 +185,11 @@ fn a_voter_that_lost_its_file_does_not_vote() {
     assert!(matches!(lost, Err(Error::VoterLost { .. })));
     let slots = MemorySlots::default();
     drop(VoterFile::create(Box::new(slots.clone()), voter(), Rules::all()).unwrap());
+
     for slot in [0, 1] {
         slots.set(slot, Some(bytes::Bytes::from_static(b"rot")));
     }
+
     let rotten = VoterFile::open(Box::new(slots), Rules::all());
     assert!(matches!(rotten, Err(Error::Corrupt { .. })));
 }
@@ -189,6 +200,7 @@ fn a_voter_stops_answering_after_a_failed_save() {
     let mut file = VoterFile::create(Box::new(slots.clone()), voter(), Rules::all()).unwrap();
     slots.fail_after(Some(1));
     assert!(file.handle(&request(PaxosRequest::Prepare { epoch: epoch(4) })).is_err());
+
     slots.fail_after(None);
     assert!(file.handle(&request(PaxosRequest::Read)).is_err(), "its last promise is unknown");
     let again = VoterFile::open(Box::new(slots), Rules::all()).unwrap();
@@ -208,6 +220,7 @@ fn sample_replies() -> Vec<VoterReply> {
         PaxosReply::Misdirected { text: "no".to_owned(), newest: None },
         PaxosReply::Misdirected { text: String::new(), newest: Some(value(pair())) },
     ];
+
     let response = |reply| VoterReply {
         cluster: CLUSTER,
         voter: VoterId(2),
@@ -228,12 +241,14 @@ fn messages_round_trip_and_trailing_bytes_are_refused() {
         PaxosRequest::Prepare { epoch: epoch(3) },
         PaxosRequest::Accept { value: value(next(&pair(), |new| new.primary = B)) },
     ];
+
     for question in questions {
         let bytes = request(question.clone()).encode().unwrap();
         assert_eq!(VoterRequest::decode(&bytes), Ok(request(question)));
         let longer = [&bytes[..], &[0]].concat();
         assert_eq!(VoterRequest::decode(&longer.into()), Err(CodecError::Trailing));
     }
+
     for response in sample_replies() {
         let bytes = response.encode().unwrap();
         assert_eq!(VoterReply::decode(&bytes), Ok(response));
@@ -241,6 +256,7 @@ fn messages_round_trip_and_trailing_bytes_are_refused() {
         let refused = CodecError::UnknownVersion { found: 9, known: outrigger_net::rpc::VERSION };
         assert_eq!(VoterReply::decode(&newer), Err(refused));
     }
+
     let bytes = voter().encode().unwrap();
     assert_eq!(Acceptor::decode(&bytes), Ok(voter()));
 }

@@ -71,8 +71,8 @@ impl Group {
         let config = ShardConfig { replicas, ..pair() };
         let value = RegisterValue { config, voters: VoterList::new(vec![Vec::new(); voters]) };
         let voters = value.voters.voter_ids().map(|id| {
-            let (slots, vote) =
-                (MemorySlots::default(), Acceptor::create(CLUSTER, id, value.clone()));
+            let slots = MemorySlots::default();
+            let vote = Acceptor::create(CLUSTER, id, value.clone());
             let file = VoterFile::create(Box::new(slots.clone()), vote.unwrap(), Rules::all());
             let voter = Voter::new(file.unwrap(), Micros(0));
             TestVoter {
@@ -84,6 +84,7 @@ impl Group {
                 saves: 0,
             }
         });
+
         Self {
             now: Micros(0),
             voters: voters.collect(),
@@ -131,7 +132,8 @@ impl Group {
 
     /// Kills A and its vote. The other voters and replicas notice that at once.
     fn kill_primary(&mut self) {
-        (self.processes[0], self.voters[0].is_dead) = (None, true);
+        self.processes[0] = None;
+        self.voters[0].is_dead = true;
         self.in_flight.retain(|(_, message)| !matches!(message, Message::Request(0, _)));
         self.voters.iter_mut().for_each(|voter| voter.voter.primary_disconnected());
         for at in [1, 2] {
@@ -161,6 +163,7 @@ impl Group {
         let Some(process) = &mut self.processes[at] else { return };
         let mut actions = Vec::new();
         process.client.step(self.now, input, &mut actions);
+
         for action in actions {
             if let Action::Send(request) = action {
                 let due = self.now.plus((self.delay_millis)(at, request.voter.0) * 1_000);
@@ -186,7 +189,8 @@ impl Group {
     }
 
     fn vote(&mut self, from: usize, request: VoterRequest) {
-        let (now, id) = (self.now, request.voter);
+        let now = self.now;
+        let id = request.voter;
         let voter = &mut self.voters[usize::try_from(id.0).unwrap()];
         if voter.is_dead {
             return self.in_flight.push((now, Message::Input(from, Input::Unreachable(id))));
@@ -194,6 +198,7 @@ impl Group {
         if now < voter.saving_until {
             return self.in_flight.push((voter.saving_until, Message::Request(from, request)));
         }
+
         let reply = voter.voter.handle(now, &request, || {
             voter.saves += 1;
             voter.saving_until = now.plus(voter.save_millis * 1_000);
@@ -212,6 +217,7 @@ fn a_takeover_finishes_in_an_epoch_that_its_candidate_holds_however_slow_a_voter
         group.start(1, position(1, 1_000));
         group.voters[2].save_millis = save_millis;
         group.kill_primary();
+
         for _ in 0..400 {
             group.run(100);
             let mirror = group.process(1);
@@ -230,6 +236,7 @@ fn a_candidate_that_restarts_after_its_takeover_was_recorded_takes_a_new_epoch()
     group.kill_primary();
     group.run(100);
     assert_eq!(group.primary(), Some(1));
+
     // Its log has nothing of epoch 2, so that epoch's configuration could still promote it.
     group.start(1, position(1, 1_000));
     let mirror = group.process(1);
@@ -253,10 +260,12 @@ fn two_candidates_that_tie_need_far_less_than_a_timeout() {
     group.start(2, position(1, 1_000));
     group.kill_primary();
     group.run(30);
+
     for at in [1, 2] {
         let failures = group.process(at).count(|it| matches!(it, Event::TakeoverFailed { .. }));
         assert_eq!(failures, 1, "they tie");
     }
+
     group.run(u64::from(TAKEOVER_MILLIS) / 2);
     assert!(group.primary().is_some());
 }
@@ -305,8 +314,10 @@ fn a_primary_gets_a_new_epoch_although_a_dead_candidate_left_its_value_at_one_vo
     group.start_primary(2_000);
     let mut value = group.voters[0].voter.acceptor().accepted().clone();
     value.config = next(&value.config, |new| {
-        (new.primary, new.epoch) = (B, Epoch { number: 3, nonce: 1 });
+        new.primary = B;
+        new.epoch = Epoch { number: 3, nonce: 1 };
     });
+
     let request = PaxosRequest::Accept { value };
     group.vote(1, VoterRequest { cluster: CLUSTER, voter: VoterId(0), from: B, op: 0, request });
     group.run(3_000);
@@ -318,6 +329,7 @@ fn a_primary_on_a_slow_link_learns_that_it_was_deposed() {
     let mut group = Group::new(3);
     group.start_primary(2_000);
     group.start(1, position(2, 2_000));
+
     // A round trip takes longer than the interval of its watch.
     group.delay_millis = |at, _| if at == 0 { 80 } else { 1 };
     group.step(1, Input::Activate { op: 1, force: false });
@@ -334,6 +346,7 @@ fn voters_save_the_commit_lsn_once_a_second_and_nothing_while_it_stands_still() 
         group.commit(1_000 + tenth);
         group.run(100);
     }
+
     group.run(1_200);
     let saves = group.voters[2].saves;
     assert!(saves - before <= 6, "{} saves", saves - before);
@@ -341,6 +354,7 @@ fn voters_save_the_commit_lsn_once_a_second_and_nothing_while_it_stands_still() 
         group.voters[2].voter.acceptor().commit(),
         DurableMark { epoch: 2, lsn: Lsn(1_050) }
     );
+
     group.run(5_000);
     assert_eq!(group.voters[2].saves, saves);
 }
@@ -377,6 +391,7 @@ fn a_rolled_back_mirror_says_why_it_does_not_take_over_and_leaves_the_way_to_oth
             |event| matches!(event, Event::RolledBack { text } if text.contains("lacks commits")),
         );
         assert_eq!(reasons, 1, "{rolled_back:?}");
+
         group.start(2, position(2, 5_000));
         group.step(2, Input::PrimarySilence(Some(u32::MAX)));
         group.run(50);
@@ -389,13 +404,16 @@ fn only_force_activates_a_rolled_back_mirror_and_it_records_the_loss() {
     let mut group = rolled_back_mirror(position(2, 3_000));
     group.step(1, Input::Activate { op: 1, force: false });
     group.run(50);
+
     let is_data_loss = |action: &Action| matches!(action, Action::Denied { denial, .. } if denial.reason == DenialReason::DataLoss);
     assert!(group.process(1).actions.iter().any(is_data_loss));
     group.step(1, Input::Activate { op: 2, force: true });
     group.run(50);
+
     let config = group.process(1).client.recorded().unwrap();
     let loss = config.accepted_loss.unwrap();
     assert_eq!((loss.instance, loss.epoch, loss.end), (B, config.epoch.number, Lsn(3_000)));
+
     // The lost commits do not stand in its way if it restarts before its first block.
     group.start(1, position(2, 3_000));
     let mirror = group.process(1);
@@ -410,6 +428,7 @@ fn a_rolled_back_primary_restarts_below_its_floor_and_does_not_hold_up_a_takeove
     group.run(2_000);
     group.restart_voters();
     group.start(0, position(1, 1_000));
+
     let config = group.process(0).notified().unwrap();
     assert_eq!(config.replica(A).unwrap().durable, DurableMark { epoch: 2, lsn: Lsn(5_000) });
     group.start(1, position(2, 5_000));

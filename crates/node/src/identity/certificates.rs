@@ -113,7 +113,8 @@ impl CertificateRenewer {
         let tls = Tls::new(files.credentials(kind, CERTIFICATE_LIFETIME)?);
         let owner =
             Arc::new(Loaded { tls: tls.map_err(|error| directory.unusable(&error))?, expiry });
-        let (loaded, created) = (Arc::downgrade(&owner), SystemTime::now());
+        let loaded = Arc::downgrade(&owner);
+        let created = SystemTime::now();
         Ok((owner, Self { loaded, directory, kind, stamp, created, last_error: None }))
     }
 
@@ -139,11 +140,13 @@ impl CertificateRenewer {
     /// nothing to log.
     fn renew_if_due(&mut self, loaded: &Loaded) -> Option<Result<(), Error>> {
         let stamp = self.directory.stamp();
+
         // If the clock was set back, the age is unknown, and the certificate is renewed.
         let is_young = self.created.elapsed().is_ok_and(|age| age < CERTIFICATE_LIFETIME / 2);
         if stamp == self.stamp && is_young {
             return None;
         }
+
         let renewed = self.directory.read().and_then(|found| {
             let expiry = found.expiry();
             let credentials = found.credentials(self.kind, CERTIFICATE_LIFETIME)?;
@@ -151,9 +154,12 @@ impl CertificateRenewer {
             *loaded.expiry.lock() = expiry;
             Ok(())
         });
+
         match renewed {
             Ok(()) => {
-                (self.stamp, self.created, self.last_error) = (stamp, SystemTime::now(), None);
+                self.stamp = stamp;
+                self.created = SystemTime::now();
+                self.last_error = None;
                 Some(Ok(()))
             }
             // The stamps stay outdated, so the next check tries again: a fix such as `chmod` may

@@ -80,6 +80,7 @@ impl CertificateAuthority {
             // ORDER: the key is written last, because the authority exists once it has a key.
             write_private_file(&own, IDENTITY_FILE, &made.pem())?;
         }
+
         let text = read_key(&at)?;
         let unreadable = |error: rustls::pki_types::pem::Error| ca_error(&at, error.to_string());
         let certificate = CertificateDer::from_pem_slice(&text).map_err(unreadable)?;
@@ -102,17 +103,20 @@ impl CertificateAuthority {
                 "use up to 64 letters, digits, dots, dashes and underscores",
             ));
         }
+
         let directory = self.dir.join(subject.directory());
         let what = if kind == "host" { CertificateUse::Host } else { CertificateUse::Client };
         let name = format!("outrigger:{kind}:{name}");
         let signed = self.signer.sign(&name, what, DAY * days);
         let signed = signed.map_err(|error| ca_error(&directory, error.to_string()))?;
+
         // ORDER: the list is written before the certificate. A certificate that is not in the list
         // could not be revoked.
         let mut lines = self.issued()?;
         lines.push(format!("{} {}", signed.serial, subject.directory()));
         self.write_issued(&lines)?;
         make_private_dir(&directory)?;
+
         let own = self.dir.join(CA_DIR).join(AUTHORITY_FILE);
         let authority = fs::read_to_string(&own);
         let authority = authority.map_err(|cause| Error::file("cannot be read", &own, cause))?;
@@ -135,12 +139,14 @@ impl CertificateAuthority {
                 }
             }
         }
+
         self.write_issued(&lines)?;
         let list = self.revocation_list(&lines)?;
         let mut directories: Vec<_> =
             lines.iter().filter_map(|line| line.split(' ').nth(1)).collect();
         directories.sort_unstable();
         directories.dedup();
+
         for directory in directories.into_iter().chain([CA_DIR]) {
             let directory = self.dir.join(directory);
             // A directory that was moved elsewhere must be updated there.
@@ -177,6 +183,7 @@ impl CertificateAuthority {
                 invalidity_date: None,
             }
         });
+
         let params = CertificateRevocationListParams {
             this_update: date_time_ymd(2026, 1, 1),
             next_update: date_time_ymd(2100, 1, 1),
@@ -197,7 +204,8 @@ fn make_private_dir(dir: &Path) -> Result<(), Error> {
 
 /// Writes or replaces a file that only its owner can read.
 fn write_private_file(dir: &Path, name: &str, text: &str) -> Result<(), Error> {
-    let (new, at) = (dir.join(format!("{name}.new")), dir.join(name));
+    let new = dir.join(format!("{name}.new"));
+    let at = dir.join(name);
     let failed = |cause| Error::file("cannot be written", &at, cause);
     private::write(&new, text).map_err(failed)?;
     plain::replace(&new, &at).map_err(|fault| failed(std::io::Error::other(fault.to_string())))
@@ -238,6 +246,7 @@ mod tests {
         let authority = CertificateAuthority::open(dir.path())?;
         let host = authority.sign(&subject(Subject::Host, "h1"), 365)?;
         let ann = authority.sign(&subject(Subject::Operator, "ann"), 365)?;
+
         // The existing authority is opened again.
         let app =
             CertificateAuthority::open(dir.path())?.sign(&subject(Subject::Client, "app"), 365)?;
@@ -249,11 +258,13 @@ mod tests {
         );
         assert_eq!(identity_in(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
         assert_eq!(identity_in(&app, ProcessKind::Command)?, PeerIdentity::Client("app".into()));
+
         for (directory, part) in
             [(&host, ProcessKind::Command), (&ann, ProcessKind::Agent), (&app, ProcessKind::Agent)]
         {
             assert!(identity_in(directory, part).is_err(), "{directory:?} as {part:?}");
         }
+
         assert!(authority.sign(&subject(Subject::Host, "../h1"), 365).is_err());
         Ok(())
     }
@@ -266,9 +277,11 @@ mod tests {
         let ann = authority.sign(&subject(Subject::Operator, "ann"), 365)?;
         assert!(authority.revoke("host-h1")?);
         assert!(!authority.revoke("host-h2")?);
+
         let error = identity_in(&host, ProcessKind::Agent).unwrap_err();
         assert!(error.to_string().contains("was revoked"), "{error:?}");
         assert_eq!(identity_in(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
+
         authority.sign(&subject(Subject::Host, "h1"), 365)?;
         assert_eq!(identity_in(&host, ProcessKind::Agent)?, PeerIdentity::Host("h1".into()));
         Ok(())
@@ -277,11 +290,13 @@ mod tests {
     #[test]
     fn a_key_that_everybody_can_read_is_refused() -> Result<(), Error> {
         use std::os::unix::fs::PermissionsExt;
+
         let dir = tempfile::tempdir().unwrap();
         let ann = CertificateAuthority::open(dir.path())?
             .sign(&subject(Subject::Operator, "ann"), 365)?;
         let key = ann.join(IDENTITY_FILE);
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
+
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
         assert!(identity_in(&ann, ProcessKind::Command).is_err());
         Ok(())

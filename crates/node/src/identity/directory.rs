@@ -69,11 +69,13 @@ impl IdentityDirectory {
         let authority = CertificateDer::pem_slice_iter(&text(AUTHORITY_FILE)?)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| wrong(AUTHORITY_FILE, error.to_string()))?;
+
         let identity = read_key(&at(IDENTITY_FILE))?;
         let certificate = CertificateDer::from_pem_slice(&identity)
             .map_err(|error| wrong(IDENTITY_FILE, error.to_string()))?;
         let key = PrivateKeyDer::from_pem_slice(&identity)
             .map_err(|error| wrong(IDENTITY_FILE, error.to_string()))?;
+
         let revoked = if at(REVOKED_FILE).exists() {
             CertificateRevocationListDer::pem_slice_iter(&text(REVOKED_FILE)?)
                 .collect::<Result<Vec<_>, _>>()
@@ -112,6 +114,7 @@ impl IdentityFiles {
             let cause = format!("{expiry}; replace its files with a new certificate");
             return Err(Error::config(self.path, 0, cause));
         }
+
         let Self { path, authority, revoked, certificate, key } = self;
         let name = certificate_uri(&certificate).map_err(|cause| unusable(&path, cause))?;
         let host = name.strip_prefix("outrigger:host:");
@@ -141,6 +144,7 @@ impl IdentityFiles {
                 ));
             }
         };
+
         let failed = |error: rcgen::Error| unusable(&path, error.to_string());
         let signer = Signer::read(&certificate, &key).map_err(|cause| unusable(&path, cause))?;
         let leaf = signer.sign(&name, CertificateUse::Process, life).map_err(failed)?;

@@ -58,6 +58,7 @@ impl Validity {
         let [_version, _serial, _algorithm, issuer, validity, subject, ..] = &signed[..] else {
             return None;
         };
+
         let seconds = parse_der(parts(validity)?.get(1)?, read_seconds).ok()?;
         let not_after = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).ok()?);
         Some(Self { issuer: issuer.clone(), subject: subject.clone(), not_after })
@@ -89,6 +90,7 @@ mod tests {
         let now = SystemTime::now();
         assert!(expiry(29).is_near(now) && !expiry(31).is_near(now));
         assert_eq!(expiry(29).party(), Some(("host", "h1")));
+
         // Dates from 2050 on have another encoding.
         assert!(expiry(20_000).to_string().contains("of the authority expires on 2"));
         let error = credentials(&sign(0).unwrap(), ProcessKind::Agent).err().unwrap().to_string();

@@ -107,18 +107,22 @@ fn params(
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.subject_alt_names = vec![SanType::URI(name.try_into()?)];
+
     let mut serial = [0; 16];
     getrandom::fill(&mut serial).map_err(|_| rcgen::Error::RingUnspecified)?;
+
     // The standard requires a positive number without leading zeros.
     if let Some(first) = serial.first_mut() {
         *first = (*first & 0x7F) | 0x40;
     }
+
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + since.saturating_sub(CLOCK_SKEW);
     params.not_after = epoch + since.saturating_add(life);
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+
     let below = |count| {
         let signs = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         (IsCa::Ca(BasicConstraints::Constrained(count)), signs, Vec::new())
@@ -130,6 +134,7 @@ fn params(
         CertificateUse::Process => leaf(vec![ServerAuth, ClientAuth]),
         CertificateUse::Client => leaf(vec![ClientAuth]),
     };
+
     let digits = serial.iter().map(|byte| format!("{byte:02x}")).collect();
     Ok((params, digits))
 }

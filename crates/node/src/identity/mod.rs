@@ -64,6 +64,7 @@ pub fn check_exposure(
     if directory.is_some() {
         return Ok(());
     }
+
     let exposed = listen.iter().find(|address| !is_loopback(address));
     match exposed {
         Some(address) if !plaintext => Err(Error::new(

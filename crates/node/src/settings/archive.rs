@@ -40,6 +40,8 @@ pub fn parse_retention(text: &str) -> Result<Duration, String> {
 /// Combines the keys.
 pub fn options(interval: Duration, keep: Duration, keep_snapshots: usize) -> ArchiveOptions {
     let mut options = ArchiveOptions::default();
-    (options.interval, options.keep, options.keep_snapshots) = (interval, keep, keep_snapshots);
+    options.interval = interval;
+    options.keep = keep;
+    options.keep_snapshots = keep_snapshots;
     options
 }

@@ -117,6 +117,7 @@ mod tests {
             slot_at_limit: AtLimit::PauseWrites,
             ..ReplicaSettings::default()
         };
+
         let text = toml::to_string(&File { settings }).unwrap();
         assert!(text.contains("compress = \"auto\"\n"), "{text}");
         assert_eq!(read(&text), Ok(settings));

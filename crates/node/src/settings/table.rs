@@ -148,7 +148,8 @@ impl Setting {
         if self.range.contains(&number) {
             return Ok(());
         }
-        let (least, most) = (self.text(*self.range.start()), self.text(*self.range.end()));
+        let least = self.text(*self.range.start());
+        let most = self.text(*self.range.end());
         Err(format!("{text} is not between {least} and {most}"))
     }
 

@@ -111,6 +111,7 @@ impl Comparison {
             StoreError::other(format!("cannot decode the record at LSN {}: {error}", record.lsn))
         })?;
         let round = self.shared.round.borrow().clone();
+
         match step {
             Step::Hash if !round.is_hashing => self.start(record.end, capture()),
             Step::Expect { at, hash } if Lsn(at) == round.at => {
@@ -123,8 +124,12 @@ impl Comparison {
 
     fn start(&self, at: Lsn, job: Result<HashJob, StoreError>) {
         self.shared.update(|round| {
-            (round.at, round.is_hashing, round.hash, round.expected) = (at, true, None, None);
+            round.at = at;
+            round.is_hashing = true;
+            round.hash = None;
+            round.expected = None;
         });
+
         let shared = Arc::clone(&self.shared);
         let work = move || {
             let began = Instant::now();
@@ -135,6 +140,7 @@ impl Comparison {
                 shared.finish(hash, began.elapsed());
             }
         };
+
         match crate::process::spawn_thread("state-hash", work) {
             Ok(thread) => *self.thread.lock() = Some(thread),
             Err(error) => self.shared.finish(Err(StoreError::other(error)), Duration::ZERO),
@@ -172,6 +178,7 @@ impl Shared {
                     round.at
                 )
             });
+
             // If the file cannot be changed, the next round corrects what a restart shows.
             if let Some(reason) = &round.diverged {
                 tracing::error!(%reason, "this replica has diverged");
@@ -180,6 +187,7 @@ impl Shared {
                 plain::remove_all(&self.file).ok();
             }
         }
+
         self.round.send_replace(round);
     }
 }

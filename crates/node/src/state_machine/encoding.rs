@@ -50,6 +50,7 @@ impl Original {
         if fingerprint(&state).map_err(unreadable)? == self.fingerprint {
             return Ok(state);
         }
+
         Err(unreadable(
             "it decodes to another state, as happens with `Some(None)`, `Some(())`, \
              `Some(Value::Null)` and with untagged variants that look alike",

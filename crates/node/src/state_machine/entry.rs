@@ -61,6 +61,7 @@ pub(crate) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), 
             &format!("the record has version {version}, and this release reads version {VERSION}"),
         ));
     }
+
     let (head, command) =
         postcard::take_from_bytes(body).map_err(|error| unreadable(error.into()))?;
     Ok((head, catch_panic(record, || decode_message(command))?.map_err(unreadable)?))

@@ -77,10 +77,13 @@ pub(super) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
     if names.is_empty() {
         return Err(StoreError::other("the directory has no files"));
     }
+
     names.into_iter().try_for_each(|name| {
-        let (source, target) = (from.join(&name), to.join(&name));
+        let source = from.join(&name);
+        let target = to.join(&name);
         let parent = target.parent().unwrap_or(to);
         plain::make_dir(parent).map_err(StoreError::other)?;
+
         let copied = private::create(&target).and_then(|mut file| {
             io::copy(&mut File::open(&source)?, &mut file)?;
             file.sync_all()?;
@@ -92,7 +95,8 @@ pub(super) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
 
 /// Returns the relative paths of the embedder's files below `root`, in order.
 fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
-    let (mut files, mut directories) = (Vec::new(), vec![PathBuf::new()]);
+    let mut files = Vec::new();
+    let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
         let path = root.join(&directory);
         for entry in fs::read_dir(&path).map_err(cannot("list", &path))? {
@@ -103,6 +107,7 @@ fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
             }
         }
     }
+
     files.sort();
     Ok(files)
 }

@@ -113,12 +113,14 @@ fn open(dir: &TempDir, options: SumOptions) -> Result<OnDiskStore<Sum>, StoreErr
 
 #[test]
 fn a_database_of_somebody_else_is_refused_but_not_one_whose_creation_was_interrupted() {
-    let (existing, new) = (Sum::existing(5), tempfile::tempdir().unwrap());
+    let existing = Sum::existing(5);
+    let new = tempfile::tempdir().unwrap();
     for dir in [&existing, &new] {
         assert!(open(dir, SumOptions { fails_to_open: true, ..SumOptions::default() }).is_err());
     }
     assert!(open(&existing, SumOptions::default()).is_err());
     assert_eq!(Sum::open(existing.path(), &SumOptions::default()).unwrap().total(), 5);
+
     for _ in 0..2 {
         open(&new, SumOptions::default()).unwrap();
     }
@@ -130,8 +132,10 @@ fn files_are_offered_only_if_they_open_as_the_state_and_no_copy_stays_behind() {
     let copies = || dir.path().join("outrigger-snapshots").read_dir().map_or(0, Iterator::count);
     let store = open(&dir, SumOptions::default()).unwrap();
     store.advance(Lsn(10));
+
     let files = store.files().unwrap().unwrap();
     assert_eq!((files.at(), copies()), (Lsn(10), 1));
+
     // As if the process was killed.
     std::mem::forget(files);
     let store = open(&dir, SumOptions { writes_no_files: true, ..SumOptions::default() }).unwrap();

@@ -58,6 +58,7 @@ impl History {
         let (mut head, command) = entry::decode(record)?;
         self.micros = self.micros.max(head.stamp.micros);
         head.stamp.micros = self.micros;
+
         if let Some(reply) = WriteReply::of_repeated(&self.sessions, head.name) {
             self.skipped.insert(record.end.0);
             if self.skipped.len() > MAX_SKIPPED {
@@ -66,6 +67,7 @@ impl History {
             }
             return Ok((head, reply));
         }
+
         let time = SystemTime::UNIX_EPOCH + Duration::from_micros(self.micros);
         let context = ApplyContext::new(record.end, head.stamp.epoch, time);
         let reply = entry::catch_panic(record, || context.scope(|| apply(command)))??;
@@ -88,6 +90,7 @@ impl History {
         let mut changes = self.sessions.drain_changed(0);
         changes.insert(TIME_KEY.into(), Some(Bytes::copy_from_slice(&self.micros.to_be_bytes())));
         changes.extend(self.forgotten.drain(..).map(|end| (key(end), None)));
+
         for &end in self.skipped.range(self.stored_until.saturating_add(1)..) {
             changes.insert(key(end), Some(Bytes::new()));
             self.stored_until = end;

@@ -30,15 +30,19 @@ fn check_history<S: ReplicatedState<Reply = u64, Options = ()>>(tell_time: &S::C
         store.apply(&[record(end, body)]).unwrap();
         ticket.take().unwrap()
     };
+
     let dir = tempfile::tempdir().unwrap();
     let open = |name| S::open_store(&dir.path().join(name), &().into()).unwrap();
-    let (store, copy) = (open("original"), open("copy"));
+    let store = open("original");
+    let copy = open("copy");
     for (end, name, micros) in [(1, NAME, 500), (2, NAME, 400), (3, None, 300)] {
         assert_eq!(write(&store, end, name, micros), WriteReply::Reply(500));
     }
+
     copy.restore(Lsn(3), &mut store.snapshot(&KeyRange::all()).unwrap()).unwrap();
     store.checkpoint().unwrap();
     drop(store);
+
     for store in [open("original"), copy] {
         assert_eq!(write(&store, 4, None, 200), WriteReply::Reply(500));
         assert_eq!(write(&store, 5, None, 600), WriteReply::Reply(600));
@@ -55,17 +59,20 @@ fn time_does_not_go_back_after_a_restart_or_a_rebuild() {
 #[test]
 fn a_skipped_record_that_is_forgotten_never_counts_as_applied() {
     let head = Head { origin: 0, number: 0, name: NAME, stamp: Stamp::default() };
-    let (mut history, mut pairs) = (History::default(), BTreeMap::new());
+    let mut history = History::default();
+    let mut pairs = BTreeMap::new();
     for ends in [1..=5, 6..=MAX_SKIPPED as u64 + 2] {
         for end in ends {
             history.apply(&record(end, entry::encode(&head, &[]).unwrap()), |()| Ok(())).unwrap();
         }
         pairs.extend(history.drain_changed());
     }
+
     let mut loaded = History::default();
     for (key, value) in pairs.into_iter().filter_map(|(key, value)| Some((key, value?))) {
         loaded.import(&key, &value).unwrap();
     }
+
     for history in [history, loaded] {
         assert_eq!([2, 3].map(|end| history.was_skipped(Lsn(end))), [None, Some(true)]);
     }

@@ -178,9 +178,11 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             }
             None => refuse_rows(machine.pairs(&KeyRange::all())?).map(|()| 0)?,
         };
+
         // ORDER: the log may be recycled up to here as soon as this returns.
         machine.sync()?;
         file_snapshot::unmark_new(dir)?;
+
         let history = load_history(&machine)?;
         let at = Lsn(applied);
         Ok(Self {
@@ -227,6 +229,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
                 pair?.0
             )));
         }
+
         commit_mark(&machine, Some(&applied_mark(at)))?;
         machine.sync()
     }
@@ -238,12 +241,15 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     /// The snapshot cannot be made, or cannot be read back.
     pub fn copy_through_snapshot(&self, dir: &Path) -> Result<Self, StoreError> {
         let Some(write_files) = self.machine.file_snapshot() else {
-            let (copy, mut pairs) = (Self::open(dir, &self.options)?, self.snapshot(&rows())?);
+            let copy = Self::open(dir, &self.options)?;
+            let mut pairs = self.snapshot(&rows())?;
             return copy.restore(pairs.at(), &mut pairs).map(|()| copy);
         };
+
         // Commands go on meanwhile, so only the mark in the copy can tell its LSN.
         let oldest = self.checkpoint()?;
         write_files(dir)?;
+
         let copy = Self::open(dir, &self.options)?;
         if copy.applied() < oldest {
             return Err(StoreError::other(format_args!(
@@ -287,19 +293,25 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         if records.peek().is_none() {
             return Ok(());
         }
+
         let mut transaction = self.machine.begin()?;
-        let (mut replies, mut end) = (Vec::new(), live.applied);
+        let mut replies = Vec::new();
+        let mut end = live.applied;
         for record in records {
             replies.push(live.history.apply(record, |it| M::apply(&mut transaction, it))?);
             end = record.end;
         }
+
         for (key, value) in live.history.drain_changed() {
             M::put(&mut transaction, &key, value.as_deref())?;
         }
+
         M::put(&mut transaction, MARK, Some(&applied_mark(end)))?;
         self.machine.commit(transaction)?;
-        (live.applied, live.committed) = (end, end);
+        live.applied = end;
+        live.committed = end;
         self.applied.store(end.0, Ordering::Release);
+
         let hand_out = |(head, reply): (Head, _)| self.replies.hand_out(&head, reply);
         replies.into_iter().for_each(hand_out);
         Ok(())
@@ -310,7 +322,8 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         &self,
         pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
     ) -> Result<History, StoreError> {
-        let (mut last, mut written) = (Bytes::from_static(MARK), PairsHash::default());
+        let mut last = Bytes::from_static(MARK);
+        let mut written = PairsHash::default();
         let mut pairs = pairs.peekable();
         while pairs.peek().is_some() {
             let mut transaction = self.machine.begin()?;
@@ -325,6 +338,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             }
             self.machine.commit(transaction)?;
         }
+
         self.machine.sync()?;
         if PairsHash::of(self.machine.pairs(&rows())?)? != written {
             return Err(StoreError::other(
@@ -414,6 +428,7 @@ fn remove_pairs<M: OnDiskStateMachine>(machine: &M, range: &KeyRange) -> Result<
         if pairs.is_empty() {
             return Ok(());
         }
+
         let mut transaction = machine.begin()?;
         for (key, _) in pairs {
             M::put(&mut transaction, &key, None)?;
@@ -427,6 +442,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         let mut live = self.live.lock();
         live.failed.clone().map_or(Ok(()), Err)?;
         let Err(error) = self.apply_and_compare(&mut live, run) else { return Ok(()) };
+
         if let StoreError::DiskFull { .. } = error {
             // The transaction is undone, but the history has its changes.
             match load_history(&self.machine) {
@@ -459,6 +475,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
             }
             live.applied
         };
+
         self.upkeep.run(|| self.machine.sync())?;
         self.checkpointed.fetch_max(applied.0, Ordering::AcqRel);
         self.comparison.on_snapshot();
@@ -503,16 +520,20 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         if !self.restores_from_pairs() {
             return Err(StoreError::Unsupported { what: "be restored from pairs" });
         }
+
         let mut live = self.live.lock();
         let applied = live.applied;
         if applied > Lsn::ZERO {
             return Err(StoreError::NotEmpty { applied });
         }
+
         live.failed.clone().map_or(Ok(()), Err)?;
         refuse_rows(self.machine.pairs(&rows())?)?;
+
         // Any error from here on may leave the mark. A command must not replace it then, because
         // the rows of the unfinished restore would count as state.
         let mut fail = |error: StoreError| live.failed.insert(error).clone();
+
         // ORDER: the mark is committed before the first row, and a crash keeps commits in order.
         commit_mark(&self.machine, Some(RESTORING)).map_err(&mut fail)?;
         let history = match self.load(pairs) {
@@ -522,6 +543,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
                 return Err(error);
             }
         };
+
         commit_mark(&self.machine, Some(&applied_mark(at)))
             .and_then(|()| self.machine.sync())
             .map_err(fail)?;

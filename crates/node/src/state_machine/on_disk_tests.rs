@@ -77,10 +77,12 @@ impl OnDiskStateMachine for Accounts {
             Command::Time => return Ok(super::history_tests::current_micros()),
             Command::Fail => return Err(StoreError::other("a defect")),
             Command::FillDisk => {
-                let (path, cause) = (Path::new("/").to_owned(), "a test".to_owned());
+                let path = Path::new("/").to_owned();
+                let cause = "a test".to_owned();
                 return Err(StoreError::DiskFull { path, operation: "writing", cause });
             }
         };
+
         let inserted = table.insert(&*account_key(account), &amount.to_be_bytes()[..]);
         inserted.map_err(StoreError::other)?;
         Ok(amount)
@@ -117,6 +119,7 @@ impl OnDiskStateMachine for Accounts {
             Some(to) => table.range::<&[u8]>(&*range.from..&**to),
             None => table.range::<&[u8]>(&*range.from..),
         };
+
         let found = found.map_err(StoreError::other)?;
         Ok(Box::new(found.map(|pair| {
             let (key, value) = pair.map_err(StoreError::other)?;
@@ -139,7 +142,9 @@ fn write(
 ) -> Result<Option<WriteReply<u64>>, StoreError> {
     let (ticket, record) =
         store.replies.prepare::<Command>(name, Stamp::default(), &encoded(command)).unwrap();
-    let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
+    let lsn = Lsn(at);
+    let end = Lsn(at + 10);
+    let flag = RecordFlag::Record;
     store.apply(&[Record { lsn, end, flag, body: Bytes::from(record) }])?;
     Ok(ticket.take())
 }
@@ -204,19 +209,23 @@ fn the_store_keeps_the_contract_of_a_state_store() {
 fn named_writes_are_remembered_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
+
     // The sessions differ only in their upper half.
     let name = |number: u128, sequence| Some(WriteName { session: number << 64, sequence });
     let add = Command::Add(1, 1);
+
     // The first session ends, and the last one forgets its first replies.
     let mut at = 0;
     for session in 1..=4_097 {
         at += 10;
         write(&store, at, name(session, 1), &add).unwrap();
     }
+
     for sequence in 2..=300 {
         at += 10;
         write(&store, at, name(4_097, sequence), &add).unwrap();
     }
+
     store.checkpoint().unwrap();
     drop(store);
     let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
@@ -226,10 +235,12 @@ fn named_writes_are_remembered_after_a_restart() {
         (name(4_097, 3), WriteReply::Forgotten),
         (name(4_097, 300), WriteReply::Reply(4_396)),
     ];
+
     for (name, expected) in repeated {
         at += 10;
         assert_eq!(write(&store, at, name, &add), Ok(Some(expected)), "{name:?}");
     }
+
     assert_eq!(store.machine().balance(1), 4_396);
     assert_eq!(write(&store, at + 10, name(4_098, 1), &add), Ok(Some(WriteReply::Reply(4_397))));
 }
@@ -255,13 +266,17 @@ fn a_full_disk_undoes_the_whole_run_and_its_named_writes() {
         let (ticket, record) =
             store.replies.prepare::<Command>(name, Stamp::default(), &encoded(command)).unwrap();
         drop(ticket);
-        let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
+        let lsn = Lsn(at);
+        let end = Lsn(at + 10);
+        let flag = RecordFlag::Record;
         Record { lsn, end, flag, body: Bytes::from(record) }
     };
+
     let add = record(10, name, &Command::Add(1, 5));
     let full = store.apply(&[add.clone(), record(20, None, &Command::FillDisk)]);
     assert!(matches!(full, Err(StoreError::DiskFull { .. })), "{full:?}");
     assert_eq!((store.machine().balance(1), store.applied()), (0, Lsn::ZERO));
+
     store.apply(&[add]).unwrap();
     assert_eq!(store.machine().balance(1), 5);
 }

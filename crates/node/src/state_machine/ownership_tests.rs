@@ -107,6 +107,7 @@ fn a_crash_at_any_commit_of_a_restore_or_of_its_removal_leaves_all_rows_or_none(
     let restored: Result<Rows, _> = complete.snapshot(&KeyRange::all()).unwrap().collect();
     assert!(complete.applied() == Lsn(10) && restored == Ok(many_rows()));
     assert!(commits.len() > 3);
+
     for during_restore in commits {
         open(&during_restore).unwrap();
         for during_removal in COMMITS.take() {

@@ -81,9 +81,11 @@ impl<R> Replies<R> {
         decode_message::<C>(command)?;
         let mut waiting = self.waiting.lock();
         waiting.last_number = waiting.last_number.wrapping_add(1);
+
         let number = waiting.last_number;
         waiting.replies.insert(number, None);
         drop(waiting);
+
         let ticket = ReplyTicket { replies: self, number };
         let record = entry::encode(&Head { origin: self.origin, number, name, stamp }, command)?;
         Ok((ticket, record))

@@ -77,11 +77,13 @@ impl SnapshotFile {
         let failed = |cause: io::Error| self.error("writing the snapshot", &cause);
         write(&new, at, &body).map_err(failed)?;
         drop(body);
+
         let decoded = fs::read(&new)
             .map_err(|cause| self.error("reading the new snapshot", &cause))
             .and_then(|file| self.parse(&new, &file.into()))
             .and_then(|(_, body)| decode(&body))
             .inspect_err(|_| drop(fs::remove_file(&new)))?;
+
         plain::replace(&new, &self.dir.join(FILE)).map_err(|error| match error {
             DiskError::NoSpace { .. } => failed(ErrorKind::StorageFull.into()),
             other => failed(io::Error::other(other.to_string())),
@@ -95,20 +97,24 @@ impl SnapshotFile {
 }
 
 fn write(path: &Path, at: Lsn, body: &[u8]) -> io::Result<()> {
-    let (mut file, mut checksum) = (private::create(path)?, Xxh3::new());
+    let mut file = private::create(path)?;
+    let mut checksum = Xxh3::new();
     let head = [&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat();
     checksum.update(&head);
     checksum.update(body);
     file.write_all(&head)?;
+
     // ORDER: synced in parts. Otherwise the log's own writes would wait behind all of it.
     let mut parts = body.chunks_exact(SYNC_BYTES);
     for part in &mut parts {
         file.write_all(part)?;
         file.sync_data()?;
     }
+
     file.write_all(parts.remainder())?;
     file.write_all(&checksum.digest128().to_le_bytes())?;
     file.sync_data()?;
+
     // The page cache proves nothing about the device. If this hint is ignored, the cache is read.
     fadvise(&file, 0, None, Advice::DontNeed).ok();
     Ok(())

@@ -122,6 +122,7 @@ fn a_new_release_may_swap_fields_and_add_fields_with_defaults() {
         balance: u64,
         limit: u64,
     }
+
     #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
     struct After {
         limit: u64,
@@ -129,6 +130,7 @@ fn a_new_release_may_swap_fields_and_add_fields_with_defaults() {
         #[serde(default)]
         is_frozen: bool,
     }
+
     let dir = save(Before { balance: 5, limit: 1_000 });
     assert_eq!(load(dir.path()), Ok(After { limit: 1_000, balance: 5, is_frozen: false }));
 }
@@ -139,10 +141,12 @@ fn check_refused<T: Held + PartialEq + std::fmt::Debug>(readable: T, unreadable:
     let store = MachineStore::open(dir.path()).unwrap();
     set(&store, unreadable);
     assert!(matches!(store.checkpoint(), Err(StoreError::UnreadableSnapshot { .. })));
+
     let exported = store.snapshot(&KeyRange::all());
     assert!(matches!(exported, Err(StoreError::UnreadableSnapshot { .. })));
     assert_eq!(store.checkpointed(), Lsn(10), "the log after it is still needed");
     assert_eq!(load(dir.path()), Ok(readable.clone()));
+
     set(&store, readable);
     assert_eq!(store.checkpoint(), Ok(Lsn(30)));
 }
@@ -163,12 +167,14 @@ fn a_snapshot_that_decodes_to_another_state_does_not_replace_the_previous_one() 
         #[serde(default, rename(serialize = "written"))]
         read: u64,
     }
+
     check_refused(Misnamed { read: 0 }, Misnamed { read: 1 });
 }
 
 #[test]
 fn a_received_snapshot_that_cannot_be_decoded_leaves_the_store_empty() {
-    let (source, dir) = (save("text".to_owned()), tempfile::tempdir().unwrap());
+    let source = save("text".to_owned());
+    let dir = tempfile::tempdir().unwrap();
     let source = MachineStore::<Holder<String>>::open(source.path()).unwrap();
     let store = MachineStore::<Holder<Tagged>>::open(dir.path()).unwrap();
     store.restore(Lsn(10), &mut source.snapshot(&KeyRange::all()).unwrap()).unwrap_err();

@@ -61,7 +61,8 @@ impl<S: Clone> Live<S> {
         if self.machine.try_write_for(self.clone_time.max(READER_PATIENCE)).is_none() {
             let began = Instant::now();
             let clone = self.machine.read().clone();
-            (self.machine, self.clone_time) = (Arc::new(RwLock::new(clone)), began.elapsed());
+            self.machine = Arc::new(RwLock::new(clone));
+            self.clone_time = began.elapsed();
         }
     }
 
@@ -146,8 +147,10 @@ impl<S: StateMachine> MachineStore<S> {
             }
             (self.upkeep.run(|| live.state()), live.applied)
         };
+
         let (encoded, original) = encode_state(&state)?;
         drop(state);
+
         // An archive gives up older snapshots and their log for this one.
         original.read_back::<State<S>>(&encoded)?;
         let encoded = Bytes::from(encoded);
@@ -186,6 +189,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         live.intact()?;
         let live = &mut *live;
         self.upkeep.run(|| live.leave_readers());
+
         let mut machine = live.machine.write();
         for batch in batches(run, live.applied)? {
             for record in batch {
@@ -195,13 +199,16 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
                     step.map_err(|error| live.failed.insert(error).clone())?;
                     continue;
                 }
+
                 match live.history.apply(record, |command| Ok(machine.apply(command))) {
                     Ok((head, reply)) => self.replies.hand_out(&head, reply),
                     Err(error) => return Err(live.failed.insert(error).clone()),
                 }
             }
+
             live.applied = batch.last().map_or(live.applied, |last| last.end);
         }
+
         Ok(())
     }
 
@@ -224,8 +231,10 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
             }
             (self.upkeep.run(|| live.state()), live.applied)
         };
+
         let (encoded, original) = encode_state(&state)?;
         drop(state);
+
         // Nobody has asked for it since the state changed.
         self.exported.lock().take_if(|(at, _)| *at != applied);
         self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body).map(drop))?;
@@ -255,6 +264,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         let chunks = (0..encoded.len())
             .step_by(CHUNK_BYTES)
             .map(|from| encoded.slice(from..from.saturating_add(CHUNK_BYTES).min(encoded.len())));
+
         // The first pair has the length, so that a restore notices missing chunks.
         let length = Bytes::copy_from_slice(&(encoded.len() as u64).to_le_bytes());
         let pairs = (0_u32..).map(pair_key).zip(std::iter::once(length).chain(chunks));
@@ -272,20 +282,25 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         if applied > Lsn::ZERO {
             return Err(StoreError::NotEmpty { applied });
         }
-        let (mut length, mut encoded) = (Bytes::new(), Vec::new());
+
+        let mut length = Bytes::new();
+        let mut encoded = Vec::new();
         for (number, pair) in (0_u32..).zip(pairs) {
             let (key, value) = pair?;
             if key != pair_key(number) {
                 return Err(StoreError::PairOrder);
             }
+
             match number {
                 0 => length = value,
                 _ => encoded.extend_from_slice(&value),
             }
         }
+
         if *length != (encoded.len() as u64).to_le_bytes() {
             return Err(StoreError::PairOrder);
         }
+
         let state = self.file.save(at, encoded, |body| decode("the snapshot to restore", body))?;
         *self.live.write() = Live::new(state, at);
         self.checkpointed.store(at.0, Ordering::Release);

@@ -54,7 +54,9 @@ fn write(
 ) -> Result<Option<WriteReply<u64>>, StoreError> {
     let (ticket, record) =
         store.replies.prepare::<Command>(name, Stamp::default(), &encoded(command)).unwrap();
-    let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
+    let lsn = Lsn(at);
+    let end = Lsn(at + 10);
+    let flag = RecordFlag::Record;
     store.apply(&[Record { lsn, end, flag, body: Bytes::from(record) }])?;
     Ok(ticket.take())
 }
@@ -116,6 +118,7 @@ fn a_repeated_named_write_gets_the_first_reply_also_after_a_restart() {
     assert_eq!(write(&store, 10, name(1), &add), Ok(Some(WriteReply::Reply(5))));
     assert_eq!(write(&store, 20, name(1), &add), Ok(Some(WriteReply::Reply(5))));
     assert_eq!(write(&store, 30, name(2), &add), Ok(Some(WriteReply::Reply(10))));
+
     store.checkpoint().unwrap();
     drop(store);
     let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
@@ -145,6 +148,7 @@ fn a_named_write_of_an_ended_session_has_no_effect() {
     for session in 1..=5_000 {
         write(&store, 10 * u64::try_from(session).unwrap(), name(session), &add).unwrap();
     }
+
     store.checkpoint().unwrap();
     let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
     assert_eq!(write(&store, 60_000, name(1), &add), Ok(Some(WriteReply::SessionEnded)));
@@ -169,12 +173,14 @@ fn a_panic_fails_the_store_and_names_the_record() {
     let dir = tempfile::tempdir().unwrap();
     let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
     write(&store, 10, None, &Command::Set(1, 1)).unwrap();
+
     let error = write(&store, 20, None, &Command::Panic).unwrap_err();
     assert!(
         error.to_string().contains("LSN 0/14: the state machine panicked: a defect"),
         "{error}"
     );
     assert_eq!(write(&store, 30, None, &Command::Set(1, 2)), Err(error));
+
     // The state may contain a part of the command.
     assert!(store.checkpoint().is_err());
     assert!(store.read(|accounts| accounts.0.len()).is_err());
@@ -186,6 +192,7 @@ fn commands_are_applied_during_a_read_which_keeps_its_state() {
     let dir = tempfile::tempdir().unwrap();
     let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
     write(&store, 10, None, &Command::Set(1, 1)).unwrap();
+
     let seen = store.read(|accounts| {
         assert_eq!(write(&store, 20, None, &Command::Add(1, 1)), Ok(Some(WriteReply::Reply(2))));
         accounts.0[&1]
@@ -214,12 +221,15 @@ fn a_reply_that_a_new_release_cannot_read_does_not_stop_it() {
     write(&store, 10, name, &Command::Set(1, 100)).unwrap();
     store.checkpoint().unwrap();
     drop(store);
+
     let store = MachineStore::<Renamed>::open(dir.path()).unwrap();
     let (ticket, record) = store
         .replies
         .prepare::<Command>(name, Stamp::default(), &encoded(&Command::Set(1, 100)))
         .unwrap();
-    let (lsn, end, flag) = (Lsn(20), Lsn(30), RecordFlag::Record);
+    let lsn = Lsn(20);
+    let end = Lsn(30);
+    let flag = RecordFlag::Record;
     store.apply(&[Record { lsn, end, flag, body: Bytes::from(record) }]).unwrap();
     assert_eq!(ticket.take(), Some(WriteReply::Forgotten));
 }
@@ -274,13 +284,17 @@ fn a_new_release_reads_the_snapshot_and_the_log_of_the_old_one() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("snapshot"), FIRST_SNAPSHOT).unwrap();
     let store = MachineStore::<Versioned>::open(dir.path()).unwrap();
+
     // Write 1 of session 7 again as `Set(1, 9)`, then `Set(2, 5)`, then the new command.
     let log: [&[u8]; 3] =
         [&[2, 9, 1, 1, 7, 1, 1, 0, 0, 1, 9], &[2, 9, 2, 0, 1, 0, 0, 2, 5], &[2, 9, 3, 0, 1, 0, 1]];
     for (at, body) in (20..).step_by(10).zip(log) {
-        let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
+        let lsn = Lsn(at);
+        let end = Lsn(at + 10);
+        let flag = RecordFlag::Record;
         store.apply(&[Record { lsn, end, flag, body: Bytes::from_static(body) }]).unwrap();
     }
+
     store.checkpoint().unwrap();
     drop(store);
     let state = MachineStore::<Versioned>::open(dir.path()).unwrap().read(Versioned::clone);

@@ -122,6 +122,7 @@ pub(crate) async fn write<S: ReplicatedState>(
         Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => return Attempt::Overloaded,
         Err(error) => return Attempt::NotWritten(error.to_string()),
     };
+
     let applied = async {
         if level > SyncLevel::Durable && !pending.reached(level).await.is_committed() {
             return Err(ReplicaError::NotPrimary);
@@ -131,6 +132,7 @@ pub(crate) async fn write<S: ReplicatedState>(
             Execution::Inline => pending.applied_inline().await,
         }
     };
+
     // A primary that is cut off from the others waits until it can reach them again.
     match timeout_at(deadline, applied).await {
         Ok(Ok(())) => {}
@@ -140,6 +142,7 @@ pub(crate) async fn write<S: ReplicatedState>(
         Ok(Err(error)) => return Attempt::InDoubt(error.to_string()),
         Err(_) => return Attempt::InDoubt("it was not committed in time".to_owned()),
     }
+
     match ticket.take() {
         Some(WriteReply::Reply(reply)) => {
             Attempt::Replied(reply, ReadToken { epoch, end: pending.end() })

@@ -101,6 +101,7 @@ impl DualSlotFile {
         let mut best: Option<(u64, Bytes)> = None;
         let mut corruption = None;
         let mut found = [None, None];
+
         for (slot, found) in [0, 1].into_iter().zip(&mut found) {
             let Some(bytes) = file.slots.read(slot)? else { continue };
             match kind.format().decode(&bytes) {
@@ -116,13 +117,16 @@ impl DualSlotFile {
                 Err(SlotError::Corrupt(what)) => corruption = Some(what),
             }
         }
+
         let Some((generation, body)) = best else {
             return match corruption {
                 Some(what) => Err(Error::Corrupt { place: file.slots.location(), what }),
                 None => Ok((file, None)),
             };
         };
+
         file.generation = generation;
+
         // ORDER: both slots have the value before the caller acts on it. Bit rot in one of them
         // could revert it otherwise.
         if found != [Some(generation); 2] {
@@ -143,11 +147,14 @@ impl DualSlotFile {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }
-        let (found, cap) = (body.len(), MAX_BYTES - HEAD_BYTES);
+
+        let found = body.len();
+        let cap = MAX_BYTES - HEAD_BYTES;
         if found > cap {
             let cause = CodecError::TooLong { what: "the value", found, cap };
             return Err(Error::Malformed { place: self.location(), cause });
         }
+
         self.generation = self.generation.saturating_add(1);
         let bytes = self.kind.format().encode(self.generation, body);
         for slot in [0, 1] {
@@ -262,7 +269,8 @@ impl SlotStorage for FileSlots {
     }
 
     fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), Error> {
-        let (new, path) = (self.path("new"), self.path(&slot.to_string()));
+        let new = self.path("new");
+        let path = self.path(&slot.to_string());
         let file = self.open_spare().map_err(io_error(&new, "creating"))?;
         file.write_all_at(bytes, 0).map_err(io_error(&new, "writing"))?;
         let there = file.metadata().map_err(io_error(&new, "reading"))?.len();
@@ -333,6 +341,7 @@ impl SlotStorage for MemorySlots {
             Some(left) => *left = left.saturating_sub(1),
             None => {}
         }
+
         if let Some(at) = inner.slots.get_mut(usize::from(slot)) {
             *at = Some(bytes.clone());
         }

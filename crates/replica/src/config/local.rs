@@ -72,7 +72,8 @@ impl LocalCluster {
         shard: ShardId,
         segment_bytes: u64,
     ) -> Result<Self, ReplicaError> {
-        let (log, inner) = (LogId(random()?), Mutex::new(Inner::default()));
+        let log = LogId(random()?);
+        let inner = Mutex::new(Inner::default());
         let shared = Shared { cluster, shard, segment_bytes, log, inner };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -94,17 +95,20 @@ impl LocalCluster {
         let Some(config) = configs.max_by_key(|config| config.version).cloned() else {
             return Err(ReplicaError::Down("no replica has a configuration".to_owned()));
         };
+
         let is_given = |id| controls.iter().any(|control| control.identity.instance == id);
         if let Some(missing) = config.replicas.iter().find(|one| !is_given(one.instance)) {
             let text = format!("the directory of replica {} is missing; add it", missing.instance);
             return Err(ReplicaError::Down(text));
         }
+
         let mut identities = controls.iter().map(|control| control.identity);
         let first = identities.next().unwrap_or_default();
         if identities.any(|identity| identity.log != first.log) {
             let text = "the directories belong to different clusters; give those of one cluster";
             return Err(ReplicaError::Down(text.to_owned()));
         }
+
         let Identity { cluster, shard, segment_bytes, log, .. } = first;
         let register = Register::from_parts(Some(config), BTreeMap::new());
         let inner = Mutex::new(Inner { register, sinks: Vec::new() });
@@ -143,12 +147,14 @@ impl LocalCluster {
             };
             Replica::init(dir, identity)?;
         }
+
         let Identity { instance, log, .. } = Replica::read_identity(dir)?;
         if log != self.shared.log {
             let text = "the directory belongs to another cluster; if that one ran in an earlier \
                         process, restore it with `LocalCluster::reopen`";
             return Err(ReplicaError::Down(text.to_owned()));
         }
+
         let config_store =
             Arc::new(LocalConfigStore { shared: Arc::clone(&self.shared), instance });
         let options = ReplicaOptions::new(dir, "127.0.0.1:0");
@@ -212,6 +218,7 @@ impl LocalCluster {
                         durable: DurableMark::NONE,
                     }),
                 }
+
                 inner.register.compare_and_swap(
                     config.version,
                     &new,
@@ -220,6 +227,7 @@ impl LocalCluster {
                 )?;
             }
         }
+
         drop(inner);
         self.shared.notify();
         Ok(())
@@ -284,6 +292,7 @@ impl ConfigStore for LocalConfigStore {
         let is_current = inner.register.config().is_some_and(|config| config.epoch == epoch);
         let sinks = inner.sinks.clone();
         drop(inner);
+
         let to = sinks.iter().find_map(ConfigSink::switchover_target);
         let Some(to) = to.filter(|_| is_current) else { return };
         let cluster = LocalCluster { shared: Arc::clone(&self.shared) };

@@ -249,10 +249,12 @@ impl Register {
         if self.config.is_some() {
             return Err(Conflict::Exists);
         }
+
         validate(&config)?;
         if !config.is_in_sync(config.primary) {
             return Err(Conflict::PrimaryNotInSync);
         }
+
         self.config = Some(config);
         Ok(())
     }
@@ -297,6 +299,7 @@ impl Register {
         if new.version != seen.next() || new.version <= seen {
             return Err(Conflict::NotNext { seen, new: new.version });
         }
+
         validate(new)?;
         validate_replicas(current, new, initiator)?;
         if new.accepted_loss != current.accepted_loss {
@@ -306,9 +309,11 @@ impl Register {
         } else {
             validate_new_epoch(current, new, initiator, rules)?;
         }
+
         if new.accepted_loss == current.accepted_loss && rules.enforces(Rule::S2MinInSync) {
             validate_min_in_sync(current, new, initiator)?;
         }
+
         let new = &mut self.with_exclusions(current, new);
         new.min_in_sync.is_waived &= new.copies() < new.promised_copies();
         if rules.enforces(Rule::S3Member) && !new.is_in_sync(new.primary) {
@@ -332,16 +337,19 @@ impl Register {
         if self.is_recorded(new) {
             return Ok(());
         }
+
         let recorded = self.decide(seen, new, initiator, rules)?;
         let before = self.config.as_ref().and_then(|current| current.accepted_loss);
         let loss = recorded.accepted_loss.filter(|_| recorded.accepted_loss != before);
         let takes_loss = loss.map(|loss| loss.instance);
+
         for replica in &recorded.replicas {
             let joined = replica.in_sync && !self.is_in_sync(replica.instance);
             if joined || takes_loss == Some(replica.instance) {
                 self.durable_floors.insert(replica.instance, replica.durable);
             }
         }
+
         self.durable_floors.retain(|instance, _| recorded.replica(*instance).is_some());
         self.config = Some(recorded);
         Ok(())
@@ -392,10 +400,12 @@ impl Register {
         let mut new = self.promotion(to, nonce)?;
         new.replica(to).ok_or(Conflict::NotAReplica { to })?;
         new.accepted_loss = Some(AcceptedDataLoss { instance: to, epoch: new.epoch.number, end });
+
         for replica in &mut new.replicas {
             replica.in_sync = replica.instance == to;
             replica.excluded = replica.instance != to;
         }
+
         waive_min_in_sync(&mut new);
         Ok(new)
     }
@@ -422,14 +432,17 @@ impl Register {
     pub fn report(&mut self, report: &DurableReport) -> Result<(), ReportError> {
         let config = self.config.as_ref().ok_or(ReportError::NotAReplica)?;
         config.replica(report.instance).ok_or(ReportError::NotAReplica)?;
-        let (reported, recorded) = (report.epoch, config.epoch.number);
+        let reported = report.epoch;
+        let recorded = config.epoch.number;
         if reported > recorded {
             return Err(ReportError::Ahead { reported, recorded });
         }
+
         let floor = self.durable_floor(report.instance);
         if reported < floor.epoch {
             return Err(ReportError::Stale { reported, floor_epoch: floor.epoch });
         }
+
         let mark = DurableMark { epoch: reported, lsn: report.durable };
         self.durable_floors.insert(report.instance, floor.max(mark));
         Ok(())
@@ -464,6 +477,7 @@ impl Register {
                 replica.durable = replica.durable.max(observed);
             }
         }
+
         // S10: the end of the promoted log replaces the durable floor from before the data loss was
         // accepted.
         if let Some(loss) = new.accepted_loss.filter(|_| new.accepted_loss != current.accepted_loss)
@@ -483,10 +497,12 @@ fn validate(config: &ShardConfig) -> Result<(), Conflict> {
     if config.in_sync_set().next().is_none() {
         return Err(Conflict::EmptyInSyncSet);
     }
+
     let used = |replica: &&ReplicaInfo| replica.in_sync || replica.instance == config.primary;
     if let Some(replica) = config.replicas.iter().filter(used).find(|replica| replica.excluded) {
         return Err(Conflict::ExcludedInSync { instance: replica.instance });
     }
+
     let mut seen = std::collections::BTreeSet::new();
     match config.replicas.iter().find(|replica| !seen.insert(replica.instance)) {
         Some(replica) => Err(Conflict::DuplicateInstance { twice: replica.instance }),
@@ -520,10 +536,12 @@ fn validate_replicas(
         if old.addresses != now.addresses && !by_operator {
             return Err(Conflict::AddressesChanged);
         }
+
         if old.excluded != now.excluded && !by_operator {
             return Err(Conflict::ExclusionChanged);
         }
     }
+
     if rest.is_empty() || by_operator { Ok(()) } else { Err(Conflict::ReplicasChanged) }
 }
 
@@ -534,9 +552,10 @@ fn validate_min_in_sync(
     initiator: Initiator,
 ) -> Result<(), Conflict> {
     let by_operator = initiator == Initiator::Operator;
-    let (mut is_allowed, mut incomplete) =
-        (by_operator || new.min_in_sync == current.min_in_sync, 0);
+    let mut is_allowed = by_operator || new.min_in_sync == current.min_in_sync;
+    let mut incomplete = 0;
     is_allowed &= new.min_in_sync.is_waived == current.min_in_sync.is_waived;
+
     let primary = new.primary;
     for (old, new) in current.replicas.iter().filter_map(|it| Some((it, new.replica(it.instance)?)))
     {
@@ -550,12 +569,15 @@ fn validate_min_in_sync(
             new.kind == old.kind || is_incomplete || by_operator
         };
     }
+
     if !is_allowed {
         return Err(Conflict::MinInSyncChanged);
     }
+
     // An incomplete replica is no copy any more, so recording that takes none away.
     if new.missing_copies() > current.missing_copies() + incomplete {
-        let (copies, required) = (new.copies(), new.required_copies());
+        let copies = new.copies();
+        let required = new.required_copies();
         return Err(Conflict::BelowMinInSync { copies, required });
     }
     Ok(())
@@ -586,10 +608,12 @@ fn validate_accepted_loss(
     let Some(loss) = new.accepted_loss.filter(|_| initiator == Initiator::Operator) else {
         return Err(Conflict::LossChanged);
     };
+
     validate_epoch_order(current, new)?;
     if loss.epoch != new.epoch.number || loss.instance != to {
         return Err(Conflict::LossChanged);
     }
+
     let places = |config: &ShardConfig| -> Vec<_> {
         config
             .replicas
@@ -600,6 +624,7 @@ fn validate_accepted_loss(
     if places(current) != places(new) {
         return Err(Conflict::ReplicasChanged);
     }
+
     new.replica(to).ok_or(Conflict::NotAReplica { to })?;
     let alone = |replica: &ReplicaInfo| {
         (replica.in_sync, replica.excluded) == (replica.instance == to, replica.instance != to)
@@ -616,6 +641,7 @@ fn validate_within_epoch(
     if new.primary != current.primary {
         return Err(Conflict::PrimaryChangedWithinEpoch);
     }
+
     match initiator {
         Initiator::Instance(instance) if instance == current.primary => Ok(()),
         Initiator::Operator if keeps_in_sync_set(current, new) => Ok(()),
@@ -649,12 +675,14 @@ fn validate_new_epoch(
             }
         }
     }
+
     if keeps_in_sync_set(current, new) { Ok(()) } else { Err(Conflict::InSyncSetChangedWithEpoch) }
 }
 
 /// A new epoch has a higher number and another nonce.
 fn validate_epoch_order(current: &ShardConfig, new: &ShardConfig) -> Result<(), Conflict> {
-    let (proposed, recorded) = (new.epoch, current.epoch);
+    let proposed = new.epoch;
+    let recorded = current.epoch;
     if proposed.number < recorded.number {
         return Err(Conflict::StaleEpoch { proposed, recorded });
     }

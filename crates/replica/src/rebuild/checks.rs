@@ -17,19 +17,20 @@ pub(super) fn staleness(
     info: &SessionInfo,
 ) -> Result<Option<String>, RebuildError> {
     if old.epoch.number == info.epoch.number && old.epoch.nonce != info.epoch.nonce {
-        let (ours, theirs) = (old.epoch, info.epoch);
+        let ours = old.epoch;
+        let theirs = info.epoch;
         return Err(RebuildError::EpochConflict { ours, theirs });
     }
-    let (ours, theirs) = (
-        (old.coordinator_epoch, old.epoch.number, old.version),
-        (info.coordinator_epoch, info.epoch.number, info.version),
-    );
+
+    let ours = (old.coordinator_epoch, old.epoch.number, old.version);
+    let theirs = (info.coordinator_epoch, info.epoch.number, info.version);
     if theirs.0 < ours.0 || theirs.1 < ours.1 || theirs.2 < ours.2 {
         return Ok(Some(format!(
             "the source has (coordinator epoch, epoch, configuration version) {theirs:?}, but \
              this replica has accepted {ours:?}"
         )));
     }
+
     let committed = old.commit.valid_up_to(&info.epochs);
     Ok((committed > info.log_end).then(|| {
         format!(
@@ -61,7 +62,9 @@ pub(super) fn check_identity(found: &Identity, expected: &Identity) -> Result<()
     if same && (sizes.contains(&0) || found.segment_bytes == expected.segment_bytes) {
         return Ok(());
     }
-    let (found, expected) = (Box::new(*found), Box::new(*expected));
+
+    let found = Box::new(*found);
+    let expected = Box::new(*expected);
     Err(RebuildError::IdentityMismatch { found, expected })
 }
 
@@ -76,6 +79,7 @@ pub(super) fn check_session(info: &SessionInfo, identity: &Identity) -> Result<(
         [a, b] => a.epoch.number < b.epoch.number && a.start <= b.start,
         _ => true,
     });
+
     // Everything that this instance ever sealed lies before the source's epoch. So the fetched log
     // has all durable marks of this instance. None of them can appear after the end of a log that
     // lost acknowledged blocks.
@@ -86,6 +90,7 @@ pub(super) fn check_session(info: &SessionInfo, identity: &Identity) -> Result<(
     {
         return Ok(());
     }
+
     Err(RebuildError::InvalidResponse(format!(
         "a state at LSN {at}, with the log from {from} to {to} in segments of {segment_bytes} \
          bytes"

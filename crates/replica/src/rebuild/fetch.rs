@@ -39,16 +39,22 @@ impl Target {
             return None;
         }
         let Phase::Fetch { window, todo, part, last } = &self.phase else { return None };
-        let (mut ahead, mut here) = (ahead as u64, part.len() as u64);
+
+        let mut ahead = ahead as u64;
+        let mut here = part.len() as u64;
         for (index, digest) in todo {
             let pieces = digest.bytes.saturating_sub(here).div_ceil(PART_BYTES as u64).max(1);
             if ahead < pieces {
                 let offset = here.saturating_add(ahead.saturating_mul(PART_BYTES as u64));
-                let (window, index) = (*window, *index);
+                let window = *window;
+                let index = *index;
                 return Some(TransferRequest::ReadChunk { session, window, index, offset });
             }
-            (ahead, here) = (ahead.saturating_sub(pieces), 0);
+
+            ahead = ahead.saturating_sub(pieces);
+            here = 0;
         }
+
         // ORDER: this request is the last one, because the source drops the current window when it
         // sends the next one.
         let next = TransferRequest::ListRanges { session, window: window.saturating_add(1) };
@@ -72,6 +78,7 @@ impl Target {
             }
             return self.count_mismatch("a range of the state");
         }
+
         self.mismatches = 0;
         if let Some(session) = &mut self.session {
             session.present_bytes = session.present_bytes.saturating_add(digest.bytes);
@@ -109,11 +116,13 @@ impl Target {
         if ranges.is_empty() && whole.is_none() {
             return Err(RebuildError::InvalidResponse("a list without ranges".to_owned()));
         }
+
         let most = if self.file_receiver.is_some() { MAX_CHUNK_BYTES } else { MAX_RANGE_BYTES };
         if let Some(digest) = ranges.iter().find(|digest| digest.bytes > most) {
             let text = format!("a range of {} bytes, while the maximum is {most}", digest.bytes);
             return Err(RebuildError::InvalidResponse(text));
         }
+
         let mut todo = VecDeque::new();
         for (index, digest) in ranges.into_iter().enumerate() {
             let index = u16::try_from(index).unwrap_or(u16::MAX);
@@ -121,12 +130,14 @@ impl Target {
                 Some(landing) => landing.has(&digest),
                 None => self.has_range(staging, &digest),
             };
+
             if let Some(session) = &mut self.session {
                 session.listed_bytes = session.listed_bytes.saturating_add(digest.bytes);
                 if has {
                     session.present_bytes = session.present_bytes.saturating_add(digest.bytes);
                 }
             }
+
             if !has {
                 todo.push_back((index, digest));
             } else if digest.bytes == 0 {
@@ -136,9 +147,11 @@ impl Target {
                 self.restore = None;
             }
         }
+
         if let Some(session) = &mut self.session {
             session.state_hash = whole;
         }
+
         self.phase = Phase::Fetch { window, todo, part: BytesMut::new(), last: whole.is_some() };
         self.advance_fetch(now, staging)
     }
@@ -174,11 +187,13 @@ impl Target {
                 "a part of a range that was not requested".to_owned(),
             ));
         }
+
         let whole = offset.saturating_add(bytes.len() as u64);
         if whole > digest.bytes || bytes.is_empty() && whole < digest.bytes {
             part.clear();
             return self.count_mismatch("the length of a range");
         }
+
         let encoded = if part.is_empty() && whole == digest.bytes {
             // Most ranges arrive in one part.
             bytes.clone()
@@ -189,6 +204,7 @@ impl Target {
             }
             part.split().freeze()
         };
+
         todo.pop_front();
         let is_last = todo.is_empty();
         self.pending_chunk = Some((index, digest, encoded));
@@ -219,10 +235,12 @@ impl Target {
             self.last_progress_write = now;
             return self.set_step(Step::Fetching, staging);
         }
+
         if let Some(session) = &self.session {
             let log_bytes = session.info.log_end.0.saturating_sub(session.info.log_start.0);
             self.state.total_bytes = session.listed_bytes.saturating_add(log_bytes);
         }
+
         self.set_step(Step::FetchingLog, staging)?;
         self.start_log(staging)
     }

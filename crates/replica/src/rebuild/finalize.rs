@@ -33,27 +33,33 @@ impl Target {
             self.phase = Phase::Open;
             return Ok(NextAction::Continue);
         };
-        let (info, hash) = (session.info.clone(), session.state_hash);
+
+        let info = session.info.clone();
+        let hash = session.state_hash;
         if !self.restore_store(staging, info.state_lsn, hash)? {
             self.phase = Phase::Open;
             return Ok(NextAction::Continue);
         }
+
         let mut control = self.new_control(&info);
         control.create(&mut staging.staging_dir().blocking())?;
         let found =
             recover_log(staging.staging_dir(), &mut control, info.state_lsn, Rules::all(), None)?;
+
         // A source that was deposed meanwhile may have replaced the blocks after its commit LSN.
         let is_expected = found.is_some_and(|log| {
             let ends_in_epoch = log.epochs.last().is_some_and(|last| last.epoch == info.epoch);
             (log.start, log.end) == (info.log_start, info.log_end)
                 && (info.commit == info.log_end || ends_in_epoch)
         });
+
         if !is_expected {
             self.count_failed_verification("the fetched log")?;
             LogReceiver::remove_log(staging.staging_dir())?;
             self.phase = Phase::Open;
             return Ok(NextAction::Continue);
         }
+
         // ORDER: the new replica is complete, verified and durable before the old files move.
         self.set_step(Step::Placing, staging)?;
         self.phase = Phase::ReleaseSnapshot { verified: true };
@@ -71,6 +77,7 @@ impl Target {
         if let Some(receiver) = self.file_receiver.take() {
             return self.restore_from_files(receiver, at, hash);
         }
+
         if let Some(filled) = self.restore.take().and_then(StreamingRestore::finish) {
             match filled {
                 Ok(filled) => return self.verify_store(&*filled.store, filled.hash, at, hash),
@@ -79,10 +86,12 @@ impl Target {
                                                       data"),
             }
         }
+
         let store = staging.create_store()?;
         let mut disk = staging.staging_dir().blocking();
         let base = self.old_store.as_deref();
         let mut view = View::new(&self.overlay, &mut disk, base, &KeyRange::all());
+
         // This hash proves what goes in. The checksums of the new store are verified afterwards.
         let mut found = Xxh3::new();
         let mut pairs = (&mut view).inspect(|pair| {
@@ -90,6 +99,7 @@ impl Target {
                 hash_pair(|bytes| found.update(bytes), key, value);
             }
         });
+
         let restored = store.restore(at, &mut pairs);
         let lost = view.unreadable_file;
         match restored {
@@ -114,6 +124,7 @@ impl Target {
             }
             Err(error) => return Err(error.into()),
         }
+
         self.verify_store(&*store, found.digest128(), at, hash)
     }
 
@@ -151,6 +162,7 @@ impl Target {
             self.count_failed_verification("the new state")?;
             return Ok(false);
         }
+
         // A device that corrupts what was just written is an error. Fetching the data again would
         // not help.
         store.verify(&mut |_| true)?;
@@ -163,6 +175,7 @@ impl Target {
         let old = self.old_control.as_ref();
         let epochs: Vec<_> =
             info.epochs.iter().filter(|entry| entry.start < info.log_end).copied().collect();
+
         // The durable mark covers the whole log, in the last epoch of its history (S6).
         let epoch = epochs.last().map_or(0, |entry| entry.epoch.number);
         let promise = DurableMark { epoch, lsn: info.log_end };

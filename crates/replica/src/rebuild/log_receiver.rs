@@ -43,12 +43,14 @@ impl LogReceiver {
             hash: None,
             segment: None,
         };
+
         let options = RecoverOptions {
             log: Some(log),
             shard: Some(shard),
             segment_bytes: Some(segment_bytes),
             ..RecoverOptions::default()
         };
+
         match recover(disk, &options) {
             Ok(Some(found)) if found.start == from && from < found.end && found.end <= to => {
                 receiver.blocks.at = found.end;
@@ -59,6 +61,7 @@ impl LogReceiver {
             Ok(None) => {}
             _ => Self::remove_log(disk)?,
         }
+
         if receiver.segment.is_none() {
             receiver.create_segment(disk, from.0.checked_div(segment_bytes).unwrap_or_default())?;
         }
@@ -104,14 +107,17 @@ impl LogReceiver {
         if begins && head.is_none() || self.hash.is_some_and(|hash| hash != block.hash_before()) {
             return Ok(false);
         }
+
         let (number, at) = self.segment_offset(block.lsn());
         if self.segment_offset(Lsn(block.end().0.saturating_sub(1))).0 != number {
             return Ok(false);
         }
+
         if self.segment != Some(number) {
             self.sync(disk)?;
             self.create_segment(disk, number)?;
         }
+
         disk.blocking().run(write_op(block, FileId::Segment(number), at))?;
         self.hash = Some(block.hash_after());
         Ok(true)
@@ -127,6 +133,7 @@ impl LogReceiver {
         let mut disk = disk.blocking();
         let made = FileId::Prepared(0);
         disk.run(DiskOp::Create(made))?;
+
         // The part that blocks will fill reads as zeros without being written.
         let filled = self.blocks.to.0.saturating_sub(number.saturating_mul(self.segment_bytes));
         let at = filled.min(self.segment_bytes.saturating_sub(PAGE_BYTES));

@@ -51,6 +51,7 @@ impl Overlay {
             let len = u32::try_from(disk.len(file)?.unwrap_or_default()).unwrap_or(u32::MAX);
             let mut rest = disk.read(file, 0, len)?;
             let after = |rest: &Bytes| u64::from(len).saturating_sub(rest.len() as u64);
+
             let mut at = 0;
             while let Some((digest, _)) = decode(&mut rest) {
                 let len = u32::try_from(after(&rest).saturating_sub(at)).unwrap_or(u32::MAX);
@@ -58,10 +59,12 @@ impl Overlay {
                 overlay.cover(&digest.range, ChunkLocation { file: number, at, len });
                 at = after(&rest);
             }
+
             if at == 0 {
                 disk.remove(file)?;
             }
         }
+
         Ok(overlay)
     }
 
@@ -83,11 +86,13 @@ impl Overlay {
             }
         };
         self.next_file = file.saturating_add(1);
+
         let parts = vec![encode_header(digest), encoded.clone()];
         let len = parts.iter().map(Bytes::len).fold(0, usize::saturating_add);
         disk.run(DiskOp::Write { file: FileId::Chunk(file), at, parts, dsync: false })?;
         self.open_file = Some((file, at.saturating_add(len as u64)));
         self.bytes = self.bytes.saturating_add(digest.bytes);
+
         let len = u32::try_from(len).unwrap_or(u32::MAX);
         self.cover(&digest.range, ChunkLocation { file, at, len });
         Ok(())
@@ -101,6 +106,7 @@ impl Overlay {
         let after = self
             .ranges
             .range::<Bytes, _>((std::ops::Bound::Excluded(&at), std::ops::Bound::Unbounded));
+
         for (from, (to, chunk)) in begins_before.into_iter().chain(after) {
             if range.to.as_ref().is_some_and(|end| from >= end) {
                 break;
@@ -108,17 +114,21 @@ impl Overlay {
             if to.as_ref().is_some_and(|to| *to <= at) {
                 continue;
             }
+
             if *from > at {
                 found.push_back((KeyRange { from: at, to: Some(from.clone()) }, None));
             }
+
             let begin = from.max(&range.from).clone();
             let end = earlier(to.as_ref(), range.to.as_ref());
             found.push_back((KeyRange { from: begin, to: end.clone() }, Some(*chunk)));
+
             match end {
                 Some(end) => at = end,
                 None => return found,
             }
         }
+
         if range.to.as_ref().is_none_or(|end| at < *end) {
             found.push_back((KeyRange { from: at, to: range.to.clone() }, None));
         }
@@ -137,17 +147,20 @@ impl Overlay {
             .chain(after)
             .map(|(from, (to, place))| (from.clone(), to.clone(), *place))
             .collect();
+
         for (from, to, place) in hidden {
             self.ranges.remove(&from);
             if from < range.from {
                 self.ranges.insert(from, (Some(range.from.clone()), place));
             }
+
             if let Some(end) = &range.to
                 && to.as_ref().is_none_or(|to| to > end)
             {
                 self.ranges.insert(end.clone(), (to, place));
             }
         }
+
         self.ranges.insert(range.from.clone(), (range.to.clone(), chunk));
     }
 }
@@ -176,7 +189,8 @@ impl<'a, 'b> View<'a, 'b> {
         base: Option<&'a dyn StateStore>,
         range: &KeyRange,
     ) -> Self {
-        let (segments, current) = (overlay.spans(range), Box::new(std::iter::empty()));
+        let segments = overlay.spans(range);
+        let current = Box::new(std::iter::empty());
         Self { disk, base, spans: segments, current, unreadable_file: None }
     }
 
@@ -200,6 +214,7 @@ impl<'a, 'b> View<'a, 'b> {
                 None => Box::new(std::iter::empty()),
             });
         };
+
         let failed = |cause: String| StoreError::Source { cause };
         let name = FileId::Chunk(file);
         let mut read = self.disk.read(name, at, len).map_err(|fault| failed(fault.to_string()))?;
@@ -219,6 +234,7 @@ impl Iterator for View<'_, '_> {
             if let Some(pair) = self.current.next() {
                 return Some(pair);
             }
+
             let (range, chunk) = self.spans.pop_front()?;
             match self.open(range, chunk) {
                 Ok(pairs) => self.current = pairs,
@@ -276,14 +292,17 @@ mod tests {
         let mut overlay = Overlay::default();
         let all = KeyRange::all();
         assert_eq!(layout(&overlay, &all), "..:-");
+
         overlay.cover(&range("d", "h"), place(1));
         assert_eq!(layout(&overlay, &all), "..d:- d..h:1 h..:-");
         overlay.cover(&range("e", "f"), place(2));
         assert_eq!(layout(&overlay, &all), "..d:- d..e:1 e..f:2 f..h:1 h..:-");
+
         overlay.cover(&range("a", "e"), place(3));
         assert_eq!(layout(&overlay, &all), "..a:- a..e:3 e..f:2 f..h:1 h..:-");
         assert_eq!(layout(&overlay, &range("b", "g")), "b..e:3 e..f:2 f..g:1");
         assert_eq!(layout(&overlay, &range("h", "k")), "h..k:-");
+
         overlay.cover(&range("g", ""), place(4));
         assert_eq!(layout(&overlay, &range("f", "")), "f..g:1 g..:4");
         overlay.cover(&all, place(5));
@@ -296,11 +315,13 @@ mod tests {
         let mut encoded = bytes::BytesMut::new();
         put_bytes(&mut encoded, b"k");
         put_bytes(&mut encoded, b"v");
+
         let digest = RangeDigest {
             range: range("a", "z"),
             bytes: encoded.len() as u64,
             hash: RangeHash::of(&encoded),
         };
+
         let bytes = Bytes::from([encode_header(&digest), encoded.freeze()].concat());
         assert!(decode(&mut bytes.clone()).is_some());
         for at in 0..bytes.len() {

@@ -91,6 +91,7 @@ impl Iterator for QueuedPairs {
             if self.ended {
                 return None;
             }
+
             match self.queue.recv() {
                 Ok(Some(pairs)) => self.range = pairs.into_iter(),
                 Ok(None) => self.ended = true,
@@ -131,6 +132,7 @@ mod tests {
         let mut restore =
             Box::new(RestoreThread::start(Arc::clone(&store) as _, Lsn(4096)).unwrap());
         pairs.chunks(7).for_each(|run| assert!(restore.take(run.to_vec())));
+
         let filled = restore.finish().unwrap();
         let all = KeyRange::all();
         assert_eq!(filled.hash(&all).unwrap(), from.hash(&all).unwrap());

@@ -100,6 +100,7 @@ impl StagingDir {
         open_store: impl Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync + 'static,
     ) -> Result<Self, DiskError> {
         make_dir(dir)?;
+
         // The old log is not read, and may be missing.
         let mut home = open_disk(dir, dir, false)?;
         let step =
@@ -114,6 +115,7 @@ impl StagingDir {
             // `wal/` created in it now would be taken for a part of the new replica.
             _ => home.clone(),
         };
+
         Ok(Self {
             dir: dir.to_owned(),
             instance_disk: home,
@@ -129,11 +131,13 @@ impl StagingDir {
     /// # Errors
     /// Returns the operating system's error.
     pub fn discard(self) -> std::io::Result<()> {
-        let (staging, marker) = (self.dir.join(STAGING), self.dir.join(FileId::Rebuild.name()));
+        let staging = self.dir.join(STAGING);
+        let marker = self.dir.join(FileId::Rebuild.name());
         match std::fs::remove_dir_all(staging) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+
         // ORDER: last, because the replica can start from here on.
         std::fs::remove_file(marker)?;
         std::fs::File::open(&self.dir)?.sync_all()
@@ -224,13 +228,18 @@ impl Staging for StagingDir {
     }
 
     fn install_next(&mut self) -> Result<bool, DiskError> {
-        let (made, aside) = (self.dir.join(STAGING), self.dir.join(SET_ASIDE));
+        let made = self.dir.join(STAGING);
+        let aside = self.dir.join(SET_ASIDE);
         make_dir(&aside)?;
+
         for part in INSTALLED_PARTS {
-            let (new, old, place) = (made.join(part), aside.join(part), self.dir.join(part));
+            let new = made.join(part);
+            let old = aside.join(part);
+            let place = self.dir.join(part);
             if !path_exists(&new) {
                 continue;
             }
+
             // ORDER: the old part moves aside first, so that nothing is ever overwritten.
             if path_exists(&place) {
                 move_to(&place, &old)?;
@@ -239,6 +248,7 @@ impl Staging for StagingDir {
             }
             return Ok(true);
         }
+
         Ok(false)
     }
 

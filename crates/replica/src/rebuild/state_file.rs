@@ -91,9 +91,11 @@ impl RebuildState {
         ]);
         body.flag(self.keep_old);
         self.identity.put(&mut body);
+
         for number in [self.state_lsn.0, self.done_bytes, self.total_bytes] {
             body.u64(number);
         }
+
         // Numbers always fit.
         FORMAT.encode(0, &body.finish().unwrap_or_default())
     }
@@ -154,6 +156,7 @@ mod tests {
                     done_bytes: 2,
                     total_bytes: 3,
                 };
+
                 let bytes = state.encode();
                 assert_eq!(RebuildState::decode(&bytes), Some(state));
                 for at in 0..bytes.len() {

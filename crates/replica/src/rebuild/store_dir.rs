@@ -112,6 +112,7 @@ impl StoreDir {
                     self.remove_conflicts(name)?;
                     make_dir(directory).map_err(io_error)?;
                 }
+
                 let mut options = OpenOptions::new();
                 options.read(true).write(true).create(written).mode(0o600);
                 OpenFile { name: name.to_owned(), file: Arc::new(options.open(path)?) }
@@ -150,6 +151,7 @@ impl StoreDir {
         if writer.queue.send((file, position.offset, bytes.clone())).is_err() {
             return writer.finish();
         }
+
         self.writer = Some(writer);
         Ok(())
     }
@@ -178,12 +180,14 @@ impl StoreDir {
             if name.is_some_and(|name| self.lengths.contains_key(name)) {
                 continue;
             }
+
             if path.is_dir() && !path.is_symlink() {
                 self.remove_strays(&path)?;
             } else {
                 std::fs::remove_file(&path)?;
             }
         }
+
         File::open(directory)?.sync_all()
     }
 }

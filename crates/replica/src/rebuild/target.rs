@@ -117,6 +117,7 @@ impl Target {
             Some(Step::Clearing | Step::Ready) => Phase::CleanUp,
             _ => Phase::Open,
         };
+
         let mut target = Self {
             state: begun.unwrap_or(RebuildState {
                 step: Step::Planned,
@@ -148,16 +149,19 @@ impl Target {
         };
         check_identity(&target.state.identity, &identity)?;
         target.state.keep_old |= target.plan.keep_old;
+
         if matches!(target.phase, Phase::Open) {
             target.old_control = read_old_control(staging)?;
             if let Some(old) = &target.old_control {
                 check_identity(&old.identity, &identity)?;
             }
+
             // A rebuild that is only planned has nothing to continue with.
             if begun.is_some_and(|record| record.step > Step::Planned) {
                 target.load_staged(staging)?;
             }
         }
+
         Ok(target)
     }
 
@@ -178,9 +182,11 @@ impl Target {
         if self.has_started {
             return Ok(());
         }
+
         // The rebuild ends here if the old store is required and cannot be opened.
         self.open_old_store(staging)?;
         self.state.step = Step::Planned;
+
         // ORDER: from here on the instance does not start. Only then is anything of an earlier
         // rebuild deleted.
         self.state.write(&mut staging.instance_dir().blocking())?;
@@ -200,6 +206,7 @@ impl Target {
         if self.old_store.is_some() {
             return Ok(());
         }
+
         self.old_store = match self.plan.mode {
             Some(Mode::Full) => None,
             Some(Mode::Differential) => staging.old_store()?,
@@ -211,6 +218,7 @@ impl Target {
         }
         // An empty store has nothing to compare.
         .filter(|store| store.applied() > Lsn::ZERO && store.restores_from_pairs());
+
         self.state.mode = match (&self.old_store, self.plan.mode) {
             (None, None) | (_, Some(Mode::Full)) => Mode::Full,
             _ => Mode::Differential,
@@ -280,6 +288,7 @@ impl Target {
             }
             Phase::Ready => return Ok(NextAction::Ready),
         };
+
         if now < self.not_before {
             return Ok(NextAction::Wait(self.not_before));
         }
@@ -304,6 +313,7 @@ impl Target {
             let micros = u64::try_from(micros).unwrap_or(u64::MAX);
             self.not_before = self.not_before.max(now).plus(micros);
         }
+
         let response = TransferResponse::decode(&body)?;
         match (response, &mut self.phase) {
             (TransferResponse::Refused { retryable: false, reason: text }, Phase::Open)
@@ -361,6 +371,7 @@ impl Target {
                 let invalid = receiver.receive(staging.staging_dir(), &bytes)?;
                 self.state.done_bytes = self.done_bytes();
                 let Some(at) = invalid else { return Ok(()) };
+
                 // The log in the directory may have been truncated at the source since, so all of
                 // it is fetched again.
                 self.count_failed_verification(&format!("the block of the log at LSN {at}"))?;
@@ -431,6 +442,7 @@ impl Target {
             self.retry_later(now, text);
             return Ok(());
         }
+
         // ORDER: before anything is changed. Other replicas may use the same disk, and would run
         // out of space as well.
         let needed_bytes =
@@ -444,30 +456,37 @@ impl Target {
             self.not_before = now.plus(FULL_DISK_POLL_MICROS);
             return Ok(());
         }
+
         self.waiting_for = None;
         let by_files = self.wants_files;
         self.start(staging)?;
+
         // ORDER: those of an earlier session close their files first.
-        (self.restore, self.file_receiver) = (None, None);
+        self.restore = None;
+        self.file_receiver = None;
         if self.wants_files {
             self.file_receiver =
                 staging.file_sink()?.map(|sink| FileReceiver::new(sink, self.has_staged_files));
             self.wants_files = self.file_receiver.is_some();
         }
+
         if self.wants_files != by_files {
             // It is known only now which data the directory has, and that requires another kind of
             // session.
             return Ok(());
         }
+
         self.has_staged_files |= by_files;
         if !by_files && self.old_store.is_none() && self.overlay.bytes == 0 {
             self.restore = staging.start_restore(info.state_lsn)?.map(StreamingRestore::new);
         }
+
         let log_bytes = info.log_end.0.saturating_sub(info.log_start.0);
         self.state.identity.segment_bytes = info.segment_bytes;
         self.state.state_lsn = info.state_lsn;
         self.state.done_bytes = 0;
         self.state.total_bytes = info.approximate_bytes.saturating_add(log_bytes);
+
         let whole = None;
         self.session = Some(Session { info, state_hash: whole, listed_bytes: 0, present_bytes: 0 });
         self.phase = Phase::List(1);

@@ -138,6 +138,7 @@ impl RepairJob {
         };
         self.received_bytes += bytes.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         self.blocks.push(&bytes);
+
         while let Some(block) = self.blocks.next_block().map_err(|error| {
             RepairError::AlsoCorrupt { at: self.blocks.at, cause: error.to_string() }
         })? {
@@ -182,6 +183,7 @@ impl RepairJob {
         if block.end() == self.range.end && block.hash_after() != self.proof {
             return Err(RepairError::Diverged { at: self.range.start });
         }
+
         disk.blocking().run(write_op(block, FileId::REPAIRED_SEGMENT, self.offset(block.lsn())))?;
         self.hash = Some(block.hash_after());
         Ok(())
@@ -193,7 +195,8 @@ impl RepairJob {
 
     /// Creates the new segment: the parts before and after the range, and zeros in between.
     fn create_segment(&self, disk: &mut BlockingDisk<'_>) -> Result<(), RepairError> {
-        let (from, to) = (self.offset(self.range.start), self.offset(self.range.end));
+        let from = self.offset(self.range.start);
+        let to = self.offset(self.range.end);
         let to = if to == 0 { self.segment_bytes } else { to };
         disk.run(DiskOp::Create(FileId::REPAIRED_SEGMENT))?;
         transfer_range(disk, self.segment(), 0..from)?;
@@ -221,6 +224,7 @@ fn transfer_range(
             read => read?,
         };
         let got = bytes.len() as u64;
+
         if got > 0 {
             let write = DiskOp::Write {
                 file: FileId::REPAIRED_SEGMENT,
@@ -230,6 +234,7 @@ fn transfer_range(
             };
             disk.run(write)?;
         }
+
         if got < len {
             let at = at.saturating_add(got);
             let len = range.end.saturating_sub(at);
@@ -238,6 +243,7 @@ fn transfer_range(
         }
         at = at.saturating_add(got);
     }
+
     Ok(())
 }
 
@@ -294,7 +300,8 @@ fn hash_up_to(
         let Some((header, after)) = read_header(disk, log, segment_bytes, here)? else {
             return Ok(None);
         };
-        (here, hash) = (header.end(), after);
+        here = header.end();
+        hash = after;
     }
     Ok(hash.filter(|_| here == at))
 }

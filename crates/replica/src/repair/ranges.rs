@@ -21,6 +21,7 @@ pub fn find_corrupt_ranges(
     let found = salvage(disk, &mut |_, _| ControlFlow::Continue(()))?;
     // After each gap there is an intact block, or the end that the mark of a clean close names.
     let gaps: Vec<_> = found.gaps().map(|gap| gap.from..gap.to).collect();
+
     let mut joined: Vec<Range<Lsn>> = Vec::new();
     for gap in gaps {
         match joined.last_mut().filter(|last| last.end == gap.start) {

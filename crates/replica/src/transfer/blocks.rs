@@ -33,8 +33,11 @@ pub(super) fn read_digests(
     depth: ReadDepth,
 ) -> TransferResponse {
     let mut buffer = ReadBuffer::new(source);
-    let (mut at, to) = (from, to.min(buffer.summary.durable));
-    let (mut digests, mut unreadable) = (Vec::new(), None);
+    let mut at = from;
+    let to = to.min(buffer.summary.durable);
+    let mut digests = Vec::new();
+    let mut unreadable = None;
+
     while at < to && digests.len() < MAX_DIGESTS && buffer.total_read < MAX_SCAN_BYTES {
         match read_digest(&mut buffer, at, depth) {
             Ok(digest) => {
@@ -47,19 +50,27 @@ pub(super) fn read_digests(
             }
         }
     }
+
     buffer.unless_recycled(TransferResponse::BlockDigests { digests, unreadable })
 }
 
 /// Answers [`TransferRequest::ReadBlocks`](super::TransferRequest::ReadBlocks).
 pub fn read_blocks(source: &mut dyn LogSource, range: BlockRange) -> TransferResponse {
     let mut buffer = ReadBuffer::new(source);
-    let (mut at, mut skip, to) = (range.from, range.skip, range.to.min(buffer.summary.durable));
-    let (mut bytes, mut unreadable, mut room) = (Vec::new(), None, PART_BYTES);
+    let mut at = range.from;
+    let mut skip = range.skip;
+    let to = range.to.min(buffer.summary.durable);
+    let mut bytes = Vec::new();
+    let mut unreadable = None;
+    let mut room = PART_BYTES;
+
     while at < to && bytes.len() < MAX_BLOCKS && room > 0 {
         match read_part(&mut buffer, at, skip, room) {
             // A part ends with its block, unless it fills the response.
             Ok((end, part)) => {
-                (at, skip, room) = (end, 0, room.saturating_sub(part.len()));
+                at = end;
+                skip = 0;
+                room = room.saturating_sub(part.len());
                 bytes.push(part);
             }
             Err(cause) => {
@@ -68,6 +79,7 @@ pub fn read_blocks(source: &mut dyn LogSource, range: BlockRange) -> TransferRes
             }
         }
     }
+
     buffer.unless_recycled(TransferResponse::Blocks { bytes, unreadable })
 }
 
@@ -84,6 +96,7 @@ fn read_part(
     if (bytes.len() as u64) < len || bytes.is_empty() {
         return Err(format!("the block or its file ends before byte {skip} and those after it"));
     }
+
     if len == u64::from(header.stored_len) {
         Block::open(bytes.clone(), at, buffer.summary.log).map_err(|error| error.to_string())?;
     }
@@ -105,10 +118,12 @@ fn read_digest(
         stored_bytes: header.stored_len,
         stored_hash,
     };
+
     // A control block is hashed as a whole, so its header is not enough.
     if let Some(hash) = header.hash_after(&page).filter(|_| depth == ReadDepth::Headers) {
         return Ok(digest(hash, 0));
     }
+
     let stored = buffer.read(at, u64::from(header.stored_len), ahead)?;
     let block = Block::open(stored, at, buffer.summary.log).map_err(|error| error.to_string())?;
     let stored_hash = if depth == ReadDepth::FullBlocks { xxh3_64(block.stored()) } else { 0 };
@@ -163,6 +178,7 @@ impl<'a> ReadBuffer<'a> {
         if let Some(found) = self.buffered(at, len) {
             return Ok(found);
         }
+
         let segment = at.0.checked_div(self.summary.segment_bytes).unwrap_or_default();
         let offset = at.0.checked_rem(self.summary.segment_bytes).unwrap_or_default();
         let request = len.max(ahead).min(self.summary.segment_bytes.saturating_sub(offset));
@@ -215,12 +231,14 @@ impl BlockAssembler {
         if self.received.len() < HEADER_BYTES {
             return Ok(None);
         }
+
         // The checksum of the header covers this length, so it is at most that of the largest
         // block.
         let len = BlockHeader::decode(&self.received, self.log)?.stored_len;
         let Some(len) = usize::try_from(len).ok().filter(|len| *len <= self.received.len()) else {
             return Ok(None);
         };
+
         let block = Block::open(self.received.split_to(len).freeze(), self.at, self.log)?;
         self.at = block.end();
         Ok(Some(block))

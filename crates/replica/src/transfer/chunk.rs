@@ -79,7 +79,9 @@ pub(crate) struct SnapshotChunker {
 
 impl SnapshotChunker {
     pub(crate) fn new(pairs: Snapshot) -> Self {
-        let (next, from, whole) = (None, Bytes::new(), Xxh3::new());
+        let next = None;
+        let from = Bytes::new();
+        let whole = Xxh3::new();
         Self { pairs, next, from, hasher: whole, begun: false, ended: false }
     }
 }
@@ -94,10 +96,12 @@ impl ChunkSource for SnapshotChunker {
         if self.ended {
             return Ok(None);
         }
+
         if !self.begun {
             self.begun = true;
             self.next = self.pairs.next().transpose()?;
         }
+
         let mut encoded = BytesMut::with_capacity(chunk_bytes);
         while let Some((key, value)) = &self.next {
             let bytes = key.len().saturating_add(value.len()).saturating_add(8);
@@ -108,11 +112,13 @@ impl ChunkSource for SnapshotChunker {
             put_bytes(&mut encoded, value);
             self.next = self.pairs.next().transpose()?;
         }
+
         let to = self.next.as_ref().map(|(key, _)| key.clone());
         self.ended = to.is_none();
         let from = std::mem::replace(&mut self.from, to.clone().unwrap_or_default());
         let bytes = u64::try_from(encoded.len()).unwrap_or(u64::MAX);
         self.hasher.update(&encoded);
+
         let digest =
             RangeDigest { range: KeyRange { from, to }, bytes, hash: RangeHash::of(&encoded) };
         Ok(Some(Chunk { digest, encoded: encoded.freeze() }))
@@ -134,15 +140,18 @@ pub(crate) fn decode_verified(digest: &RangeDigest, encoded: &Bytes) -> Option<V
     if RangeHash::of(encoded) != digest.hash {
         return None;
     }
+
     let mut rest = encoded.clone();
     let mut pairs: Vec<Pair> = Vec::new();
     while rest.has_remaining() {
-        let (key, value) = (take_bytes(&mut rest)?, take_bytes(&mut rest)?);
+        let key = take_bytes(&mut rest)?;
+        let value = take_bytes(&mut rest)?;
         if pairs.last().is_some_and(|(before, _)| *before >= key) {
             return None;
         }
         pairs.push((key, value));
     }
+
     // The pairs are in ascending order, so it is enough to check the first and the last one.
     let mut ends = pairs.first().into_iter().chain(pairs.last());
     if !ends.all(|(key, _)| digest.range.contains(key)) {
@@ -179,9 +188,11 @@ mod tests {
                 assert_eq!(whole, snapshot(keys).into_hash().unwrap().hash);
                 assert_eq!(chunks[0].digest.range.from, "");
                 assert_eq!(chunks.last().unwrap().digest.range.to, None);
+
                 for pair in chunks.windows(2) {
                     assert_eq!(pair[0].digest.range.to.as_ref(), Some(&pair[1].digest.range.from));
                 }
+
                 let pairs: Vec<Pair> = chunks
                     .iter()
                     .flat_map(|chunk| decode_verified(&chunk.digest, &chunk.encoded).unwrap())

@@ -27,6 +27,7 @@ impl ChunkWindow {
             return Ok(false);
         }
         let Some(chunk) = ranges.next_chunk(chunk_bytes)? else { return Ok(false) };
+
         self.bytes = self.bytes.saturating_add(chunk.digest.bytes);
         let range = &chunk.digest.range;
         let keys = range.from.len() + range.to.as_ref().map_or(0, bytes::Bytes::len);

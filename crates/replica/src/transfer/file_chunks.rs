@@ -80,16 +80,18 @@ impl ChunkSource for FileChunker {
             self.begun = true;
             self.next = self.files.next_chunk(piece_bytes)?;
         }
+
         let Some(piece) = self.next.take() else {
             self.ended = true;
             return Ok(None);
         };
+
         self.next = self.files.next_chunk(piece_bytes)?;
         self.ended = self.next.is_none();
         let to = self.next.as_ref().map(|next| encode_key(&next.position));
         let range = KeyRange { from: encode_key(&piece.position), to };
-        let (bytes, hash) =
-            (piece.bytes.len() as u64, RangeHash::of_file(&piece.bytes, self.is_resumed));
+        let bytes = piece.bytes.len() as u64;
+        let hash = RangeHash::of_file(&piece.bytes, self.is_resumed);
         let listed = RangeDigest { range, bytes, hash };
         self.hasher.add(&listed);
         Ok(Some(Chunk { digest: listed, encoded: piece.bytes }))
@@ -106,9 +108,11 @@ mod tests {
         for there in [named("current", 0), named("tables/17", u64::MAX), named("v3", 4711)] {
             assert_eq!(decode_key(&encode_key(&there)), Some(there));
         }
+
         for name in ["", "../control-0", "/etc/passwd", "a/../../b"] {
             assert_eq!(decode_key(&encode_key(&named(name, 0))), None, "{name}");
         }
+
         for key in [&b""[..], b"current", b"12345678", b"\x0012345678", b"\xFF\x0012345678"] {
             assert_eq!(decode_key(key), None, "{key:?}");
         }

@@ -207,6 +207,7 @@ impl Encoding for TransferResponse {
         let len = body.try_get_u32_le().ok().and_then(|len| usize::try_from(len).ok());
         let len = len.filter(|len| *len <= body.len());
         let head = body.split_to(len.ok_or(CodecError::Short)?);
+
         let mut response = rpc::decode(&head)?;
         match &mut response {
             Self::Blocks { bytes, .. } if !body.is_empty() => bytes.push(body),
@@ -352,6 +353,7 @@ mod tests {
             let buffers = response.encode_parts();
             let body = Bytes::from(buffers.concat());
             assert_eq!(TransferResponse::decode(&body), Ok(response));
+
             for at in 0..buffers[0].len() {
                 assert!(TransferResponse::decode(&body.slice(..at)).is_err());
                 for flip in [0x01, 0x80, 0xFF] {

@@ -253,6 +253,7 @@ impl TransferServer {
         if state.at() != at {
             return Err(TransferResponse::OtherState(state.at()));
         }
+
         source.resume_apply();
         let open = self.sessions.iter().filter(|(_, session)| session.target.is_none());
         if open.clone().count() >= MAX_COMPARISONS
@@ -260,6 +261,7 @@ impl TransferServer {
         {
             self.sessions.remove(&id);
         }
+
         let ranges = Box::new(SnapshotChunker::new(state));
         Ok(TransferResponse::SnapshotTaken(self.add_session(
             arrival,
@@ -282,6 +284,7 @@ impl TransferServer {
                  another one"
             )));
         }
+
         // An instance has one session.
         self.sessions.retain(|_, session| session.target != Some(params.target));
         let opened = self.start_backup(arrival, source, params);
@@ -297,18 +300,22 @@ impl TransferServer {
         source: &mut dyn TransferSource,
         params: &OpenParams,
     ) -> Answer {
-        let (target, segment_bytes) = (params.target, self.identity.segment_bytes);
+        let target = params.target;
+        let segment_bytes = self.identity.segment_bytes;
         grant(source, target)?;
+
         let open = self.sessions.values().filter(|it| it.target.is_some() && it.ranges.is_some());
         if open.count() >= MAX_BACKUPS {
             return Err(TransferResponse::retry_later(format!(
                 "{MAX_BACKUPS} replicas already take a base backup from this one, which is the limit"
             )));
         }
+
         // ORDER: the whole log is retained before the snapshot is taken, so that no part that
         // belongs to it is recycled meanwhile.
         let start = source.retain_log(target, Some(Lsn::ZERO));
         let (at, ranges) = open_state(source, params.form).map_err(TransferResponse::refused)?;
+
         // ORDER: after the snapshot, so that the committed log covers it. This also checks the
         // in-sync set once more.
         let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs } =
@@ -321,12 +328,14 @@ impl TransferServer {
                  cover the state at {at}"
             )));
         }
+
         // Log that is too far behind the end is not retained.
         if source.retain_log(target, Some(from)) > from {
             return Err(TransferResponse::retry_later(format!(
                 "the log from LSN {from} on was recycled meanwhile"
             )));
         }
+
         let chunk_bytes = u64::from(params.chunk_bytes).clamp(MIN_CHUNK_BYTES, MAX_CHUNK_BYTES);
         let chunk_bytes = usize::try_from(chunk_bytes).unwrap_or(PART_BYTES);
         tracing::info!(%target, %at, "started a base backup");
@@ -350,12 +359,14 @@ impl Session {
     /// Adds a chunk to the next window. Returns `false` if that is complete.
     fn prefetch(&mut self) -> bool {
         let Some(ranges) = &mut self.ranges else { return false };
+
         // Two replicas that are compared must list the same ranges, however far each has
         // prefetched.
         let limit = if self.target.is_some() { WINDOW_BYTES } else { 1 };
         self.prefetched.grow(&mut **ranges, self.chunk_bytes, limit).unwrap_or_else(|error| {
             // Nothing can follow this chunk, because the iterator has ended.
-            (self.ranges, self.failed) = (None, Some(error));
+            self.ranges = None;
+            self.failed = Some(error);
             false
         })
     }
@@ -366,14 +377,17 @@ impl Session {
         if is_next && self.prefetched.chunks.is_empty() {
             while self.prefetch() {}
         }
+
         if let Some(error) = &self.failed {
             return Err(TransferResponse::refused(error));
         }
+
         match &self.ranges {
             Some(ranges) if is_next => {
                 // ORDER: the hash is noted before more chunks are prepared, so that a repeated
                 // request for this window gets the same response.
-                (self.window, self.state_hash) = (window, ranges.state_hash());
+                self.window = window;
+                self.state_hash = ranges.state_hash();
                 self.current = std::mem::take(&mut self.prefetched);
             }
             Some(_) if window == self.window && window > 0 => {}
@@ -383,6 +397,7 @@ impl Session {
                 )));
             }
         }
+
         let ranges = self.current.chunks.iter().map(|chunk| chunk.digest.clone()).collect();
         Ok(TransferResponse::Ranges { window, ranges, state_hash: self.state_hash })
     }
@@ -394,6 +409,7 @@ impl Session {
                 "range {index} of window {window} is not available"
             ));
         };
+
         let len = chunk.encoded.len();
         let begin = usize::try_from(offset).unwrap_or(usize::MAX).min(len);
         let bytes = chunk.encoded.slice(begin..begin.saturating_add(PART_BYTES).min(len));

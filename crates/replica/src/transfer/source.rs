@@ -73,7 +73,8 @@ impl ReplicaSource {
 
 impl LogSource for ReplicaSource {
     fn summary(&self) -> ReplicaSummary {
-        let (status, identity) = (self.replica.status(), self.replica.identity());
+        let status = self.replica.status();
+        let identity = self.replica.identity();
         ReplicaSummary {
             log: identity.log,
             segment_bytes: identity.segment_bytes,

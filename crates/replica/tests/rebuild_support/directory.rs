@@ -49,6 +49,7 @@ pub fn run_in(
                 target.handle_response(wire.now, ground, answer)?;
             }
         }
+
         if ends(&target) {
             return Ok(false);
         }
@@ -61,9 +62,11 @@ pub fn check(dir: &Path, primary: &Primary) {
     for gone in ["rebuild", "rebuilding", "set-aside"] {
         assert!(!dir.join(gone).exists(), "{gone} was not deleted");
     }
+
     let store = open_store(&dir.join("store")).unwrap();
     let found = store.hash(&KeyRange::all()).unwrap();
     assert_eq!(primary.states.get(&found.at), Some(&found.hash));
+
     let mut disk = PlainDisk::open(PlainOptions::new(dir.join("wal"))).unwrap();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
     assert!(report.is_sound() && report.end >= found.at, "{report:?}");

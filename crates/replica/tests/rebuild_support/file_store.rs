@@ -37,11 +37,13 @@ impl FileStore {
     }
 
     fn write_table(&self) -> Result<(), StoreError> {
-        let (at, mut table) = (self.pairs.checkpointed(), Vec::new());
+        let at = self.pairs.checkpointed();
+        let mut table = Vec::new();
         for field in self.pairs.snapshot(&KeyRange::all())?.flatten().flat_map(<[_; 2]>::from) {
             table.put_u32(field.len().try_into().unwrap());
             table.put(field);
         }
+
         std::fs::write(self.dir.join(format!("tables/{}", at.0)), &table).unwrap();
         let current = [&at.0.to_be_bytes()[..], &xxh3_128(&table).to_be_bytes()].concat();
         std::fs::write(self.dir.join("current"), current).map_err(StoreError::other)

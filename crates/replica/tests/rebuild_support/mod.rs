@@ -94,6 +94,7 @@ impl Primary {
         let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();
         let mut log = Log::new(recovered.unwrap(), LogOptions::default(), OpId(0));
         log.begin_epoch(Epoch { number: epoch, nonce: u128::from(epoch) + 100 }, PRIMARY).unwrap();
+
         let mut primary = Self {
             disk,
             log,
@@ -119,8 +120,10 @@ impl Primary {
 
     /// Seals pending records, makes them durable, commits and applies them.
     fn pump(&mut self) {
-        let (mut sealed, mut out) = (Vec::new(), Vec::new());
+        let mut sealed = Vec::new();
+        let mut out = Vec::new();
         self.log.poll(Micros(0), &mut sealed, &mut out);
+
         while !out.is_empty() {
             for (op, io) in std::mem::take(&mut out) {
                 let result = self.disk.blocking().run(io);
@@ -128,6 +131,7 @@ impl Primary {
             }
             self.log.poll(Micros(0), &mut sealed, &mut out);
         }
+
         self.log.set_commit(self.log.durable());
         for block in &sealed {
             apply(&*self.store, block);
@@ -166,6 +170,7 @@ impl TransferSource for Primary {
         if let Some(error) = &self.refuses {
             return Err(error.clone());
         }
+
         Ok(BackupGrant {
             epoch: self.log.epoch(),
             version: self.version,
@@ -248,6 +253,7 @@ impl Default for Directory {
             fuse: Fuse::of(i64::MAX),
             refused: Vec::new(),
         };
+
         Self {
             home: mortal(),
             made: mortal(),
@@ -295,10 +301,12 @@ impl Directory {
             let write = DiskOp::Write { file, at: 0, parts: vec![bytes], dsync: true };
             disk.blocking().run(write).unwrap();
         }
+
         let store = Arc::new(PairStore::default());
         for block in &primary.blocks {
             apply(&*store, block);
         }
+
         store.checkpoint().unwrap();
         directory.store = Some(store);
         let epoch = primary.log.epoch();
@@ -397,13 +405,16 @@ impl Staging for Directory {
 
     fn install_next(&mut self) -> Result<bool, DiskError> {
         self.home.fuse.consume()?;
-        let (mut home, mut made) = (self.home.disk.clone(), self.made.disk.clone());
+        let mut home = self.home.disk.clone();
+        let mut made = self.made.disk.clone();
+
         // As in a real directory, the missing parts show what is left to do.
         let new = files(&mut made);
         if let Some(store) = self.made_store.take() {
             self.aside_store = self.store.replace(store);
             return Ok(true);
         }
+
         let old = files(&mut home);
         let nothing_placed = self.aside.blocking().list(Dir::Instance).unwrap().0.is_empty()
             && self.aside.blocking().list(Dir::Log).unwrap().0.is_empty()
@@ -414,6 +425,7 @@ impl Staging for Directory {
             }
             return Ok(true);
         }
+
         let Some(file) = new.first().copied() else { return Ok(false) };
         replica(&mut made, &mut home, file);
         Ok(true)
@@ -463,6 +475,7 @@ impl Wire {
             _ => "other",
         };
         *self.asked.entry(name).or_default() += 1;
+
         let answer = body(&self.source.answer(self.now, CONNECTION, primary, &ask));
         self.moved_bytes += answer.len() as u64;
         answer
@@ -489,6 +502,7 @@ impl Wire {
                 NextAction::Send(request) => {
                     let answer = self.carry(primary, request);
                     let answer = between(self, primary, &mut target, answer);
+
                     // Some callers do local work while the source prepares its response, and others
                     // leave it to `handle_response`.
                     turn += 1;
@@ -499,6 +513,7 @@ impl Wire {
                 }
             }
         }
+
         panic!("the rebuild does not end");
     }
 }
@@ -538,11 +553,13 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
     assert_eq!((found.durable_floor, control.commit.lsn), (found.end, found.end));
     let end = found.end;
     let mut log = Log::new(found, LogOptions::default(), OpId(0));
-    let (mut none, mut out) = (Vec::new(), Vec::new());
+    let mut none = Vec::new();
+    let mut out = Vec::new();
     for block in primary.blocks.iter().filter(|block| block.end() > at) {
         if block.lsn() >= end {
             log.receive(Micros(0), block.clone()).unwrap();
         }
+
         apply(&*store, block);
         log.poll(Micros(0), &mut none, &mut out);
         while !out.is_empty() {
@@ -554,7 +571,8 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
         }
     }
     assert_eq!((log.durable(), log.hash()), (primary.log.durable(), primary.log.hash()));
-    let (mine, theirs) = (store.hash(&KeyRange::all()), primary.store.hash(&KeyRange::all()));
+    let mine = store.hash(&KeyRange::all());
+    let theirs = primary.store.hash(&KeyRange::all());
     assert_eq!(mine.unwrap(), theirs.unwrap());
     at
 }

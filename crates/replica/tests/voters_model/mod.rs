@@ -73,12 +73,14 @@ impl Model for CatalogModel {
                 steps.push(Step::Ask(at));
             }
         }
+
         for at in 0..2 {
             let acts = world.nodes[at].acting().is_some();
             if !world.is_up(at) {
                 steps.push(Step::Restart(at));
                 continue;
             }
+
             steps.push(Step::Tick(at));
             if world.crashes < bounds.crashes {
                 steps.push(Step::Crash(at));
@@ -89,13 +91,16 @@ impl Model for CatalogModel {
             if at == 1 && !acts && world.activations < bounds.activations {
                 steps.push(Step::Activate(at));
             }
+
             if !acts && world.takeovers < bounds.takeovers {
                 steps.push(Step::Suspect(at));
             }
+
             if acts {
                 if world.written < bounds.writes {
                     steps.push(Step::Write(at));
                 }
+
                 let change = bounds.voter_change.filter(|_| world.voter_changes == 0);
                 steps.extend(change.map(|change| Step::ChangeVoters(at, change)));
                 steps.push(Step::Replicate(at));
@@ -252,12 +257,15 @@ fn explore(rules: Rules, bounds: Bounds, states: usize) -> Vec<(&'static str, us
     let begin = if bounds.takeovers > 0 { World::group } else { World::new };
     let model = CatalogModel { rules, bounds, begin };
     let checker = model.checker().threads(1).target_state_count(states).spawn_bfs().join();
-    let (states, unique) = (checker.state_count(), checker.unique_state_count());
+    let states = checker.state_count();
+    let unique = checker.unique_state_count();
+
     let found: Vec<_> = checker
         .discoveries()
         .into_iter()
         .map(|(name, path)| (name, path.into_actions().len()))
         .collect();
+
     let depth = checker.max_depth();
     print_line(format!("{unique} unique states of {states}, depth {depth}, found {found:?}"));
     found
@@ -308,6 +316,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 #[cfg_attr(debug_assertions, ignore = "takes minutes; .ci/soak runs it in a release build")]
 fn every_rule_is_necessary() {
     use outrigger_replica::rules::Rule;
+
     let small = Bounds { proposals: 1, crashes: 0, ..BOUNDS };
     for rule in Rule::VOTERS {
         let begin: fn(Rules) -> World = match rule {
@@ -316,6 +325,7 @@ fn every_rule_is_necessary() {
             Rule::S8BothLists => World::a_voter_was_replaced,
             _ => World::new,
         };
+
         let bounds = match rule {
             Rule::S8OneOpen => Bounds { proposals: 2, ..small },
             _ => small,
@@ -323,6 +333,7 @@ fn every_rule_is_necessary() {
         let (states, broken) = search(CatalogModel { rules: Rules::without(rule), bounds, begin });
         print_line(format!("without {rule:?}: {broken:?} after {states} states"));
         assert!(!broken.is_empty(), "without {rule:?} nothing breaks");
+
         // With the rule, the same search finds nothing.
         let model = CatalogModel { rules: Rules::all(), bounds, begin };
         let checker = model.checker().threads(1).target_state_count(states).spawn_bfs().join();
@@ -341,6 +352,7 @@ fn search(model: CatalogModel) -> (usize, Vec<(&'static str, usize)>) {
         .target_state_count(8_000_000)
         .spawn_bfs()
         .join();
+
     let found = checker.discoveries().into_iter();
     let broken = found.filter(|(name, _)| ALWAYS.contains(name));
     let steps = broken.map(|(name, path)| (name, path.into_actions().len()));

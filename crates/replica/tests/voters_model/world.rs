@@ -156,6 +156,7 @@ fn first() -> ShardConfig {
         excluded: false,
         kind: ReplicaKind::Full,
     };
+
     ShardConfig {
         version: ConfigVersion(1),
         epoch: Epoch::NONE,
@@ -190,6 +191,7 @@ impl World {
             epoch: 0,
             version: ConfigVersion(1),
         };
+
         let mut world = Self {
             voters: [voter(0), voter(1), voter(2), voter(3)],
             nodes: [node(), node()],
@@ -208,15 +210,18 @@ impl World {
             takes_over,
         };
         world.restart(0, rules);
+
         while world.nodes[0].acting().is_none() {
             for at in 0..world.requests.len() {
                 world.deliver_request(at, rules);
             }
             world.deliver_all_replies();
         }
+
         for at in 0..world.requests.len() {
             world.deliver_request(at, rules);
         }
+
         world.deliver_all_replies();
         world.restart(1, rules);
         world.nodes[1].phase = Phase::Following;
@@ -254,17 +259,20 @@ impl World {
         let mut world = Self::new(Rules::all());
         world.crash(0);
         world.restart(0, rules);
+
         let mut turn = 0;
         while !matches!(world.nodes[0].phase, Phase::Electing(_)) {
             world.exchange(turn % world.requests.len(), rules);
             turn += 1;
         }
+
         let late = std::mem::take(&mut world.requests);
         world.activate(1);
         world.deliver_all_requests(rules);
         world.propose(1, false);
         world.proposals = 0;
         world.deliver_all_requests(rules);
+
         for ask in late {
             insert(&mut world.requests, ask);
         }
@@ -287,6 +295,7 @@ impl World {
                 world.step_client(0, Input::Reply(reply));
             }
         };
+
         world.change_voters(0, Change::Replace);
         deliver_to_new_voters(&mut world);
         world.propose(0, false);
@@ -322,6 +331,7 @@ impl World {
         if let Some(next) = next {
             *voter = Arc::new(next);
         }
+
         let node = usize::from(ask.from != NODES[0]);
         if self.awaits(node, reply.op) {
             insert(&mut self.replies, Sent::new((node, reply)));
@@ -363,6 +373,7 @@ impl World {
         let mut says = std::mem::take(&mut self.replies);
         says.retain(|reply| self.awaits(reply.body.0, reply.body.1.op));
         self.replies = says;
+
         let mut asks = std::mem::take(&mut self.requests);
         asks.retain(|ask| {
             ask.body.request != PaxosRequest::Read
@@ -377,6 +388,7 @@ impl World {
         let mut quorum_client = QuorumClient::clone(&before);
         let mut out = Vec::new();
         quorum_client.step(NOW, event, &mut out);
+
         let changed = quorum_client != *before || !out.is_empty();
         self.nodes[node].client = Some(Arc::new(quorum_client));
         for out in out {
@@ -398,10 +410,12 @@ impl World {
         {
             return;
         }
+
         node.epoch = config.epoch.number;
         node.version = config.version;
         let mine = config.primary == me;
         let acts = Acting { config: Arc::new(config.clone()), acked: 0, waits: false };
+
         match &mut node.phase {
             Phase::Waiting if mine => self.elect(at, &config),
             Phase::Electing(nonce) if mine && config.epoch.nonce != *nonce => {
@@ -491,6 +505,7 @@ impl World {
         if other.client.is_none() || other.epoch > epoch {
             return false;
         }
+
         other.epoch = epoch;
         other.log = log;
         if matches!(other.phase, Phase::Acting(_) | Phase::Electing(_)) {
@@ -509,6 +524,7 @@ impl World {
         let waits = acting.waits || acting.config.is_in_sync(NODES[1 - at]);
         let held = if waits { node.log & acting.acked } else { node.log };
         let epoch = acting.config.epoch.number;
+
         for write in 0..self.written {
             let at = &mut self.acknowledged[usize::from(write)];
             if held & (1 << write) != 0 && (*at == 0 || *at > epoch) {
@@ -523,16 +539,19 @@ impl World {
         let Phase::Acting(acting) = &mut self.nodes[at].phase else { return false };
         let config = Arc::clone(&acting.config);
         let other = NODES[1 - at];
+
         if in_sync && !config.is_in_sync(other) {
             if acting.acked != log {
                 return false;
             }
             acting.waits = true;
         }
+
         let mut new = ShardConfig { version: config.version.next(), ..(*config).clone() };
         for replica in new.replicas.iter_mut().filter(|replica| replica.instance == other) {
             replica.in_sync = in_sync;
         }
+
         self.proposals += 1;
         let by = Initiator::Instance(NODES[at]);
         self.step_client(at, Input::Swap { seen: config.version, new, by });

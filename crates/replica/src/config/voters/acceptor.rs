@@ -62,7 +62,8 @@ impl Acceptor {
         id: VoterId,
         accepted: RegisterValue,
     ) -> Result<Self, CodecError> {
-        let (promised, commit) = (accepted.config.epoch, DurableMark::NONE);
+        let promised = accepted.config.epoch;
+        let commit = DurableMark::NONE;
         Self { cluster, id, promised, accepted, commit }.validated()
     }
 
@@ -147,13 +148,15 @@ impl Acceptor {
     }
 
     fn accept(&self, value: &RegisterValue, rules: Rules) -> (Option<Self>, PaxosReply) {
-        let (config, accepted) = (&value.config, &self.accepted.config);
+        let config = &value.config;
+        let accepted = &self.accepted.config;
         if let Some(reason) = self.reject_reason(config.epoch) {
             let old = reason == RejectReason::LowerEpoch && !rules.enforces(Rule::S8OldEpoch);
             if !old {
                 return (None, self.rejected(reason));
             }
         }
+
         if config.epoch == accepted.epoch {
             if config.version < accepted.version {
                 return (None, self.rejected(RejectReason::LowerVersion));
@@ -163,6 +166,7 @@ impl Acceptor {
                 return (None, self.rejected(RejectReason::ConflictingValue));
             }
         }
+
         // Accepting implies promising. If this voter never saw the prepare request, a majority had
         // promised before the value was proposed.
         let promised =
@@ -189,11 +193,13 @@ impl Acceptor {
 
     fn misdirection(&self, request: &VoterRequest) -> Option<String> {
         if request.cluster != self.cluster {
-            let (theirs, ours) = (request.cluster, self.cluster);
+            let theirs = request.cluster;
+            let ours = self.cluster;
             return Some(format!("this voter belongs to cluster {ours}, not to {theirs}"));
         }
         if request.voter != self.id {
-            let (theirs, ours) = (request.voter, self.id);
+            let theirs = request.voter;
+            let ours = self.id;
             return Some(format!("this is voter {ours}, not voter {theirs}"));
         }
         None

@@ -127,10 +127,12 @@ impl VoterList {
         if self.is_changing() {
             return Err(VoterChangeError::Pending);
         }
+
         let mut voters = self.voters.clone();
         if let Some(voter) = change.remove {
             voters.remove(&voter).ok_or(VoterChangeError::Unknown(voter))?;
         }
+
         if let Some((voter, addresses)) = change.add
             && voters.insert(voter, addresses).is_some()
         {

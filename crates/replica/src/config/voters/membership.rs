@@ -58,15 +58,19 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
     if voters.is_changing() {
         return MemberStep::Wait("another change of the voters is pending");
     }
+
     let is_here = |addresses: &[String]| addresses.contains(&node.address);
     let addresses = vec![node.address.clone()];
     let is_replaced = |it: &ReplicaInfo| is_here(&it.addresses) && it.instance != node.instance;
-    let (own, replaced) =
-        (config.replica(node.instance), config.replicas.iter().find(|it| is_replaced(it)));
+    let own = config.replica(node.instance);
+    let replaced = config.replicas.iter().find(|it| is_replaced(it));
     let kind = own.or(replaced).map(|replica| replica.kind);
     let old_vote = voters.iter().find(|(voter, at)| is_here(at) && *voter != node.voter);
-    let (vote, old_vote) = (voters.addresses(node.voter), old_vote.map(|(voter, _)| voter));
+    let vote = voters.addresses(node.voter);
+
+    let old_vote = old_vote.map(|(voter, _)| voter);
     let has_vote = vote.is_some() || old_vote.is_some();
+
     // Only a new node proves that the old one at its address is gone. Two members may merely have
     // each other's disks.
     let is_member = own.is_some() || (vote.is_some() && vote != Some(&addresses));
@@ -75,6 +79,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
             "another member has this address; move this node to a free one first",
         );
     }
+
     let kind = match (added, kind) {
         (None, None) if !has_vote => {
             return MemberStep::Refuse("it is no member of the group; add it first");
@@ -91,6 +96,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
         }
         _ => kind,
     };
+
     if vote != Some(&addresses) && (has_vote || !kind.is_some_and(ReplicaKind::is_learner)) {
         let remove = vote.map(|_| node.voter).or(old_vote);
         return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
@@ -98,6 +104,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
     if let Some(replaced) = replaced.filter(|replica| replica.in_sync) {
         return release(config, replaced.instance);
     }
+
     let mut new = config.clone();
     new.replicas.retain(|replica| !is_replaced(replica));
     match (kind, new.replicas.iter_mut().find(|replica| replica.instance == node.instance)) {
@@ -115,6 +122,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
         }
         (None, _) => {}
     }
+
     propose(config, new)
 }
 
@@ -130,6 +138,7 @@ pub fn remove(
     if voters.is_changing() {
         return MemberStep::Wait("another change of the voters is pending");
     }
+
     let is_here = |addresses: &[String]| addresses.iter().any(|at| at == address);
     let replica = config.replicas.iter().find(|replica| is_here(&replica.addresses));
     let vote = voters.iter().find(|(_, addresses)| is_here(addresses)).map(|(voter, _)| voter);
@@ -137,6 +146,7 @@ pub fn remove(
     if staying.is_empty() {
         return MemberStep::Refuse("it is the last voter");
     }
+
     // A lost voter may always go, because after a forced start that is the way back to a majority.
     let answering = staying.iter().filter(|(voter, _)| answers(*voter)).count();
     if vote.is_some_and(&answers) && answering * 2 <= staying.len() {
@@ -144,20 +154,24 @@ pub fn remove(
             "no majority of the other nodes answers; start them, or remove the lost ones first",
         );
     }
+
     let mut new = match replica {
         Some(replica) if replica.instance == config.primary => return MemberStep::SwitchOver,
         Some(replica) => config.with_kind(replica.instance, ReplicaKind::ReadReplica),
         None => config.clone(),
     };
+
     let holds_data = |at: &[String]| config.replicas.iter().any(|replica| replica.addresses == at);
     if new.min_in_sync.copies == Copies::MajorityUnlessPair
         && staying.iter().all(|(_, at)| holds_data(at))
     {
         new.min_in_sync.copies = Copies::Majority;
     }
+
     if new.missing_copies() > config.missing_copies() {
         return MemberStep::Wait("too few of the other replicas are in sync");
     }
+
     if new == *config {
         if replica.is_some_and(|replica| replica.in_sync) {
             return MemberStep::Wait("its replica is still in sync");
@@ -208,6 +222,7 @@ mod tests {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
+
         let config = ShardConfig {
             version: ConfigVersion(7),
             epoch: Epoch::NONE,
@@ -216,6 +231,7 @@ mod tests {
             min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
+
         RegisterValue {
             config,
             voters: VoterList::new(["a", "b", "c"].map(|at| vec![at.to_owned()])),
@@ -223,7 +239,8 @@ mod tests {
     }
 
     fn node(address: &str, instance: u128, voter: u64) -> NodeIdentity {
-        let (instance, voter) = (InstanceId(instance), VoterId(voter));
+        let instance = InstanceId(instance);
+        let voter = VoterId(voter);
         NodeIdentity { address: address.to_owned(), instance, voter }
     }
 
@@ -246,6 +263,7 @@ mod tests {
                 }
             }
         }
+
         Err("it never ends")
     }
 
@@ -289,11 +307,13 @@ mod tests {
 
     #[test]
     fn a_learner_votes_and_raises_the_floor_only_after_it_has_caught_up() {
-        let (mut value, new) = (group(), node("d", 9, 99));
+        let mut value = group();
+        let new = node("d", 9, 99);
         value.config.min_in_sync.copies = Copies::MajorityUnlessPair;
         value = carry_out(value, |value| admit(value, &new, Some(MemberKind::Replica))).unwrap();
         assert_eq!(admit(&value, &new, None), MemberStep::Done);
         assert_eq!((value.voters.len(), value.config.required_copies()), (3, 1));
+
         value.config.replicas[2].kind = ReplicaKind::Full;
         value = carry_out(value, |value| admit(value, &new, None)).unwrap();
         assert_eq!((value.voters.len(), value.config.required_copies()), (4, 2));

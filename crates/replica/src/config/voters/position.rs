@@ -42,6 +42,7 @@ impl ReplicaPosition {
         if let Some(end) = config.accepted_loss_end(me, floor.epoch) {
             floor.lsn = floor.lsn.min(end);
         }
+
         // A floor may include records that were never committed, and a later epoch truncates those.
         let is_below_floor = self.epoch <= floor.epoch && self.end < floor.lsn;
         let commit = commit.filter(|commit| self.epoch < commit.epoch || self.end < commit.lsn);

@@ -187,6 +187,7 @@ impl PaxosProposer {
         let Stage::Accepting { value, recorded: Some(recorded), .. } = &self.stage else {
             return Err(ProposalError::NotCoordinator);
         };
+
         if value != recorded {
             let open = Register::from_parts(Some(value.config.clone()), BTreeMap::new());
             if open.is_recorded(new) {
@@ -196,10 +197,13 @@ impl PaxosProposer {
                 return Err(ProposalError::ChangePending { open: value.config.version });
             }
         }
+
         if new.epoch != recorded.config.epoch {
-            let (proposed, recorded) = (new.epoch, recorded.config.epoch);
+            let proposed = new.epoch;
+            let recorded = recorded.config.epoch;
             return Err(Conflict::StaleEpoch { proposed, recorded }.into());
         }
+
         let register = Register::from_parts(Some(recorded.config.clone()), durable_marks.clone());
         let config = register.decide(seen, new, by, self.rules)?;
         let voters = recorded.voters.clone();
@@ -222,6 +226,7 @@ impl PaxosProposer {
         if value != recorded {
             return Err(ProposalError::ChangePending { open: value.config.version });
         }
+
         let next = recorded.with_voters(recorded.voters.change(change)?);
         self.propose_next(next, out);
         Ok(())
@@ -238,6 +243,7 @@ impl PaxosProposer {
     /// Resends the current request, with the same id, to the voters that have not replied.
     pub fn resend(&self, out: &mut Vec<ProposerAction>) {
         let Some(question) = self.stage.request() else { return };
+
         // A voter may have received the missed epoch since its reply. A read that waits for days
         // must also keep showing the primary that it can be reached.
         let asks_all = self.missed_epoch().is_some()
@@ -252,6 +258,7 @@ impl PaxosProposer {
     /// them the commit LSN. `is_at_work` says whether the candidate's replica acts as the primary.
     pub fn watch(&mut self, is_at_work: bool, out: &mut Vec<ProposerAction>) {
         let Some(recorded) = self.recorded() else { return };
+
         // The voters must not hear a primary that cannot serve, so that another replica takes over.
         let request = match self.rolled_back(recorded) {
             None if is_at_work => PaxosRequest::Watch {
@@ -259,9 +266,11 @@ impl PaxosProposer {
             },
             _ => PaxosRequest::Read,
         };
+
         // A pending change continues under its own request id.
         let op = self.next_op();
         self.watch_op = Some(op);
+
         for voter in self.voter_ids() {
             out.push(ProposerAction::Send(self.request_for(voter, op, request.clone())));
         }
@@ -289,15 +298,18 @@ impl PaxosProposer {
             _ if cluster != self.identity.cluster || !known.contains(&voter) => return,
             _ => {}
         }
+
         self.missed_epoch = self.missed_epoch.max(missed_epoch.unwrap_or(0));
         self.highest_epoch = self.highest_epoch.max(self.missed_epoch);
         if self.rules.enforces(Rule::S6Voters) {
             self.commit = self.commit.max(commit);
         }
+
         if op != self.op {
             // On a slow link the reply to every watch arrives after the next one was sent.
             return self.check_watch_reply(voter, &reply, out);
         }
+
         self.record_reply(voter, reply, out);
         self.ask_new_voters(&known, out);
         self.advance(false, out);
@@ -350,7 +362,8 @@ impl PaxosProposer {
     /// Enters the next phase if enough voters have replied. `stop_waiting`: no further replies are
     /// expected.
     fn advance(&mut self, stop_waiting: bool, out: &mut Vec<ProposerAction>) {
-        let (answered, enough) = (self.stage.answered(), self.has_majority());
+        let answered = self.stage.answered();
+        let enough = self.has_majority();
         let all = self.missing().next().is_none();
         match &self.stage {
             Stage::Idle => {}
@@ -358,7 +371,9 @@ impl PaxosProposer {
                 self.finish_read(all || (stop_waiting && enough), out)
             }
             Stage::Reading { purpose, replies } => {
-                let (purpose, newest) = (*purpose, newest(replies).cloned());
+                let purpose = *purpose;
+                let newest = newest(replies).cloned();
+
                 // A forced round waits for every voter first.
                 let short = purpose.is_forced() && stop_waiting && answered > 0;
                 let goes_on = if purpose.is_forced() { all || short } else { enough };
@@ -367,8 +382,11 @@ impl PaxosProposer {
                 }
             }
             Stage::Preparing { purpose, epoch, short, replies } => {
-                let (purpose, epoch, newest) = (*purpose, *epoch, newest(replies).cloned());
+                let purpose = *purpose;
+                let epoch = *epoch;
+                let newest = newest(replies).cloned();
                 let goes_on_short = purpose.is_forced() && stop_waiting && answered > 0;
+
                 if enough || (goes_on_short && *short) {
                     self.propose(purpose, epoch, newest, answered, out);
                 } else if goes_on_short {
@@ -391,6 +409,7 @@ impl PaxosProposer {
         let is_recorded = |value: &&RegisterValue| {
             value.voters.is_quorum(|voter| replies.get(&voter) == Some(*value), self.rules)
         };
+
         if is_recorded(&newest) || all_replied {
             // A majority may hold an older value. That one is recorded if nothing newer is.
             let recorded = replies.values().find(is_recorded);
@@ -418,12 +437,14 @@ impl PaxosProposer {
             out.push(ProposerAction::Ineligible(ineligibility));
             return;
         }
+
         let step = if short { FORCED_STEP } else { 1 };
         let (nonce, at_least) = match purpose {
             Purpose::Read => return,
             Purpose::Start { nonce, number, .. } => (nonce, number),
             Purpose::Activate { nonce, .. } | Purpose::Replace { nonce, .. } => (nonce, 0),
         };
+
         let epoch = Epoch { number: self.highest_epoch.saturating_add(step).max(at_least), nonce };
         self.highest_epoch = epoch.number;
         self.enter_stage(Stage::Preparing { purpose, epoch, short, replies: BTreeMap::new() }, out);
@@ -445,6 +466,7 @@ impl PaxosProposer {
             out.push(ProposerAction::Ineligible(ineligibility));
             return;
         }
+
         let me = self.identity.instance;
         let short = !self.has_majority();
         let was_in_sync = match purpose {
@@ -453,11 +475,13 @@ impl PaxosProposer {
             Purpose::Activate { .. } if self.rolled_back(&newest).is_some() => false,
             _ => newest.is_in_sync(me),
         };
+
         let outcome =
             ElectionOutcome { answered, voters: voters.len(), had_majority: !short, was_in_sync };
         let step = if short { FORCED_STEP } else { 1 };
         self.observe_version(newest.version);
         self.highest_version = ConfigVersion(self.highest_version.0.saturating_add(step));
+
         let mut config =
             ShardConfig { version: self.highest_version, epoch, primary: me, ..newest };
         if let (Purpose::Replace { .. }, Some(replica)) = (purpose, &self.sole_replica) {
@@ -472,20 +496,26 @@ impl PaxosProposer {
             config.accepted_loss =
                 Some(AcceptedDataLoss { instance: me, epoch: epoch.number, end });
         }
+
         if outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. }) {
             waive_min_in_sync(&mut config);
         }
+
         raise_floors(&mut config, self.commit);
+
         // A primary is in sync by definition; only a forced one was not before. One that was about
         // to leave the set still has every commit, and counts as a copy again.
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
-            (replica.in_sync, replica.kind) = (true, ReplicaKind::Full);
+            replica.in_sync = true;
+            replica.kind = ReplicaKind::Full;
         }
+
         // An interrupted forced round has made this replica in sync, which proves nothing.
         let loss = config.accepted_loss.filter(|loss| loss.instance == me);
         let is_unproved = loss.zip(self.position).is_some_and(|(loss, at)| at.epoch < loss.epoch);
         let was_in_sync = was_in_sync && !is_unproved;
         let value = RegisterValue { config, voters };
+
         self.outcome = Some(ElectionOutcome { was_in_sync, ..outcome });
         self.forced_quorum = short.then_some(answered);
         if !self.rules.enforces(Rule::S8Again) {
@@ -507,9 +537,11 @@ impl PaxosProposer {
             *recorded = Some(value.clone());
             out.push(ProposerAction::Recorded(value.config.clone()));
         }
+
         if has_majority && self.forced_quorum.take().is_some() {
             out.push(ProposerAction::MajorityRestored);
         }
+
         // A majority of the old voters may be lost for good, and then the change is forced, too.
         if (has_majority || is_forced) && value.voters.is_changing() {
             let next = value.with_voters(value.voters.changed());
@@ -523,13 +555,17 @@ impl PaxosProposer {
         reply: &PaxosReply,
         out: &mut Vec<ProposerAction>,
     ) {
-        let (PaxosReply::Current { promised, newest }, Some(mine)) = (reply, self.recorded())
-        else {
+        let PaxosReply::Current { promised, newest } = reply else {
             return;
         };
+        let Some(mine) = self.recorded() else {
+            return;
+        };
+
         let foreign = promised.number == mine.epoch.number && *promised != mine.epoch;
         if promised.number > mine.epoch.number || foreign {
-            let (promised, newest) = (*promised, newest.clone());
+            let promised = *promised;
+            let newest = newest.clone();
             self.preempted(promised, newest, out);
         } else if let Stage::Accepting { value, replies, .. } = &self.stage
             && replies.contains(&voter)

@@ -189,6 +189,7 @@ impl QuorumClient {
                 if let Some(succession) = &mut self.succession {
                     succession.on_answer(reply.voter, self.now);
                 }
+
                 if let PaxosReply::Current { promised, .. } = &reply.reply
                     && self.options.takeover_millis.is_some()
                     && self.proposer.awaits(reply.op)
@@ -200,6 +201,7 @@ impl QuorumClient {
                     };
                     self.heard.insert(reply.voter, hearing);
                 }
+
                 self.proposer.receive(reply, &mut proposer_actions);
                 self.skip_unreachable(&mut proposer_actions);
             }
@@ -299,6 +301,7 @@ impl QuorumClient {
             }
             return;
         };
+
         if new.epoch == recorded.epoch {
             match self.proposer.change(seen, new, by, &self.durable_marks, proposer_actions) {
                 Ok(()) => {}
@@ -366,10 +369,12 @@ impl QuorumClient {
         if self.goal != goal {
             self.goal_since = self.now;
         }
+
         self.goal = goal;
         self.retry_at = None;
         self.unreachable.clear();
         self.heard.clear();
+
         match goal {
             Goal::Idle => {}
             Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
@@ -419,6 +424,7 @@ impl QuorumClient {
             let known_mark = self.durable_marks.entry(replica.instance).or_default();
             *known_mark = replica.durable.max(*known_mark);
         }
+
         let outcome = self.proposer.outcome();
         if let (Goal::Activate { op, .. }, Some(outcome)) = (self.goal, outcome)
             && op != TAKEOVER_OP
@@ -426,9 +432,11 @@ impl QuorumClient {
             let text = text::activated(&config, outcome);
             out.push(Action::Activated { op, config: config.clone(), outcome, text });
         }
+
         if let Some(succession) = self.succession.as_mut().filter(|_| self.goal != Goal::Idle) {
             succession.elected_at = self.now;
         }
+
         self.goal = Goal::Idle;
         self.retry_at = None;
         self.watched_at = self.now;
@@ -437,7 +445,9 @@ impl QuorumClient {
         if let Some(evidence) = self.proposer.rolled_back(&config) {
             self.log_rollback(evidence, out);
         }
-        let (version, epoch) = (config.version, config.epoch);
+
+        let version = config.version;
+        let epoch = config.epoch;
         out.push(Action::Event(Event::Recorded { version, epoch }));
         self.notify(config, out);
     }
@@ -452,15 +462,18 @@ impl QuorumClient {
         if goal == Goal::Idle || !goal.is_passive() {
             return;
         }
+
         self.goal = Goal::Idle;
         let QuorumRead { config, is_recorded, newest } = quorum_read;
         let me = self.identity.instance;
+
         // A replica that has just started learns no configuration while the value is undecided. So
         // it reports no silence, although only a takeover can decide the value of a lost primary.
         // Neither does a primary whose way to a new epoch is blocked by a lost candidate's value.
         let knows_no_primary =
             self.primary_silence.is_none() && (!is_recorded || config.primary == me);
         let rival = if newest.primary == me { &config } else { &newest };
+
         if (goal == Goal::PollSilence || knows_no_primary)
             && (config.is_in_sync(me) || newest.is_in_sync(me))
             && self.is_unheard(rival)
@@ -473,15 +486,18 @@ impl QuorumClient {
                 return self.take_over(proposer_actions);
             }
         }
+
         if config.replica(me).is_none() {
             out.push(Action::Event(Event::NotAReplica { text: text::not_a_replica(me, &config) }));
         }
+
         let is_restart = is_recorded && config.primary == me && self.is_restart(&config);
         if is_restart || (is_recorded && config.primary != me) {
             self.notify(config, out);
         } else if newest.primary != me {
             out.push(Action::Event(Event::Undecided));
         }
+
         let may_start = goal != Goal::ReadAfterRefusal
             && !self.succession.as_ref().is_some_and(|it| it.is_holding_off(self.now));
         if newest.primary == me && !is_restart && may_start {
@@ -537,6 +553,7 @@ impl QuorumClient {
             };
             return deny(op, Denial { reason, text }, out);
         }
+
         match ineligibility {
             Ineligibility::NotAReplica(_) | Ineligibility::Superseded(_) => {
                 out.push(Action::Event(Event::NotAReplica { text }));
@@ -546,6 +563,7 @@ impl QuorumClient {
             }
             Ineligibility::RolledBack(evidence) => self.log_rollback(*evidence, out),
         }
+
         // Reads the recorded value, so that the replica follows it.
         self.pursue(Goal::ReadAfterRefusal, proposer_actions);
     }
@@ -573,6 +591,7 @@ impl QuorumClient {
                 self.goal_since = self.now;
             }
         }
+
         let back_off = self.options.back_off_millis.saturating_mul(1000);
         let jitter = u64::try_from(self.next_random() >> 64).unwrap_or_default() % back_off.max(1);
         self.retry_at = Some(self.now.plus(back_off.saturating_add(jitter)));
@@ -594,6 +613,7 @@ impl QuorumClient {
         if self.retry_at.is_some_and(|at| at <= self.now) {
             self.pursue(self.goal, proposer_actions);
         }
+
         if self.proposer.is_waiting()
             && self.has_elapsed(self.requested_at, self.options.resend_millis)
         {
@@ -604,12 +624,14 @@ impl QuorumClient {
             }
             self.proposer.resend(proposer_actions);
         }
+
         if self.proposer.recorded().is_some()
             && self.has_elapsed(self.watched_at, self.options.watch_millis)
         {
             self.watched_at = self.now;
             self.proposer.watch(self.is_at_work(), proposer_actions);
         }
+
         if self.goal != Goal::Idle && self.has_elapsed(self.goal_since, self.timeout_millis()) {
             self.on_quorum_timeout(proposer_actions, out);
         }
@@ -637,14 +659,18 @@ impl QuorumClient {
         if self.proposer.is_writing() {
             self.timeout_factor = self.timeout_factor.saturating_mul(2).min(MAX_TIMEOUT_FACTOR);
         }
+
         let before = proposer_actions.len();
         self.proposer.stop_waiting(proposer_actions);
         if proposer_actions.len() > before {
             return;
         }
+
         let missing: Vec<VoterId> = self.proposer.missing().collect();
-        let (answered, voters) = (self.proposer.answered(), self.voters().len());
+        let answered = self.proposer.answered();
+        let voters = self.voters().len();
         let outdated = self.proposer.missed_epoch().map(text::outdated);
+
         if let Goal::Activate { op, force, .. } = self.goal {
             self.goal = Goal::Idle;
             self.retry_at = None;
@@ -668,10 +694,13 @@ impl QuorumClient {
     /// Returns whether the replica acts as primary in the recorded epoch, or still has time to
     /// begin. One whose disk hangs never does, and must not keep the others from taking over.
     fn is_at_work(&self) -> bool {
-        let (Some(succession), Some(position)) = (&self.succession, self.proposer.position())
-        else {
+        let Some(succession) = &self.succession else {
             return true;
         };
+        let Some(position) = self.proposer.position() else {
+            return true;
+        };
+
         matches!(position.fitness, Fitness::Working(_) | Fitness::Blocked(_))
             || !self.has_elapsed(succession.elected_at, self.options.quorum_timeout_millis)
     }
@@ -685,7 +714,10 @@ impl QuorumClient {
         else {
             return;
         };
-        let (limit, held) = (u64::from(limit) * 1_000, self.proposer.recorded().map(|it| it.epoch));
+
+        let limit = u64::from(limit) * 1_000;
+        let held = self.proposer.recorded().map(|it| it.epoch);
+
         // Voters that are slow to save a change answer nobody meanwhile, so each step-down allows
         // them more time, until the replica works again.
         let patience = limit * succession.patience_factor(position.fitness);
@@ -703,6 +735,7 @@ impl QuorumClient {
             }
             _ => return,
         };
+
         if held == Some(epoch) {
             succession.step_downs += 1;
             self.proposer.stop();
@@ -721,10 +754,12 @@ impl QuorumClient {
             if waited < takeover_delay(config, self.identity.instance, unapplied) {
                 return;
             }
+
             // The voters miss the primary at nearly the same time, so an early poll is soon
             // repeated.
             pause = pause.min(waited / 4 + MIN_POLL_PAUSE_MICROS);
         }
+
         if is_silent
             && self.goal == Goal::Idle
             && self.proposer.recorded().is_none()
@@ -739,7 +774,9 @@ impl QuorumClient {
 
     /// Activates the process's own replica. The voters refuse that unless it is in sync.
     fn take_over(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
-        let (op, nonce, force) = (TAKEOVER_OP, self.next_random(), false);
+        let op = TAKEOVER_OP;
+        let nonce = self.next_random();
+        let force = false;
         self.pursue(Goal::Activate { op, nonce, force, attempts_left: 1 }, proposer_actions);
     }
 

@@ -90,12 +90,14 @@ pub(super) fn activated(config: &ShardConfig, outcome: ElectionOutcome) -> Strin
         "it is the primary in epoch {} (version {}); {answered} of {voters} voters promised",
         config.epoch.number, config.version.0
     );
+
     if !had_majority {
         text.push_str(
             "; not proved: that the other voters hold nothing newer, and that no other \
                        primary relies on them",
         );
     }
+
     if !was_in_sync {
         text.push_str("; not proved: that this replica holds every commit");
     }

@@ -80,7 +80,8 @@ impl Voter {
         match reply.reply {
             PaxosReply::Promised { .. } => self.candidate = Some((request.from, finished)),
             PaxosReply::Accepted { .. } => {
-                (self.primary_heard, self.candidate) = (Some(finished), None);
+                self.primary_heard = Some(finished);
+                self.candidate = None;
             }
             _ if is_watching_primary => self.primary_heard = Some(finished),
             // A candidate that reads again has given up its round. After a tie nobody is at work,
