@@ -83,7 +83,7 @@ pub struct DualSlotFile {
 impl std::fmt::Debug for DualSlotFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let place = self.slots.location();
-        f.debug_struct("Saved").field("place", &place).finish_non_exhaustive()
+        f.debug_struct("DualSlotFile").field("place", &place).finish_non_exhaustive()
     }
 }
 
@@ -144,9 +144,7 @@ impl DualSlotFile {
     /// # Durability
     /// Both slots are durable when this returns.
     pub fn save(&mut self, body: &Bytes) -> Result<(), Error> {
-        if let Some(failed) = &self.failed {
-            return Err(failed.clone());
-        }
+        self.check_writable()?;
 
         let found = body.len();
         let cap = MAX_BYTES - HEAD_BYTES;
@@ -171,7 +169,10 @@ impl DualSlotFile {
     /// # Errors
     /// The I/O error that made the file read-only.
     pub fn check_writable(&self) -> Result<(), Error> {
-        self.failed.clone().map_or(Ok(()), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the location, for messages.
@@ -273,11 +274,11 @@ impl SlotStorage for FileSlots {
         let path = self.path(&slot.to_string());
         let file = self.open_spare().map_err(io_error(&new, "creating"))?;
         file.write_all_at(bytes, 0).map_err(io_error(&new, "writing"))?;
-        let there = file.metadata().map_err(io_error(&new, "reading"))?.len();
-        let room = bytes.len().next_multiple_of(ALLOCATION_BYTES) as u64;
-        if let Ok(missing) = usize::try_from(room.saturating_sub(there)) {
+        let file_bytes = file.metadata().map_err(io_error(&new, "reading"))?.len();
+        let padded_bytes = bytes.len().next_multiple_of(ALLOCATION_BYTES) as u64;
+        if let Ok(missing) = usize::try_from(padded_bytes.saturating_sub(file_bytes)) {
             // The padding is optional: on a full disk the value is stored without it.
-            file.write_all_at(&vec![0; missing], there).ok();
+            file.write_all_at(&vec![0; missing], file_bytes).ok();
         }
         // ORDER: the bytes are durable before the name points at them. The name is durable before
         // this returns.
@@ -309,6 +310,7 @@ pub struct MemorySlots {
 #[derive(Debug, Default)]
 struct Memory {
     slots: [Option<Bytes>; 2],
+    /// How many more replacements succeed; `None` if all do.
     left: Option<u32>,
 }
 
@@ -320,8 +322,8 @@ impl MemorySlots {
 
     /// Sets the bytes of slot 0 or 1.
     pub fn set(&self, slot: u8, bytes: Option<Bytes>) {
-        if let Some(at) = self.inner.lock().slots.get_mut(usize::from(slot)) {
-            *at = bytes;
+        if let Some(stored) = self.inner.lock().slots.get_mut(usize::from(slot)) {
+            *stored = bytes;
         }
     }
 }
@@ -342,8 +344,8 @@ impl SlotStorage for MemorySlots {
             None => {}
         }
 
-        if let Some(at) = inner.slots.get_mut(usize::from(slot)) {
-            *at = Some(bytes.clone());
+        if let Some(stored) = inner.slots.get_mut(usize::from(slot)) {
+            *stored = Some(bytes.clone());
         }
         Ok(())
     }

@@ -97,7 +97,7 @@ impl LocalCluster {
         };
 
         let is_given = |id| controls.iter().any(|control| control.identity.instance == id);
-        if let Some(missing) = config.replicas.iter().find(|one| !is_given(one.instance)) {
+        if let Some(missing) = config.replicas.iter().find(|replica| !is_given(replica.instance)) {
             let text = format!("the directory of replica {} is missing; add it", missing.instance);
             return Err(ReplicaError::Down(text));
         }
@@ -127,7 +127,7 @@ impl LocalCluster {
         self.open_with(dir, store, ClientService::Disabled)
     }
 
-    /// Opens a replica whose clients are served by `front`. See [`LocalCluster::open`].
+    /// Opens a replica that serves its clients with `clients`. See [`LocalCluster::open`].
     ///
     /// # Errors
     /// The errors of [`LocalCluster::open`].
@@ -135,7 +135,7 @@ impl LocalCluster {
         &self,
         dir: &Path,
         store: Arc<dyn StateStore>,
-        front: ClientService,
+        clients: ClientService,
     ) -> Result<Replica, ReplicaError> {
         if !dir.join("control-0").exists() {
             let identity = Identity {
@@ -158,7 +158,7 @@ impl LocalCluster {
         let config_store =
             Arc::new(LocalConfigStore { shared: Arc::clone(&self.shared), instance });
         let options = ReplicaOptions::new(dir, "127.0.0.1:0");
-        let replica = Replica::open(options, store, config_store, front)?;
+        let replica = Replica::open(options, store, config_store, clients)?;
         self.admit(instance, replica.local_addr().to_string())
             .map_err(|conflict| ReplicaError::Down(conflict.to_string()))?;
         Ok(replica)
@@ -293,8 +293,11 @@ impl ConfigStore for LocalConfigStore {
         let sinks = inner.sinks.clone();
         drop(inner);
 
-        let to = sinks.iter().find_map(ConfigSink::switchover_target);
-        let Some(to) = to.filter(|_| is_current) else { return };
+        if !is_current {
+            return;
+        }
+
+        let Some(to) = sinks.iter().find_map(ConfigSink::switchover_target) else { return };
         let cluster = LocalCluster { shared: Arc::clone(&self.shared) };
         if let Err(error) = cluster.promote(to) {
             tracing::warn!(%error, %to, "the switchover failed; promote a replica that is in sync");

@@ -14,7 +14,7 @@
 //!
 //! Kafka's controller and the configuration manager of PacificA have the same role.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::shard_config::{
     AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
@@ -314,12 +314,14 @@ impl Register {
             validate_min_in_sync(current, new, initiator)?;
         }
 
-        let new = &mut self.with_exclusions(current, new);
-        new.min_in_sync.is_waived &= new.copies() < new.promised_copies();
+        let mut new = self.with_exclusions(current, new);
+        if new.copies() >= new.promised_copies() {
+            new.min_in_sync.is_waived = false;
+        }
         if rules.enforces(Rule::S3Member) && !new.is_in_sync(new.primary) {
             return Err(Conflict::PrimaryNotInSync);
         }
-        Ok(self.with_durable_floors(current, new))
+        Ok(self.with_durable_floors(current, &new))
     }
 
     /// Decides a compare-and-swap and records the result. Repeating a proposal that won succeeds
@@ -340,8 +342,10 @@ impl Register {
 
         let recorded = self.decide(seen, new, initiator, rules)?;
         let before = self.config.as_ref().and_then(|current| current.accepted_loss);
-        let loss = recorded.accepted_loss.filter(|_| recorded.accepted_loss != before);
-        let takes_loss = loss.map(|loss| loss.instance);
+        let takes_loss = match recorded.accepted_loss {
+            Some(loss) if Some(loss) != before => Some(loss.instance),
+            _ => None,
+        };
 
         for replica in &recorded.replicas {
             let joined = replica.in_sync && !self.is_in_sync(replica.instance);
@@ -398,7 +402,10 @@ impl Register {
         end: Lsn,
     ) -> Result<ShardConfig, Conflict> {
         let mut new = self.promotion(to, nonce)?;
-        new.replica(to).ok_or(Conflict::NotAReplica { to })?;
+        if new.replica(to).is_none() {
+            return Err(Conflict::NotAReplica { to });
+        }
+
         new.accepted_loss = Some(AcceptedDataLoss { instance: to, epoch: new.epoch.number, end });
 
         for replica in &mut new.replicas {
@@ -415,8 +422,10 @@ impl Register {
     #[must_use]
     pub fn candidate(&self, is_reachable: impl Fn(InstanceId) -> bool) -> Option<InstanceId> {
         let config = self.config.as_ref()?;
-        let others = config.in_sync_set().filter(|at| *at != config.primary && is_reachable(*at));
-        others.max_by_key(|at| (self.durable_floor(*at), std::cmp::Reverse(*at)))
+        let others = config
+            .in_sync_set()
+            .filter(|instance| *instance != config.primary && is_reachable(*instance));
+        others.max_by_key(|instance| (self.durable_floor(*instance), std::cmp::Reverse(*instance)))
     }
 
     /// Records a report (S6). A higher epoch replaces the durable floor; within an epoch the higher
@@ -431,7 +440,10 @@ impl Register {
     /// nothing.
     pub fn report(&mut self, report: &DurableReport) -> Result<(), ReportError> {
         let config = self.config.as_ref().ok_or(ReportError::NotAReplica)?;
-        config.replica(report.instance).ok_or(ReportError::NotAReplica)?;
+        if config.replica(report.instance).is_none() {
+            return Err(ReportError::NotAReplica);
+        }
+
         let reported = report.epoch;
         let recorded = config.epoch.number;
         if reported > recorded {
@@ -460,7 +472,9 @@ impl Register {
         for replica in new.replicas.iter_mut().filter(leaves) {
             // An operator has marked it as incomplete in order to recover it.
             let is_wanted = current.kind(replica.instance) == Some(ReplicaKind::Incomplete);
-            replica.excluded |= self.manual_rejoin && !is_wanted;
+            if self.manual_rejoin && !is_wanted {
+                replica.excluded = true;
+            }
         }
         new
     }
@@ -480,11 +494,12 @@ impl Register {
 
         // S10: the end of the promoted log replaces the durable floor from before the data loss was
         // accepted.
-        if let Some(loss) = new.accepted_loss.filter(|_| new.accepted_loss != current.accepted_loss)
+        if let Some(loss) = new.accepted_loss
+            && new.accepted_loss != current.accepted_loss
         {
-            let taken =
+            let promoted =
                 stamped.replicas.iter_mut().find(|replica| replica.instance == loss.instance);
-            if let Some(replica) = taken {
+            if let Some(replica) = promoted {
                 replica.durable = DurableMark { epoch: loss.epoch, lsn: loss.end };
             }
         }
@@ -498,16 +513,19 @@ fn validate(config: &ShardConfig) -> Result<(), Conflict> {
         return Err(Conflict::EmptyInSyncSet);
     }
 
-    let used = |replica: &&ReplicaInfo| replica.in_sync || replica.instance == config.primary;
-    if let Some(replica) = config.replicas.iter().filter(used).find(|replica| replica.excluded) {
-        return Err(Conflict::ExcludedInSync { instance: replica.instance });
+    for replica in &config.replicas {
+        if replica.excluded && (replica.in_sync || replica.instance == config.primary) {
+            return Err(Conflict::ExcludedInSync { instance: replica.instance });
+        }
     }
 
-    let mut seen = std::collections::BTreeSet::new();
-    match config.replicas.iter().find(|replica| !seen.insert(replica.instance)) {
-        Some(replica) => Err(Conflict::DuplicateInstance { twice: replica.instance }),
-        None => Ok(()),
+    let mut seen = BTreeSet::new();
+    for replica in &config.replicas {
+        if !seen.insert(replica.instance) {
+            return Err(Conflict::DuplicateInstance { twice: replica.instance });
+        }
     }
+    Ok(())
 }
 
 /// Only an operator changes replicas, addresses and exclusions. New replicas are appended, and not
@@ -520,10 +538,10 @@ fn validate_replicas(
     let by_operator = initiator == Initiator::Operator;
     let mut rest = new.replicas.as_slice();
     for old in &current.replicas {
-        let now = match rest.split_first() {
-            Some((now, after)) if now.instance == old.instance => {
+        let kept = match rest.split_first() {
+            Some((kept, after)) if kept.instance == old.instance => {
                 rest = after;
-                now
+                kept
             }
             _ if !by_operator || new.replica(old.instance).is_some() => {
                 return Err(Conflict::ReplicasChanged);
@@ -533,11 +551,11 @@ fn validate_replicas(
             }
             _ => continue,
         };
-        if old.addresses != now.addresses && !by_operator {
+        if old.addresses != kept.addresses && !by_operator {
             return Err(Conflict::AddressesChanged);
         }
 
-        if old.excluded != now.excluded && !by_operator {
+        if old.excluded != kept.excluded && !by_operator {
             return Err(Conflict::ExclusionChanged);
         }
     }
@@ -552,26 +570,31 @@ fn validate_min_in_sync(
     initiator: Initiator,
 ) -> Result<(), Conflict> {
     let by_operator = initiator == Initiator::Operator;
-    let mut is_allowed = by_operator || new.min_in_sync == current.min_in_sync;
-    let mut incomplete = 0;
-    is_allowed &= new.min_in_sync.is_waived == current.min_in_sync.is_waived;
-
-    let primary = new.primary;
-    for (old, new) in current.replicas.iter().filter_map(|it| Some((it, new.replica(it.instance)?)))
-    {
-        let is_incomplete = (old.kind, new.kind) == (ReplicaKind::Full, ReplicaKind::Incomplete);
-        incomplete += usize::from(is_incomplete && old.in_sync);
-        is_allowed &= if new.instance == primary {
-            new.kind == ReplicaKind::Full
-        } else if new.in_sync && !old.in_sync {
-            new.kind == ReplicaKind::Full && old.kind != ReplicaKind::ReadReplica
-        } else {
-            new.kind == old.kind || is_incomplete || by_operator
-        };
+    let changes_floor = new.min_in_sync != current.min_in_sync;
+    let changes_waiver = new.min_in_sync.is_waived != current.min_in_sync.is_waived;
+    if changes_waiver || (changes_floor && !by_operator) {
+        return Err(Conflict::MinInSyncChanged);
     }
 
-    if !is_allowed {
-        return Err(Conflict::MinInSyncChanged);
+    let mut incomplete = 0;
+    for before in &current.replicas {
+        let Some(after) = new.replica(before.instance) else { continue };
+        let becomes_incomplete =
+            before.kind == ReplicaKind::Full && after.kind == ReplicaKind::Incomplete;
+        if becomes_incomplete && before.in_sync {
+            incomplete += 1;
+        }
+
+        let is_kind_allowed = if after.instance == new.primary {
+            after.kind == ReplicaKind::Full
+        } else if after.in_sync && !before.in_sync {
+            after.kind == ReplicaKind::Full && before.kind != ReplicaKind::ReadReplica
+        } else {
+            after.kind == before.kind || becomes_incomplete || by_operator
+        };
+        if !is_kind_allowed {
+            return Err(Conflict::MinInSyncChanged);
+        }
     }
 
     // An incomplete replica is no copy any more, so recording that takes none away.
@@ -590,7 +613,9 @@ pub(super) fn waive_min_in_sync(config: &mut ShardConfig) {
     *config = config.with_kind(primary, ReplicaKind::Full);
     if config.promised_copies() > 1 {
         config.min_in_sync.is_waived = true;
-        config.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == primary);
+        for replica in &mut config.replicas {
+            replica.in_sync = replica.instance == primary;
+        }
     }
 }
 
@@ -604,8 +629,12 @@ fn validate_accepted_loss(
     new: &ShardConfig,
     initiator: Initiator,
 ) -> Result<(), Conflict> {
+    if initiator != Initiator::Operator {
+        return Err(Conflict::LossChanged);
+    }
+
     let to = new.primary;
-    let Some(loss) = new.accepted_loss.filter(|_| initiator == Initiator::Operator) else {
+    let Some(loss) = new.accepted_loss else {
         return Err(Conflict::LossChanged);
     };
 
@@ -614,22 +643,33 @@ fn validate_accepted_loss(
         return Err(Conflict::LossChanged);
     }
 
-    let places = |config: &ShardConfig| -> Vec<_> {
+    let members = |config: &ShardConfig| -> Vec<_> {
         config
             .replicas
             .iter()
             .map(|replica| (replica.instance, replica.addresses.clone()))
             .collect()
     };
-    if places(current) != places(new) {
+    if members(current) != members(new) {
         return Err(Conflict::ReplicasChanged);
     }
 
-    new.replica(to).ok_or(Conflict::NotAReplica { to })?;
-    let alone = |replica: &ReplicaInfo| {
-        (replica.in_sync, replica.excluded) == (replica.instance == to, replica.instance != to)
+    if new.replica(to).is_none() {
+        return Err(Conflict::NotAReplica { to });
+    }
+
+    let is_exclusive = |replica: &ReplicaInfo| {
+        if replica.instance == to {
+            replica.in_sync && !replica.excluded
+        } else {
+            !replica.in_sync && replica.excluded
+        }
     };
-    if new.replicas.iter().all(alone) { Ok(()) } else { Err(Conflict::LossNotExclusive { to }) }
+    if new.replicas.iter().all(is_exclusive) {
+        Ok(())
+    } else {
+        Err(Conflict::LossNotExclusive { to })
+    }
 }
 
 /// S2 and S4: the primary changes the in-sync set. An operator changes the replicas outside of it.

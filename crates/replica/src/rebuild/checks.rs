@@ -17,14 +17,15 @@ pub(super) fn staleness(
     info: &SessionInfo,
 ) -> Result<Option<String>, RebuildError> {
     if old.epoch.number == info.epoch.number && old.epoch.nonce != info.epoch.nonce {
-        let ours = old.epoch;
-        let theirs = info.epoch;
-        return Err(RebuildError::EpochConflict { ours, theirs });
+        return Err(RebuildError::EpochConflict { ours: old.epoch, theirs: info.epoch });
     }
 
-    let ours = (old.coordinator_epoch, old.epoch.number, old.version);
-    let theirs = (info.coordinator_epoch, info.epoch.number, info.version);
-    if theirs.0 < ours.0 || theirs.1 < ours.1 || theirs.2 < ours.2 {
+    if info.coordinator_epoch < old.coordinator_epoch
+        || info.epoch.number < old.epoch.number
+        || info.version < old.version
+    {
+        let ours = (old.coordinator_epoch, old.epoch.number, old.version);
+        let theirs = (info.coordinator_epoch, info.epoch.number, info.version);
         return Ok(Some(format!(
             "the source has (coordinator epoch, epoch, configuration version) {theirs:?}, but \
              this replica has accepted {ours:?}"
@@ -32,12 +33,13 @@ pub(super) fn staleness(
     }
 
     let committed = old.commit.valid_up_to(&info.epochs);
-    Ok((committed > info.log_end).then(|| {
-        format!(
+    if committed > info.log_end {
+        return Ok(Some(format!(
             "the source's log is committed up to {}, but this replica's up to {committed}",
             info.log_end
-        )
-    }))
+        )));
+    }
+    Ok(None)
 }
 
 /// Reads the old control file. A corrupt or missing one counts as none.
@@ -57,9 +59,9 @@ pub(super) fn read_old_control(
 
 /// Returns an error if the directory belongs to another replica.
 pub(super) fn check_identity(found: &Identity, expected: &Identity) -> Result<(), RebuildError> {
-    let same = Identity { segment_bytes: expected.segment_bytes, ..*found } == *expected;
-    let sizes = [found.segment_bytes, expected.segment_bytes];
-    if same && (sizes.contains(&0) || found.segment_bytes == expected.segment_bytes) {
+    let is_same_replica = Identity { segment_bytes: expected.segment_bytes, ..*found } == *expected;
+    let is_size_unknown = found.segment_bytes == 0 || expected.segment_bytes == 0;
+    if is_same_replica && (is_size_unknown || found.segment_bytes == expected.segment_bytes) {
         return Ok(());
     }
 
@@ -70,29 +72,27 @@ pub(super) fn check_identity(found: &Identity, expected: &Identity) -> Result<()
 
 /// Returns an error if the description of a backup is not consistent.
 pub(super) fn check_session(info: &SessionInfo, identity: &Identity) -> Result<(), RebuildError> {
-    let SessionInfo {
-        state_lsn: at, log_start: from, log_end: to, segment_bytes, ref epochs, ..
-    } = *info;
-    let size = is_segment_bytes(segment_bytes)
+    let SessionInfo { state_lsn, log_start, log_end, segment_bytes, ref epochs, .. } = *info;
+    let is_size_valid = is_segment_bytes(segment_bytes)
         && (identity.segment_bytes == 0 || identity.segment_bytes == segment_bytes);
-    let grows = epochs.windows(2).all(|pair| match pair {
-        [a, b] => a.epoch.number < b.epoch.number && a.start <= b.start,
-        _ => true,
+    let epochs_ascend = epochs.is_sorted_by(|earlier, later| {
+        earlier.epoch.number < later.epoch.number && earlier.start <= later.start
     });
 
     // Everything that this instance ever sealed lies before the source's epoch. So the fetched log
     // has all durable marks of this instance. None of them can appear after the end of a log that
     // lost acknowledged blocks.
     let epoch_continues =
-        epochs.last().is_some_and(|last| last.epoch == info.epoch && last.start < to);
-    let aligned = from.0.checked_rem(segment_bytes) == Some(0);
-    if size && grows && epoch_continues && aligned && from <= at && (at..=to).contains(&info.commit)
-    {
+        epochs.last().is_some_and(|last| last.epoch == info.epoch && last.start < log_end);
+    let is_aligned = log_start.0.checked_rem(segment_bytes) == Some(0);
+    let log_covers_state = log_start <= state_lsn && (state_lsn..=log_end).contains(&info.commit);
+
+    if is_size_valid && epochs_ascend && epoch_continues && is_aligned && log_covers_state {
         return Ok(());
     }
 
     Err(RebuildError::InvalidResponse(format!(
-        "a state at LSN {at}, with the log from {from} to {to} in segments of {segment_bytes} \
-         bytes"
+        "a state at LSN {state_lsn}, with the log from {log_start} to {log_end} in segments of \
+         {segment_bytes} bytes"
     )))
 }

@@ -41,24 +41,26 @@ impl Target {
         let Phase::Fetch { window, todo, part, last } = &self.phase else { return None };
 
         let mut ahead = ahead as u64;
-        let mut here = part.len() as u64;
+        let mut received = part.len() as u64;
         for (index, digest) in todo {
-            let pieces = digest.bytes.saturating_sub(here).div_ceil(PART_BYTES as u64).max(1);
-            if ahead < pieces {
-                let offset = here.saturating_add(ahead.saturating_mul(PART_BYTES as u64));
+            let parts = digest.bytes.saturating_sub(received).div_ceil(PART_BYTES as u64).max(1);
+            if ahead < parts {
+                let offset = received.saturating_add(ahead.saturating_mul(PART_BYTES as u64));
                 let window = *window;
                 let index = *index;
                 return Some(TransferRequest::ReadChunk { session, window, index, offset });
             }
 
-            ahead = ahead.saturating_sub(pieces);
-            here = 0;
+            ahead = ahead.saturating_sub(parts);
+            received = 0;
         }
 
         // ORDER: this request is the last one, because the source drops the current window when it
         // sends the next one.
-        let next = TransferRequest::ListRanges { session, window: window.saturating_add(1) };
-        (ahead == 0 && !last).then_some(next)
+        if ahead == 0 && !last {
+            return Some(TransferRequest::ListRanges { session, window: window.saturating_add(1) });
+        }
+        None
     }
 
     /// Verifies and stores the latest chunk, if that is still to be done. Call this between a
@@ -69,7 +71,7 @@ impl Target {
     pub fn process_pending(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
         let Some((index, digest, encoded)) = self.pending_chunk.take() else { return Ok(()) };
         let is_kept = match &mut self.file_receiver {
-            Some(landing) => landing.write_verified(&digest, &encoded)?,
+            Some(receiver) => receiver.write_verified(&digest, &encoded)?,
             None => self.store_chunk(staging, &digest, &encoded)?,
         };
         if !is_kept {
@@ -100,7 +102,9 @@ impl Target {
     }
 
     fn feed_restore(&mut self, range: &KeyRange, pairs: Vec<Pair>, encoded: &[u8]) {
-        if self.restore.as_mut().is_some_and(|filling| !filling.take(range, pairs, encoded)) {
+        if let Some(restore) = &mut self.restore
+            && !restore.take(range, pairs, encoded)
+        {
             self.restore = None;
         }
     }
@@ -110,35 +114,37 @@ impl Target {
         now: Micros,
         staging: &mut dyn Staging,
         window: u32,
-        whole: Option<u128>,
+        state_hash: Option<u128>,
         ranges: Vec<RangeDigest>,
     ) -> Result<(), RebuildError> {
-        if ranges.is_empty() && whole.is_none() {
+        if ranges.is_empty() && state_hash.is_none() {
             return Err(RebuildError::InvalidResponse("a list without ranges".to_owned()));
         }
 
-        let most = if self.file_receiver.is_some() { MAX_CHUNK_BYTES } else { MAX_RANGE_BYTES };
-        if let Some(digest) = ranges.iter().find(|digest| digest.bytes > most) {
-            let text = format!("a range of {} bytes, while the maximum is {most}", digest.bytes);
+        let max_bytes =
+            if self.file_receiver.is_some() { MAX_CHUNK_BYTES } else { MAX_RANGE_BYTES };
+        if let Some(digest) = ranges.iter().find(|digest| digest.bytes > max_bytes) {
+            let text =
+                format!("a range of {} bytes, while the maximum is {max_bytes}", digest.bytes);
             return Err(RebuildError::InvalidResponse(text));
         }
 
         let mut todo = VecDeque::new();
         for (index, digest) in ranges.into_iter().enumerate() {
             let index = u16::try_from(index).unwrap_or(u16::MAX);
-            let has = match &mut self.file_receiver {
-                Some(landing) => landing.has(&digest),
+            let is_present = match &mut self.file_receiver {
+                Some(receiver) => receiver.has(&digest),
                 None => self.has_range(staging, &digest),
             };
 
             if let Some(session) = &mut self.session {
                 session.listed_bytes = session.listed_bytes.saturating_add(digest.bytes);
-                if has {
+                if is_present {
                     session.present_bytes = session.present_bytes.saturating_add(digest.bytes);
                 }
             }
 
-            if !has {
+            if !is_present {
                 todo.push_back((index, digest));
             } else if digest.bytes == 0 {
                 self.feed_restore(&digest.range, Vec::new(), &[]);
@@ -149,10 +155,11 @@ impl Target {
         }
 
         if let Some(session) = &mut self.session {
-            session.state_hash = whole;
+            session.state_hash = state_hash;
         }
 
-        self.phase = Phase::Fetch { window, todo, part: BytesMut::new(), last: whole.is_some() };
+        self.phase =
+            Phase::Fetch { window, todo, part: BytesMut::new(), last: state_hash.is_some() };
         self.advance_fetch(now, staging)
     }
 
@@ -182,24 +189,24 @@ impl Target {
     ) -> Result<(), RebuildError> {
         let Phase::Fetch { window, todo, part, .. } = &mut self.phase else { return Ok(()) };
         let Some((index, digest)) = todo.front().cloned() else { return Ok(()) };
-        if (sent_window, sent_index) != (*window, index) || offset != part.len() as u64 {
+        if sent_window != *window || sent_index != index || offset != part.len() as u64 {
             return Err(RebuildError::InvalidResponse(
                 "a part of a range that was not requested".to_owned(),
             ));
         }
 
-        let whole = offset.saturating_add(bytes.len() as u64);
-        if whole > digest.bytes || bytes.is_empty() && whole < digest.bytes {
+        let received = offset.saturating_add(bytes.len() as u64);
+        if received > digest.bytes || (bytes.is_empty() && received < digest.bytes) {
             part.clear();
             return self.count_mismatch("the length of a range");
         }
 
-        let encoded = if part.is_empty() && whole == digest.bytes {
+        let encoded = if part.is_empty() && received == digest.bytes {
             // Most ranges arrive in one part.
             bytes.clone()
         } else {
             part.extend_from_slice(bytes);
-            if whole < digest.bytes {
+            if received < digest.bytes {
                 return Ok(());
             }
             part.split().freeze()

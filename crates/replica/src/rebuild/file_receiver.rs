@@ -50,10 +50,12 @@ impl FileReceiver {
     /// has its data.
     pub(super) fn has(&mut self, digest: &RangeDigest) -> bool {
         self.hasher.add(digest);
-        let here = decode_key(&digest.range.from)
-            .filter(|_| self.is_resumed)
-            .and_then(|at| self.sink.hash_existing(&at, digest.bytes));
-        here == Some(digest.hash)
+        if !self.is_resumed {
+            return false;
+        }
+
+        let Some(position) = decode_key(&digest.range.from) else { return false };
+        self.sink.hash_existing(&position, digest.bytes) == Some(digest.hash)
     }
 
     /// Verifies and writes a range. Returns `false` if it does not match its digest.
@@ -62,12 +64,12 @@ impl FileReceiver {
         digest: &RangeDigest,
         bytes: &Bytes,
     ) -> Result<bool, StoreError> {
-        let Some(at) = decode_key(&digest.range.from)
-            .filter(|_| RangeHash::of_file(bytes, self.is_resumed) == digest.hash)
-        else {
+        let Some(position) = decode_key(&digest.range.from) else { return Ok(false) };
+        if RangeHash::of_file(bytes, self.is_resumed) != digest.hash {
             return Ok(false);
-        };
-        self.sink.write(&at, bytes)?;
+        }
+
+        self.sink.write(&position, bytes)?;
         Ok(true)
     }
 

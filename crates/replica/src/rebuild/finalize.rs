@@ -35,8 +35,8 @@ impl Target {
         };
 
         let info = session.info.clone();
-        let hash = session.state_hash;
-        if !self.restore_store(staging, info.state_lsn, hash)? {
+        let expected_hash = session.state_hash;
+        if !self.restore_store(staging, info.state_lsn, expected_hash)? {
             self.phase = Phase::Open;
             return Ok(NextAction::Continue);
         }
@@ -49,7 +49,8 @@ impl Target {
         // A source that was deposed meanwhile may have replaced the blocks after its commit LSN.
         let is_expected = found.is_some_and(|log| {
             let ends_in_epoch = log.epochs.last().is_some_and(|last| last.epoch == info.epoch);
-            (log.start, log.end) == (info.log_start, info.log_end)
+            log.start == info.log_start
+                && log.end == info.log_end
                 && (info.commit == info.log_end || ends_in_epoch)
         });
 
@@ -72,15 +73,17 @@ impl Target {
         &mut self,
         staging: &mut dyn Staging,
         at: Lsn,
-        hash: Option<u128>,
+        expected_hash: Option<u128>,
     ) -> Result<bool, RebuildError> {
         if let Some(receiver) = self.file_receiver.take() {
-            return self.restore_from_files(receiver, at, hash);
+            return self.restore_from_files(receiver, at, expected_hash);
         }
 
-        if let Some(filled) = self.restore.take().and_then(StreamingRestore::finish) {
-            match filled {
-                Ok(filled) => return self.verify_store(&*filled.store, filled.hash, at, hash),
+        if let Some(restored) = self.restore.take().and_then(StreamingRestore::finish) {
+            match restored {
+                Ok(restored) => {
+                    return self.verify_store(&*restored.store, restored.hash, at, expected_hash);
+                }
                 Err(error) => tracing::warn!(%error, "building the new store during the transfer \
                                                       failed; building it again from the fetched \
                                                       data"),
@@ -93,20 +96,20 @@ impl Target {
         let mut view = View::new(&self.overlay, &mut disk, base, &KeyRange::all());
 
         // This hash proves what goes in. The checksums of the new store are verified afterwards.
-        let mut found = Xxh3::new();
+        let mut hasher = Xxh3::new();
         let mut pairs = (&mut view).inspect(|pair| {
             if let Ok((key, value)) = pair {
-                hash_pair(|bytes| found.update(bytes), key, value);
+                hash_pair(|bytes| hasher.update(bytes), key, value);
             }
         });
 
         let restored = store.restore(at, &mut pairs);
-        let lost = view.unreadable_file;
+        let unreadable_file = view.unreadable_file;
         match restored {
             Ok(()) => {}
             Err(error @ (StoreError::Source { .. } | StoreError::PairOrder)) => {
                 self.count_failed_verification(&error.to_string())?;
-                if let Some(number) = lost {
+                if let Some(number) = unreadable_file {
                     disk.remove(FileId::Chunk(number))?;
                     self.overlay = Overlay::load(&mut disk)?;
                 }
@@ -125,7 +128,7 @@ impl Target {
             Err(error) => return Err(error.into()),
         }
 
-        self.verify_store(&*store, found.digest128(), at, hash)
+        self.verify_store(&*store, hasher.digest128(), at, expected_hash)
     }
 
     /// Opens a store that was sent as files. If they do not have the right state, the source is
@@ -134,13 +137,15 @@ impl Target {
         &mut self,
         mut receiver: FileReceiver,
         at: Lsn,
-        hash: Option<u128>,
+        expected_hash: Option<u128>,
     ) -> Result<bool, RebuildError> {
         // A disk error ends the rebuild here. The files stay, and the next attempt continues with
         // them.
         receiver.finalize()?;
         self.wants_files = match receiver.open_store() {
-            Ok(filled) => self.verify_store(&*filled.store, filled.hash, at, hash)?,
+            Ok(restored) => {
+                self.verify_store(&*restored.store, restored.hash, at, expected_hash)?
+            }
             Err(error) => {
                 self.count_failed_verification(&error.to_string())?;
                 false
@@ -154,11 +159,11 @@ impl Target {
     fn verify_store(
         &mut self,
         store: &dyn StateStore,
-        found: u128,
+        found_hash: u128,
         at: Lsn,
-        hash: Option<u128>,
+        expected_hash: Option<u128>,
     ) -> Result<bool, RebuildError> {
-        if (store.applied(), Some(found)) != (at, hash) {
+        if store.applied() != at || Some(found_hash) != expected_hash {
             self.count_failed_verification("the new state")?;
             return Ok(false);
         }
@@ -178,7 +183,7 @@ impl Target {
 
         // The durable mark covers the whole log, in the last epoch of its history (S6).
         let epoch = epochs.last().map_or(0, |entry| entry.epoch.number);
-        let promise = DurableMark { epoch, lsn: info.log_end };
+        let durable = DurableMark { epoch, lsn: info.log_end };
         ControlFile {
             stepped_down_epoch: outrigger_wal::Epoch::NONE,
             identity: Identity { segment_bytes: info.segment_bytes, ..self.plan.identity },
@@ -187,7 +192,7 @@ impl Target {
                 .map_or(0, |old| old.coordinator_epoch)
                 .max(info.coordinator_epoch),
             version: info.version,
-            durable: promise,
+            durable,
             commit: DurableMark { epoch, lsn: info.commit },
             in_sync: false,
             truncation: None,

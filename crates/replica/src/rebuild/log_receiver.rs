@@ -55,8 +55,7 @@ impl LogReceiver {
             Ok(Some(found)) if found.start == from && from < found.end && found.end <= to => {
                 receiver.blocks.at = found.end;
                 receiver.hash = Some(found.hash);
-                let reached = found.end.0.saturating_sub(1).checked_div(segment_bytes);
-                receiver.segment = reached;
+                receiver.segment = found.end.0.saturating_sub(1).checked_div(segment_bytes);
             }
             Ok(None) => {}
             _ => Self::remove_log(disk)?,
@@ -92,24 +91,31 @@ impl LogReceiver {
         self.blocks.push(bytes);
         loop {
             let at = self.blocks.at;
-            match self.blocks.next_block() {
+            let block = match self.blocks.next_block() {
+                Ok(Some(block)) => block,
                 Ok(None) => return Ok(None),
-                Ok(Some(block))
-                    if block.end() <= self.blocks.to && self.write_block(disk, &block)? => {}
-                _ => return Ok(Some(at)),
+                Err(_) => return Ok(Some(at)),
+            };
+
+            if block.end() > self.blocks.to || !self.write_block(disk, &block)? {
+                return Ok(Some(at));
             }
         }
     }
 
+    /// Writes a block. Returns `false` if it does not continue the log.
     fn write_block(&mut self, disk: &mut dyn Disk, block: &Block) -> Result<bool, RebuildError> {
-        let begins = self.hash.is_none();
-        let head = block.segment_head_entry();
-        if begins && head.is_none() || self.hash.is_some_and(|hash| hash != block.hash_before()) {
+        let continues_log = match self.hash {
+            Some(hash) => hash == block.hash_before(),
+            None => block.segment_head_entry().is_some(),
+        };
+        if !continues_log {
             return Ok(false);
         }
 
         let (number, at) = self.segment_offset(block.lsn());
-        if self.segment_offset(Lsn(block.end().0.saturating_sub(1))).0 != number {
+        let (last_number, _) = self.segment_offset(Lsn(block.end().0.saturating_sub(1)));
+        if last_number != number {
             return Ok(false);
         }
 
@@ -131,14 +137,14 @@ impl LogReceiver {
     /// Creates a segment of zeros. It gets its name only after they are durable.
     fn create_segment(&mut self, disk: &mut dyn Disk, number: u64) -> Result<(), RebuildError> {
         let mut disk = disk.blocking();
-        let made = FileId::Prepared(0);
-        disk.run(DiskOp::Create(made))?;
+        let prepared = FileId::Prepared(0);
+        disk.run(DiskOp::Create(prepared))?;
 
         // The part that blocks will fill reads as zeros without being written.
         let filled = self.blocks.to.0.saturating_sub(number.saturating_mul(self.segment_bytes));
         let at = filled.min(self.segment_bytes.saturating_sub(PAGE_BYTES));
-        disk.run(DiskOp::Zero { file: made, at, len: self.segment_bytes.saturating_sub(at) })?;
-        disk.publish(made, FileId::Segment(number))?;
+        disk.run(DiskOp::Zero { file: prepared, at, len: self.segment_bytes.saturating_sub(at) })?;
+        disk.publish(prepared, FileId::Segment(number))?;
         self.segment = Some(number);
         Ok(())
     }

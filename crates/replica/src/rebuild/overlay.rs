@@ -50,14 +50,14 @@ impl Overlay {
             overlay.next_file = number.saturating_add(1);
             let len = u32::try_from(disk.len(file)?.unwrap_or_default()).unwrap_or(u32::MAX);
             let mut rest = disk.read(file, 0, len)?;
-            let after = |rest: &Bytes| u64::from(len).saturating_sub(rest.len() as u64);
+            let offset_of = |rest: &Bytes| u64::from(len).saturating_sub(rest.len() as u64);
 
             let mut at = 0;
             while let Some((digest, _)) = decode(&mut rest) {
-                let len = u32::try_from(after(&rest).saturating_sub(at)).unwrap_or(u32::MAX);
+                let len = u32::try_from(offset_of(&rest).saturating_sub(at)).unwrap_or(u32::MAX);
                 overlay.bytes = overlay.bytes.saturating_add(digest.bytes);
                 overlay.cover(&digest.range, ChunkLocation { file: number, at, len });
-                at = after(&rest);
+                at = offset_of(&rest);
             }
 
             if at == 0 {
@@ -78,9 +78,9 @@ impl Overlay {
         digest: &RangeDigest,
         encoded: &Bytes,
     ) -> Result<(), DiskError> {
-        let (file, at) = match self.open_file.filter(|(_, end)| *end < FILE_BYTES) {
-            Some(open) => open,
-            None => {
+        let (file, at) = match self.open_file {
+            Some((file, end)) if end < FILE_BYTES => (file, end),
+            _ => {
                 disk.run(DiskOp::Create(FileId::Chunk(self.next_file)))?;
                 (self.next_file, 0)
             }
@@ -100,7 +100,7 @@ impl Overlay {
 
     /// Splits a range into spans that each have one chunk, or none.
     fn spans(&self, range: &KeyRange) -> VecDeque<(KeyRange, Option<ChunkLocation>)> {
-        let mut found = VecDeque::new();
+        let mut spans = VecDeque::new();
         let mut at = range.from.clone();
         let begins_before = self.ranges.range::<Bytes, _>(..=&at).next_back();
         let after = self
@@ -116,25 +116,26 @@ impl Overlay {
             }
 
             if *from > at {
-                found.push_back((KeyRange { from: at, to: Some(from.clone()) }, None));
+                spans.push_back((KeyRange { from: at, to: Some(from.clone()) }, None));
             }
 
             let begin = from.max(&range.from).clone();
             let end = earlier(to.as_ref(), range.to.as_ref());
-            found.push_back((KeyRange { from: begin, to: end.clone() }, Some(*chunk)));
+            spans.push_back((KeyRange { from: begin, to: end.clone() }, Some(*chunk)));
 
             match end {
                 Some(end) => at = end,
-                None => return found,
+                None => return spans,
             }
         }
 
         if range.to.as_ref().is_none_or(|end| at < *end) {
-            found.push_back((KeyRange { from: at, to: range.to.clone() }, None));
+            spans.push_back((KeyRange { from: at, to: range.to.clone() }, None));
         }
-        found
+        spans
     }
 
+    /// Assigns a range to a chunk. Ranges that it overlaps keep only their parts outside of it.
     fn cover(&mut self, range: &KeyRange, chunk: ChunkLocation) {
         let before = self.ranges.range::<Bytes, _>(..&range.from).next_back();
         let before = before.filter(|(_, (to, _))| to.as_ref().is_none_or(|to| *to > range.from));
@@ -145,19 +146,19 @@ impl Overlay {
         let hidden: Vec<_> = before
             .into_iter()
             .chain(after)
-            .map(|(from, (to, place))| (from.clone(), to.clone(), *place))
+            .map(|(from, (to, location))| (from.clone(), to.clone(), *location))
             .collect();
 
-        for (from, to, place) in hidden {
+        for (from, to, location) in hidden {
             self.ranges.remove(&from);
             if from < range.from {
-                self.ranges.insert(from, (Some(range.from.clone()), place));
+                self.ranges.insert(from, (Some(range.from.clone()), location));
             }
 
             if let Some(end) = &range.to
                 && to.as_ref().is_none_or(|to| to > end)
             {
-                self.ranges.insert(end.clone(), (to, place));
+                self.ranges.insert(end.clone(), (to, location));
             }
         }
 
@@ -165,6 +166,7 @@ impl Overlay {
     }
 }
 
+/// Returns the earlier of two ends of ranges, where `None` is after every key.
 fn earlier(a: Option<&Bytes>, b: Option<&Bytes>) -> Option<Bytes> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b).clone()),
@@ -189,9 +191,9 @@ impl<'a, 'b> View<'a, 'b> {
         base: Option<&'a dyn StateStore>,
         range: &KeyRange,
     ) -> Self {
-        let segments = overlay.spans(range);
+        let spans = overlay.spans(range);
         let current = Box::new(std::iter::empty());
-        Self { disk, base, spans: segments, current, unreadable_file: None }
+        Self { disk, base, spans, current, unreadable_file: None }
     }
 
     pub(super) fn hash(&mut self) -> Result<RangeHash, StoreError> {
@@ -217,7 +219,7 @@ impl<'a, 'b> View<'a, 'b> {
 
         let failed = |cause: String| StoreError::Source { cause };
         let name = FileId::Chunk(file);
-        let mut read = self.disk.read(name, at, len).map_err(|fault| failed(fault.to_string()))?;
+        let mut read = self.disk.read(name, at, len).map_err(|error| failed(error.to_string()))?;
         let Some((_, pairs)) = decode(&mut read) else {
             self.unreadable_file = Some(file);
             return Err(failed(format!("chunk file {name} is corrupt at byte {at}")));
@@ -273,7 +275,7 @@ mod tests {
         KeyRange { from: from.into(), to: (!to.is_empty()).then(|| to.into()) }
     }
 
-    fn place(file: u64) -> ChunkLocation {
+    fn location(file: u64) -> ChunkLocation {
         ChunkLocation { file, at: 0, len: 0 }
     }
 
@@ -293,19 +295,19 @@ mod tests {
         let all = KeyRange::all();
         assert_eq!(layout(&overlay, &all), "..:-");
 
-        overlay.cover(&range("d", "h"), place(1));
+        overlay.cover(&range("d", "h"), location(1));
         assert_eq!(layout(&overlay, &all), "..d:- d..h:1 h..:-");
-        overlay.cover(&range("e", "f"), place(2));
+        overlay.cover(&range("e", "f"), location(2));
         assert_eq!(layout(&overlay, &all), "..d:- d..e:1 e..f:2 f..h:1 h..:-");
 
-        overlay.cover(&range("a", "e"), place(3));
+        overlay.cover(&range("a", "e"), location(3));
         assert_eq!(layout(&overlay, &all), "..a:- a..e:3 e..f:2 f..h:1 h..:-");
         assert_eq!(layout(&overlay, &range("b", "g")), "b..e:3 e..f:2 f..g:1");
         assert_eq!(layout(&overlay, &range("h", "k")), "h..k:-");
 
-        overlay.cover(&range("g", ""), place(4));
+        overlay.cover(&range("g", ""), location(4));
         assert_eq!(layout(&overlay, &range("f", "")), "f..g:1 g..:4");
-        overlay.cover(&all, place(5));
+        overlay.cover(&all, location(5));
         assert_eq!(layout(&overlay, &all), "..:5");
         assert_eq!(layout(&overlay, &range("b", "c")), "b..c:5");
     }

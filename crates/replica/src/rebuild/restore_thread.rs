@@ -31,10 +31,10 @@ impl RestoreThread {
     /// Fails if the system cannot start a thread.
     pub(super) fn start(store: Arc<dyn StateStore>, at: Lsn) -> io::Result<Self> {
         let (ranges, queue) = sync_channel(MAX_QUEUED_RANGES);
-        let into = Arc::clone(&store);
+        let target = Arc::clone(&store);
         let fill = move || {
-            let mut coming = QueuedPairs { queue, range: Vec::new().into_iter(), ended: false };
-            into.restore(at, &mut coming)
+            let mut pairs = QueuedPairs { queue, range: Vec::new().into_iter(), ended: false };
+            target.restore(at, &mut pairs)
         };
         let thread = std::thread::Builder::new().name("outrigger-fill".to_owned()).spawn(fill)?;
         Ok(Self { store, ranges: Some(ranges), thread: Some(thread) })
@@ -42,13 +42,12 @@ impl RestoreThread {
 
     fn end(&mut self) -> Result<(), StoreError> {
         self.ranges = None;
-        let ended = self.thread.take().map_or(Ok(Ok(())), JoinHandle::join);
-        let panicked = |_| {
-            Err(StoreError::Other {
-                cause: "the thread that restores the store panicked".to_owned(),
-            })
-        };
-        ended.unwrap_or_else(panicked)
+        let Some(thread) = self.thread.take() else { return Ok(()) };
+
+        match thread.join() {
+            Ok(restored) => restored,
+            Err(_) => Err(StoreError::other("the thread that restores the store panicked")),
+        }
     }
 }
 
@@ -59,7 +58,10 @@ impl RestoreSink for RestoreThread {
 
     fn finish(mut self: Box<Self>) -> Result<Arc<dyn StateStore>, StoreError> {
         // If nobody receives this, the thread has already ended with an error.
-        self.ranges.take().and_then(|ranges| ranges.send(None).ok());
+        if let Some(ranges) = self.ranges.take() {
+            ranges.send(None).ok();
+        }
+
         self.end()?;
         Ok(Arc::clone(&self.store))
     }

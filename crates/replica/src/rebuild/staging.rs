@@ -88,7 +88,7 @@ pub struct StagingDir {
 
 impl std::fmt::Debug for StagingDir {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DataDir").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("StagingDir").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 
@@ -102,30 +102,30 @@ impl StagingDir {
         make_dir(dir)?;
 
         // The old log is not read, and may be missing.
-        let mut home = open_disk(dir, dir, false)?;
-        let step =
-            RebuildState::read(&mut home.blocking()).ok().flatten().map(|record| record.step);
-        let made = match step {
+        let mut instance_disk = open_disk(dir, dir, false)?;
+        let step = RebuildState::read(&mut instance_disk.blocking())
+            .ok()
+            .flatten()
+            .map(|state| state.step);
+        let staging_disk = match step {
             Some(step) if step < Step::Placing => {
-                let made = dir.join(STAGING);
-                make_dir(&made)?;
-                open_disk(&made, &made.join("wal"), true)?
+                let staging = dir.join(STAGING);
+                make_dir(&staging)?;
+                open_disk(&staging, &staging.join("wal"), true)?
             }
             // Either there is no staging directory yet, or its parts are being moved into place. A
             // `wal/` created in it now would be taken for a part of the new replica.
-            _ => home.clone(),
+            _ => instance_disk.clone(),
         };
 
         Ok(Self {
             dir: dir.to_owned(),
-            instance_disk: home,
-            staging_disk: made,
+            instance_disk,
+            staging_disk,
             open_store: Arc::new(open_store),
         })
     }
-}
 
-impl StagingDir {
     /// Gives up a rebuild that has not begun to place its result. The old files are untouched.
     ///
     /// # Errors
@@ -156,8 +156,8 @@ fn open_disk(dir: &Path, log: &Path, create: bool) -> Result<PlainDisk, DiskErro
 fn disk_usage(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(found) if found.is_dir() => disk_usage(&entry.path()),
-        Ok(found) => found.blocks().saturating_mul(512),
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
+        Ok(metadata) => metadata.blocks().saturating_mul(512),
         Err(_) => 0,
     });
     sizes.fold(0, u64::saturating_add)
@@ -168,10 +168,10 @@ fn path_exists(path: &Path) -> bool {
 }
 
 pub(super) fn store_error(path: &Path) -> impl Fn(DiskError) -> StoreError + '_ {
-    move |fault| StoreError::Io {
+    move |error| StoreError::Io {
         path: path.to_owned(),
         operation: "creating the directory",
-        cause: fault.to_string(),
+        cause: error.to_string(),
     }
 }
 
@@ -185,11 +185,11 @@ impl Staging for StagingDir {
     }
 
     fn reset(&mut self) -> Result<(), DiskError> {
-        let made = self.dir.join(STAGING);
-        remove_all(&made)?;
+        let staging = self.dir.join(STAGING);
+        remove_all(&staging)?;
         remove_all(&self.dir.join(SET_ASIDE))?;
-        make_dir(&made)?;
-        self.staging_disk = open_disk(&made, &made.join("wal"), true)?;
+        make_dir(&staging)?;
+        self.staging_disk = open_disk(&staging, &staging.join("wal"), true)?;
         Ok(())
     }
 
@@ -206,12 +206,13 @@ impl Staging for StagingDir {
     }
 
     fn start_restore(&mut self, at: Lsn) -> Result<Option<Box<dyn RestoreSink>>, StoreError> {
-        let filling = RestoreThread::start(self.create_store()?, at);
-        let filling = filling.inspect_err(|error| {
-            tracing::debug!(%error, "cannot start a thread to fill \
-                the new store; filling it at the end")
-        });
-        Ok(filling.ok().map(|filling| Box::new(filling) as Box<dyn RestoreSink>))
+        match RestoreThread::start(self.create_store()?, at) {
+            Ok(thread) => Ok(Some(Box::new(thread))),
+            Err(error) => {
+                tracing::debug!(%error, "cannot start a thread; filling the new store at the end");
+                Ok(None)
+            }
+        }
     }
 
     fn file_sink(&mut self) -> Result<Option<Box<dyn StoreFileSink>>, StoreError> {
@@ -228,23 +229,23 @@ impl Staging for StagingDir {
     }
 
     fn install_next(&mut self) -> Result<bool, DiskError> {
-        let made = self.dir.join(STAGING);
+        let staging = self.dir.join(STAGING);
         let aside = self.dir.join(SET_ASIDE);
         make_dir(&aside)?;
 
         for part in INSTALLED_PARTS {
-            let new = made.join(part);
+            let new = staging.join(part);
             let old = aside.join(part);
-            let place = self.dir.join(part);
+            let installed = self.dir.join(part);
             if !path_exists(&new) {
                 continue;
             }
 
             // ORDER: the old part moves aside first, so that nothing is ever overwritten.
-            if path_exists(&place) {
-                move_to(&place, &old)?;
+            if path_exists(&installed) {
+                move_to(&installed, &old)?;
             } else {
-                move_to(&new, &place)?;
+                move_to(&new, &installed)?;
             }
             return Ok(true);
         }

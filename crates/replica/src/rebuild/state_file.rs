@@ -82,13 +82,13 @@ pub(super) struct RebuildState {
 impl RebuildState {
     pub(super) fn encode(&self) -> Bytes {
         let step = Step::ALL.iter().position(|step| *step == self.step);
-        let mut body = FieldWriter::with_head(&[
-            u8::try_from(step.unwrap_or_default()).unwrap_or_default(),
-            match self.mode {
-                Mode::Differential => 1,
-                Mode::Full => 2,
-            },
-        ]);
+        let step = u8::try_from(step.unwrap_or_default()).unwrap_or_default();
+        let mode = match self.mode {
+            Mode::Differential => 1,
+            Mode::Full => 2,
+        };
+
+        let mut body = FieldWriter::with_head(&[step, mode]);
         body.flag(self.keep_old);
         self.identity.put(&mut body);
 
@@ -105,21 +105,21 @@ impl RebuildState {
         Self::decode_body(&mut FieldReader::new(&body)).ok()
     }
 
-    fn decode_body(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
+    fn decode_body(fields: &mut FieldReader<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             step: *Step::ALL
-                .get(usize::from(take.u8()?))
+                .get(usize::from(fields.u8()?))
                 .ok_or(CodecError::Malformed { what: "an unknown step" })?,
-            mode: match take.u8()? {
+            mode: match fields.u8()? {
                 1 => Mode::Differential,
                 2 => Mode::Full,
                 _ => return Err(CodecError::Malformed { what: "an unknown mode" }),
             },
-            keep_old: take.flag()?,
-            identity: Identity::take(take)?,
-            state_lsn: take.lsn()?,
-            done_bytes: take.u64()?,
-            total_bytes: take.u64()?,
+            keep_old: fields.flag()?,
+            identity: Identity::take(fields)?,
+            state_lsn: fields.lsn()?,
+            done_bytes: fields.u64()?,
+            total_bytes: fields.u64()?,
         })
     }
 

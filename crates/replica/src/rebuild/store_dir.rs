@@ -47,26 +47,36 @@ struct OpenFile {
 /// A thread that writes chunks, because copying them into the page cache takes longer than
 /// receiving them.
 struct Writer {
-    queue: SyncSender<(Arc<File>, u64, Bytes)>,
+    queue: SyncSender<QueuedChunk>,
     thread: JoinHandle<io::Result<()>>,
+}
+
+struct QueuedChunk {
+    file: Arc<File>,
+    offset: u64,
+    bytes: Bytes,
+}
+
+impl QueuedChunk {
+    fn write(self) -> io::Result<()> {
+        self.file.write_all_at(&self.bytes, self.offset)?;
+
+        let end = self.offset.saturating_add(self.bytes.len() as u64);
+        let from = self.offset - self.offset % WRITEBACK_BYTES;
+        let to = end - end % WRITEBACK_BYTES;
+        if let Some(len) = NonZeroU64::new(to - from) {
+            // This hint starts the write-back without waiting for it, so that less is left for the
+            // final sync.
+            fadvise(&*self.file, from, Some(len), Advice::DontNeed).ok();
+        }
+        Ok(())
+    }
 }
 
 impl Writer {
     fn start() -> io::Result<Self> {
-        let (queue, chunks) = sync_channel::<(Arc<File>, u64, Bytes)>(MAX_QUEUED_CHUNKS);
-        let write = move || {
-            chunks.into_iter().try_for_each(|(file, at, bytes)| {
-                file.write_all_at(&bytes, at)?;
-                let end = at.saturating_add(bytes.len() as u64);
-                let [from, to] = [at, end].map(|at| at - at % WRITEBACK_BYTES);
-                if let Some(len) = NonZeroU64::new(to - from) {
-                    // This hint starts the write-back without waiting for it, so that less is left
-                    // for the final sync.
-                    fadvise(&*file, from, Some(len), Advice::DontNeed).ok();
-                }
-                Ok(())
-            })
-        };
+        let (queue, chunks) = sync_channel(MAX_QUEUED_CHUNKS);
+        let write = move || chunks.into_iter().try_for_each(QueuedChunk::write);
         let thread = std::thread::Builder::new().name("outrigger-write".to_owned()).spawn(write)?;
         Ok(Self { queue, thread })
     }
@@ -85,14 +95,14 @@ impl OpenFile {
         if self.file.metadata()?.len() < at.saturating_add(bytes) {
             return Ok(None);
         }
-        let mut there = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
-        self.file.read_exact_at(&mut there, at)?;
-        Ok(Some(there))
+        let mut existing = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
+        self.file.read_exact_at(&mut existing, at)?;
+        Ok(Some(existing))
     }
 }
 
-fn io_error(fault: DiskError) -> io::Error {
-    io::Error::other(fault.to_string())
+fn io_error(error: DiskError) -> io::Error {
+    io::Error::other(error.to_string())
 }
 
 impl StoreDir {
@@ -102,19 +112,19 @@ impl StoreDir {
         Ok(Self { path, open_store, lengths: BTreeMap::new(), open_file: None, writer: None })
     }
 
-    /// Opens the file of this name. It is created if `written` is true and it is missing.
-    fn cached_file(&mut self, name: &str, written: bool) -> io::Result<&mut OpenFile> {
+    /// Opens the file of this name. It is created if `create` is true and it is missing.
+    fn cached_file(&mut self, name: &str, create: bool) -> io::Result<&mut OpenFile> {
         let open = match self.open_file.take().filter(|open| open.name == name) {
             Some(open) => open,
             None => {
                 let path = self.path.join(name);
-                if written && let Some(directory) = path.parent() {
+                if create && let Some(directory) = path.parent() {
                     self.remove_conflicts(name)?;
                     make_dir(directory).map_err(io_error)?;
                 }
 
                 let mut options = OpenOptions::new();
-                options.read(true).write(true).create(written).mode(0o600);
+                options.read(true).write(true).create(create).mode(0o600);
                 OpenFile { name: name.to_owned(), file: Arc::new(options.open(path)?) }
             }
         };
@@ -147,8 +157,14 @@ impl StoreDir {
     fn write_at(&mut self, position: &FilePosition, bytes: &Bytes) -> io::Result<()> {
         let file = Arc::clone(&self.cached_file(&position.name, true)?.file);
         self.track_length(position, bytes.len() as u64);
-        let writer = self.writer.take().map_or_else(Writer::start, Ok)?;
-        if writer.queue.send((file, position.offset, bytes.clone())).is_err() {
+
+        let writer = match self.writer.take() {
+            Some(writer) => writer,
+            None => Writer::start()?,
+        };
+        let chunk = QueuedChunk { file, offset: position.offset, bytes: bytes.clone() };
+        if writer.queue.send(chunk).is_err() {
+            // The thread has exited, and its result says why.
             return writer.finish();
         }
 
@@ -162,7 +178,10 @@ impl StoreDir {
 
     /// Makes the received files durable, and removes everything else.
     fn sync_files(&mut self) -> io::Result<()> {
-        self.writer.take().map_or(Ok(()), Writer::finish)?;
+        if let Some(writer) = self.writer.take() {
+            writer.finish()?;
+        }
+
         for (name, len) in &self.lengths {
             let file = OpenOptions::new().write(true).open(self.path.join(name))?;
             // An earlier attempt may have left a longer file.
@@ -196,7 +215,9 @@ impl Drop for StoreDir {
     fn drop(&mut self) {
         // Nothing may be written once another attempt uses the files. That attempt verifies them,
         // so an error does not matter here.
-        drop(self.writer.take().map(Writer::finish));
+        if let Some(writer) = self.writer.take() {
+            writer.finish().ok();
+        }
     }
 }
 
@@ -205,15 +226,20 @@ impl StoreFileSink for StoreDir {
         let read = self
             .cached_file(&position.name, false)
             .and_then(|open| open.read(position.offset, bytes));
-        let there = read.unwrap_or_else(|cause| {
-            if cause.kind() != ErrorKind::NotFound {
-                tracing::warn!(%cause, ?position, "a local file of the new store cannot be read; \
-                                                fetching it from the source");
+        let existing = match read {
+            Ok(existing) => existing?,
+            Err(cause) if cause.kind() == ErrorKind::NotFound => return None,
+            Err(cause) => {
+                tracing::warn!(
+                    %cause, ?position,
+                    "a local file of the new store cannot be read; fetching it from the source"
+                );
+                return None;
             }
-            None
-        })?;
+        };
+
         self.track_length(position, bytes);
-        Some(RangeHash::of(&there))
+        Some(RangeHash::of(&existing))
     }
 
     fn write(&mut self, position: &FilePosition, bytes: &Bytes) -> Result<(), StoreError> {

@@ -39,8 +39,8 @@ pub(super) struct StreamingRestore {
 }
 
 impl StreamingRestore {
-    pub(super) fn new(into: Box<dyn RestoreSink>) -> Self {
-        Self { sink: into, next: Some(Bytes::new()), hasher: Xxh3::new() }
+    pub(super) fn new(sink: Box<dyn RestoreSink>) -> Self {
+        Self { sink, next: Some(Bytes::new()), hasher: Xxh3::new() }
     }
 
     /// Takes the pairs of a range, and their encoded bytes. Returns `false` if the restore cannot
@@ -56,8 +56,11 @@ impl StreamingRestore {
 
     /// Returns the store, or `None` if ranges are missing.
     pub(super) fn finish(self) -> Option<Result<RestoredStore, StoreError>> {
-        let Self { sink: into, next, hasher: found } = self;
-        let hash = found.digest128();
-        next.is_none().then(|| into.finish().map(|store| RestoredStore { store, hash }))
+        if self.next.is_some() {
+            return None;
+        }
+
+        let hash = self.hasher.digest128();
+        Some(self.sink.finish().map(|store| RestoredStore { store, hash }))
     }
 }

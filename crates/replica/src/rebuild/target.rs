@@ -99,7 +99,7 @@ pub(super) enum Phase {
 
 impl std::fmt::Debug for Target {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Target").field("record", &self.state).field("phase", &self.phase).finish()
+        f.debug_struct("Target").field("state", &self.state).field("phase", &self.phase).finish()
     }
 }
 
@@ -112,7 +112,7 @@ impl Target {
     pub fn open(staging: &mut dyn Staging, plan: Plan) -> Result<Self, RebuildError> {
         let begun = RebuildState::read(&mut staging.instance_dir().blocking())?;
         let identity = plan.identity;
-        let phase = match begun.map(|record| record.step) {
+        let phase = match begun.map(|state| state.step) {
             Some(Step::Placing) => Phase::Install,
             Some(Step::Clearing | Step::Ready) => Phase::CleanUp,
             _ => Phase::Open,
@@ -137,7 +137,7 @@ impl Target {
             pending_chunk: None,
             restore: None,
             wants_files: false,
-            has_staged_files: begun.is_some_and(|record| record.step > Step::Planned),
+            has_staged_files: begun.is_some_and(|state| state.step > Step::Planned),
             file_receiver: None,
             session: None,
             received_bytes: 0,
@@ -157,7 +157,7 @@ impl Target {
             }
 
             // A rebuild that is only planned has nothing to continue with.
-            if begun.is_some_and(|record| record.step > Step::Planned) {
+            if begun.is_some_and(|state| state.step > Step::Planned) {
                 target.load_staged(staging)?;
             }
         }
@@ -170,8 +170,8 @@ impl Target {
     /// # Errors
     /// Fails if a file cannot be read. A corrupt control file counts as missing.
     pub fn directory_identity(staging: &mut dyn Staging) -> Result<Option<Identity>, RebuildError> {
-        if let Some(record) = RebuildState::read(&mut staging.instance_dir().blocking())? {
-            return Ok(Some(record.identity));
+        if let Some(state) = RebuildState::read(&mut staging.instance_dir().blocking())? {
+            return Ok(Some(state.identity));
         }
         Ok(read_old_control(staging)?.map(|control| control.identity))
     }
@@ -207,7 +207,7 @@ impl Target {
             return Ok(());
         }
 
-        self.old_store = match self.plan.mode {
+        let old_store = match self.plan.mode {
             Some(Mode::Full) => None,
             Some(Mode::Differential) => staging.old_store()?,
             None => staging.old_store().unwrap_or_else(|error| {
@@ -215,9 +215,11 @@ impl Target {
                                         from the source");
                 None
             }),
-        }
+        };
+
         // An empty store has nothing to compare.
-        .filter(|store| store.applied() > Lsn::ZERO && store.restores_from_pairs());
+        self.old_store =
+            old_store.filter(|store| store.applied() > Lsn::ZERO && store.restores_from_pairs());
 
         self.state.mode = match (&self.old_store, self.plan.mode) {
             (None, None) | (_, Some(Mode::Full)) => Mode::Full,
@@ -316,17 +318,17 @@ impl Target {
 
         let response = TransferResponse::decode(&body)?;
         match (response, &mut self.phase) {
-            (TransferResponse::Refused { retryable: false, reason: text }, Phase::Open)
+            (TransferResponse::Refused { retryable: false, reason }, Phase::Open)
                 if self.wants_files =>
             {
                 // If the source refuses everything, the next request gets the same answer.
-                tracing::info!(%text, "the source cannot send the files of its store; fetching \
+                tracing::info!(%reason, "the source cannot send the files of its store; fetching \
                                        pairs instead");
                 self.wants_files = false;
                 Ok(())
             }
-            (TransferResponse::Refused { retryable: false, reason: text }, _) => {
-                Err(RebuildError::Refused(text))
+            (TransferResponse::Refused { retryable: false, reason }, _) => {
+                Err(RebuildError::Refused(reason))
             }
             (
                 TransferResponse::SessionGone(reason) | TransferResponse::Refused { reason, .. },
@@ -354,10 +356,11 @@ impl Target {
             (TransferResponse::BackupOpened(info), Phase::Open) => {
                 self.handle_session(now, staging, *info)
             }
-            (
-                TransferResponse::Ranges { window, ranges, state_hash: whole },
-                Phase::List(asked),
-            ) if window == *asked => self.handle_ranges(now, staging, window, whole, ranges),
+            (TransferResponse::Ranges { window, ranges, state_hash }, Phase::List(asked))
+                if window == *asked =>
+            {
+                self.handle_ranges(now, staging, window, state_hash, ranges)
+            }
             (TransferResponse::ChunkPart { window, index, offset, bytes }, Phase::Fetch { .. }) => {
                 self.handle_part(now, staging, window, index, offset, &bytes)
             }
@@ -425,9 +428,9 @@ impl Target {
         }
     }
 
-    fn retry_later(&mut self, now: Micros, text: String) {
+    fn retry_later(&mut self, now: Micros, reason: String) {
         self.not_before = self.not_before.max(now.plus(RETRY_MICROS));
-        self.waiting_for = Some(text);
+        self.waiting_for = Some(reason);
     }
 
     fn handle_session(
@@ -437,9 +440,10 @@ impl Target {
         info: SessionInfo,
     ) -> Result<(), RebuildError> {
         check_session(&info, &self.plan.identity)?;
-        let stale = self.old_control.as_ref().map_or(Ok(None), |old| staleness(old, &info))?;
-        if let Some(text) = stale {
-            self.retry_later(now, text);
+        if let Some(old) = &self.old_control
+            && let Some(reason) = staleness(old, &info)?
+        {
+            self.retry_later(now, reason);
             return Ok(());
         }
 
@@ -448,11 +452,11 @@ impl Target {
         let needed_bytes =
             info.approximate_bytes.saturating_add(info.log_end.0.saturating_sub(info.log_start.0));
         if let Some(free) = staging.available_bytes().filter(|free| *free < needed_bytes) {
-            let text = format!(
+            let reason = format!(
                 "the new replica needs about {needed_bytes} bytes, but its disk has room for \
                  {free}; free some space"
             );
-            self.retry_later(now, text);
+            self.retry_later(now, reason);
             self.not_before = now.plus(FULL_DISK_POLL_MICROS);
             return Ok(());
         }
@@ -461,7 +465,7 @@ impl Target {
         let by_files = self.wants_files;
         self.start(staging)?;
 
-        // ORDER: those of an earlier session close their files first.
+        // ORDER: the receivers of an earlier session close their files first.
         self.restore = None;
         self.file_receiver = None;
         if self.wants_files {
@@ -487,26 +491,26 @@ impl Target {
         self.state.done_bytes = 0;
         self.state.total_bytes = info.approximate_bytes.saturating_add(log_bytes);
 
-        let whole = None;
-        self.session = Some(Session { info, state_hash: whole, listed_bytes: 0, present_bytes: 0 });
+        self.session = Some(Session { info, state_hash: None, listed_bytes: 0, present_bytes: 0 });
         self.phase = Phase::List(1);
         self.set_step(Step::Fetching, staging)
     }
 
     pub(super) fn start_log(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
         let Some(session) = &self.session else { return Ok(()) };
-        let SessionInfo { log_start: from, log_end: to, .. } = session.info;
-        let receiver = LogReceiver::resume(staging.staging_dir(), &self.state.identity, from, to)?;
+        let SessionInfo { log_start, log_end, .. } = session.info;
+        let receiver =
+            LogReceiver::resume(staging.staging_dir(), &self.state.identity, log_start, log_end)?;
         self.phase = Phase::Log(Box::new(receiver));
         self.state.done_bytes = self.done_bytes();
         Ok(())
     }
 
     pub(super) fn done_bytes(&self) -> u64 {
-        let settled = self.session.as_ref().map_or(0, |session| session.present_bytes);
+        let state_bytes = self.session.as_ref().map_or(0, |session| session.present_bytes);
         match &self.phase {
-            Phase::Log(receiver) => settled.saturating_add(receiver.done_bytes()),
-            _ => settled,
+            Phase::Log(receiver) => state_bytes.saturating_add(receiver.done_bytes()),
+            _ => state_bytes,
         }
     }
 

@@ -139,12 +139,16 @@ impl RepairJob {
         self.received_bytes += bytes.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         self.blocks.push(&bytes);
 
-        while let Some(block) = self.blocks.next_block().map_err(|error| {
-            RepairError::AlsoCorrupt { at: self.blocks.at, cause: error.to_string() }
-        })? {
-            self.write_block(disk, &block)?;
+        loop {
+            match self.blocks.next_block() {
+                Ok(Some(block)) => self.write_block(disk, &block)?,
+                Ok(None) => return Ok(()),
+                Err(error) => {
+                    let cause = error.to_string();
+                    return Err(RepairError::AlsoCorrupt { at: self.blocks.at, cause });
+                }
+            }
         }
-        Ok(())
     }
 
     /// Starts again from the beginning of the range, with another replica.
@@ -175,10 +179,9 @@ impl RepairJob {
     }
 
     fn write_block(&mut self, disk: &mut dyn Disk, block: &Block) -> Result<(), RepairError> {
-        let other = RepairError::Diverged { at: block.lsn() };
-        if block.end() > self.range.end || self.hash.is_some_and(|hash| hash != block.hash_before())
-        {
-            return Err(other);
+        let breaks_hash = self.hash.is_some_and(|hash| hash != block.hash_before());
+        if breaks_hash || block.end() > self.range.end {
+            return Err(RepairError::Diverged { at: block.lsn() });
         }
         if block.end() == self.range.end && block.hash_after() != self.proof {
             return Err(RepairError::Diverged { at: self.range.start });
@@ -198,6 +201,7 @@ impl RepairJob {
         let from = self.offset(self.range.start);
         let to = self.offset(self.range.end);
         let to = if to == 0 { self.segment_bytes } else { to };
+
         disk.run(DiskOp::Create(FileId::REPAIRED_SEGMENT))?;
         transfer_range(disk, self.segment(), 0..from)?;
         disk.run(DiskOp::Zero {
@@ -223,9 +227,9 @@ fn transfer_range(
             Err(DiskError::NotFound { .. }) => Bytes::new(),
             read => read?,
         };
-        let got = bytes.len() as u64;
+        let read_bytes = bytes.len() as u64;
 
-        if got > 0 {
+        if read_bytes > 0 {
             let write = DiskOp::Write {
                 file: FileId::REPAIRED_SEGMENT,
                 at,
@@ -235,13 +239,13 @@ fn transfer_range(
             disk.run(write)?;
         }
 
-        if got < len {
-            let at = at.saturating_add(got);
+        if read_bytes < len {
+            let at = at.saturating_add(read_bytes);
             let len = range.end.saturating_sub(at);
             disk.run(DiskOp::Zero { file: FileId::REPAIRED_SEGMENT, at, len })?;
             return Ok(());
         }
-        at = at.saturating_add(got);
+        at = at.saturating_add(read_bytes);
     }
 
     Ok(())
@@ -261,12 +265,18 @@ fn read_header(
         Err(DiskError::Closed) => return Err(DiskError::Closed.into()),
         page => page.unwrap_or_default(),
     };
-    let header = BlockHeader::decode(&page, log).ok().filter(|header| header.lsn == at);
-    Ok(header.map(|header| {
-        // A control block is hashed as a whole. It always fits into a page.
-        let whole = || Block::open(page.clone(), at, log).ok().map(|block| block.hash_after());
-        (header, header.hash_after(&page).or_else(whole))
-    }))
+
+    let header = match BlockHeader::decode(&page, log) {
+        Ok(header) if header.lsn == at => header,
+        _ => return Ok(None),
+    };
+
+    // A control block is hashed as a whole. It always fits into a page.
+    let hash_after = match header.hash_after(&page) {
+        Some(hash) => Some(hash),
+        None => Block::open(page, at, log).ok().map(|block| block.hash_after()),
+    };
+    Ok(Some((header, hash_after)))
 }
 
 /// Returns the running hash at `at`: from the block that starts there, or from the mark of a clean
@@ -280,10 +290,13 @@ fn hash_before(
     if let Some((header, _)) = read_header(disk, log, segment_bytes, at)? {
         return Ok(Some(header.hash_before));
     }
+
     let len = u32::try_from(CLEAN_MARK_BYTES).unwrap_or(u32::MAX);
-    let mark = disk.read(FileId::CleanMark, 0, len).ok();
-    let mark = mark.and_then(|bytes| CleanMark::decode(&bytes).ok());
-    Ok(mark.filter(|mark| mark.log == log && mark.end == at).map(|mark| mark.hash))
+    let Ok(bytes) = disk.read(FileId::CleanMark, 0, len) else { return Ok(None) };
+    match CleanMark::decode(&bytes) {
+        Ok(mark) if mark.log == log && mark.end == at => Ok(Some(mark.hash)),
+        _ => Ok(None),
+    }
 }
 
 /// Returns the running hash of the blocks between the start of the segment and `at`. `None` means
@@ -294,14 +307,15 @@ fn hash_up_to(
     segment_bytes: u64,
     at: Lsn,
 ) -> Result<Option<RunningHash>, RepairError> {
-    let mut here = Lsn(at.0.saturating_sub(at.0.checked_rem(segment_bytes).unwrap_or_default()));
+    let mut next_block =
+        Lsn(at.0.saturating_sub(at.0.checked_rem(segment_bytes).unwrap_or_default()));
     let mut hash = None;
-    while here < at {
-        let Some((header, after)) = read_header(disk, log, segment_bytes, here)? else {
+    while next_block < at {
+        let Some((header, after)) = read_header(disk, log, segment_bytes, next_block)? else {
             return Ok(None);
         };
-        here = header.end();
+        next_block = header.end();
         hash = after;
     }
-    Ok(hash.filter(|_| here == at))
+    if next_block == at { Ok(hash) } else { Ok(None) }
 }

@@ -24,9 +24,9 @@ pub fn find_corrupt_ranges(
 
     let mut joined: Vec<Range<Lsn>> = Vec::new();
     for gap in gaps {
-        match joined.last_mut().filter(|last| last.end == gap.start) {
-            Some(last) => last.end = gap.end,
-            None => joined.push(gap),
+        match joined.last_mut() {
+            Some(last) if last.end == gap.start => last.end = gap.end,
+            _ => joined.push(gap),
         }
     }
     Ok(joined.into_iter().rev().flat_map(|range| split_by_segment(range, segment_bytes)).collect())

@@ -120,7 +120,9 @@ fn read_digest(
     };
 
     // A control block is hashed as a whole, so its header is not enough.
-    if let Some(hash) = header.hash_after(&page).filter(|_| depth == ReadDepth::Headers) {
+    if depth == ReadDepth::Headers
+        && let Some(hash) = header.hash_after(&page)
+    {
         return Ok(digest(hash, 0));
     }
 
@@ -154,7 +156,8 @@ impl<'a> ReadBuffer<'a> {
     /// Returns the header of the block at `at`, and its first page.
     fn header(&mut self, at: Lsn, ahead: u64) -> Result<(BlockHeader, Bytes), String> {
         let page = self.read(at, PAGE_BYTES, ahead)?;
-        let header = BlockHeader::decode(&page, self.summary.log).map_err(|it| it.to_string())?;
+        let header =
+            BlockHeader::decode(&page, self.summary.log).map_err(|error| error.to_string())?;
         if header.lsn != at {
             return Err(format!("the block found here belongs to LSN {}", header.lsn));
         }
@@ -184,11 +187,12 @@ impl<'a> ReadBuffer<'a> {
         let request = len.max(ahead).min(self.summary.segment_bytes.saturating_sub(offset));
         let request = u32::try_from(request).unwrap_or(u32::MAX);
         let read = self.source.read_segment(FileId::Segment(segment), offset, request);
-        self.bytes = read.map_err(|fault| fault.to_string())?;
+
+        self.bytes = read.map_err(|error| error.to_string())?;
         self.at = at;
         self.total_read = self.total_read.saturating_add(self.bytes.len() as u64);
-        let whole = self.bytes.len() as u64;
-        Ok(self.buffered(at, len.min(whole)).unwrap_or_default())
+        let available = self.bytes.len() as u64;
+        Ok(self.buffered(at, len.min(available)).unwrap_or_default())
     }
 
     fn buffered(&self, at: Lsn, len: u64) -> Option<Bytes> {
@@ -222,8 +226,10 @@ impl BlockAssembler {
         (self.at < self.to).then_some(BlockRange { from: self.at, skip, to: self.to })
     }
 
-    pub(crate) fn push(&mut self, bytes: &[Bytes]) {
-        bytes.iter().for_each(|bytes| self.received.extend_from_slice(bytes));
+    pub(crate) fn push(&mut self, parts: &[Bytes]) {
+        for part in parts {
+            self.received.extend_from_slice(part);
+        }
     }
 
     /// Returns the next block, if all of it has arrived.
@@ -235,9 +241,10 @@ impl BlockAssembler {
         // The checksum of the header covers this length, so it is at most that of the largest
         // block.
         let len = BlockHeader::decode(&self.received, self.log)?.stored_len;
-        let Some(len) = usize::try_from(len).ok().filter(|len| *len <= self.received.len()) else {
+        let len = usize::try_from(len).unwrap_or(usize::MAX);
+        if self.received.len() < len {
             return Ok(None);
-        };
+        }
 
         let block = Block::open(self.received.split_to(len).freeze(), self.at, self.log)?;
         self.at = block.end();

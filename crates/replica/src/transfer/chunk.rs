@@ -79,10 +79,14 @@ pub(crate) struct SnapshotChunker {
 
 impl SnapshotChunker {
     pub(crate) fn new(pairs: Snapshot) -> Self {
-        let next = None;
-        let from = Bytes::new();
-        let whole = Xxh3::new();
-        Self { pairs, next, from, hasher: whole, begun: false, ended: false }
+        Self {
+            pairs,
+            next: None,
+            from: Bytes::new(),
+            hasher: Xxh3::new(),
+            begun: false,
+            ended: false,
+        }
     }
 }
 
@@ -184,8 +188,8 @@ mod tests {
     fn the_ranges_of_a_snapshot_cover_every_key_without_a_gap() {
         for keys in [&[][..], &["a"], &["a", "b", "c", "d", "e"]] {
             for chunk_bytes in [0, 20, 40, 1000] {
-                let (chunks, whole) = chunk_all(keys, chunk_bytes);
-                assert_eq!(whole, snapshot(keys).into_hash().unwrap().hash);
+                let (chunks, state_hash) = chunk_all(keys, chunk_bytes);
+                assert_eq!(state_hash, snapshot(keys).into_hash().unwrap().hash);
                 assert_eq!(chunks[0].digest.range.from, "");
                 assert_eq!(chunks.last().unwrap().digest.range.to, None);
 

@@ -14,20 +14,22 @@ use crate::store::files::{FileChunk, FilePosition, StoreFiles, is_safe_name};
 use crate::store::{KeyRange, StoreError};
 
 /// Encodes a position as a key.
-fn encode_key(place: &FilePosition) -> Bytes {
-    let mut out = BytesMut::with_capacity(place.name.len().saturating_add(9));
-    out.put_slice(place.name.as_bytes());
+fn encode_key(position: &FilePosition) -> Bytes {
+    let mut out = BytesMut::with_capacity(position.name.len().saturating_add(9));
+    out.put_slice(position.name.as_bytes());
     out.put_u8(0);
-    out.put_u64(place.offset);
+    out.put_u64(position.offset);
     out.freeze()
 }
 
 /// Decodes a key. Returns `None` if it is no position, or one outside the store's directory.
 pub(crate) fn decode_key(key: &[u8]) -> Option<FilePosition> {
-    let (name, at) = key.split_last_chunk::<8>()?;
+    let (name, offset) = key.split_last_chunk::<8>()?;
     let name = std::str::from_utf8(name.strip_suffix(&[0])?).ok()?;
-    is_safe_name(name)
-        .then(|| FilePosition { name: name.to_owned(), offset: u64::from_be_bytes(*at) })
+    if !is_safe_name(name) {
+        return None;
+    }
+    Some(FilePosition { name: name.to_owned(), offset: u64::from_be_bytes(*offset) })
 }
 
 /// Hash of a state that is sent as files, from the list of its chunks.
@@ -35,10 +37,10 @@ pub(crate) fn decode_key(key: &[u8]) -> Option<FilePosition> {
 pub(crate) struct FileListHash(Xxh3);
 
 impl FileListHash {
-    pub(crate) fn add(&mut self, listed: &RangeDigest) {
-        self.0.update(&listed.range.from);
-        self.0.update(&listed.bytes.to_le_bytes());
-        self.0.update(&listed.hash.0);
+    pub(crate) fn add(&mut self, digest: &RangeDigest) {
+        self.0.update(&digest.range.from);
+        self.0.update(&digest.bytes.to_le_bytes());
+        self.0.update(&digest.hash.0);
     }
 
     pub(crate) fn digest(&self) -> u128 {
@@ -75,26 +77,27 @@ impl ChunkSource for FileChunker {
         self.ended.then(|| self.hasher.digest())
     }
 
-    fn next_chunk(&mut self, piece_bytes: usize) -> Result<Option<Chunk>, StoreError> {
+    fn next_chunk(&mut self, chunk_bytes: usize) -> Result<Option<Chunk>, StoreError> {
         if !self.begun {
             self.begun = true;
-            self.next = self.files.next_chunk(piece_bytes)?;
+            self.next = self.files.next_chunk(chunk_bytes)?;
         }
 
-        let Some(piece) = self.next.take() else {
+        let Some(chunk) = self.next.take() else {
             self.ended = true;
             return Ok(None);
         };
 
-        self.next = self.files.next_chunk(piece_bytes)?;
+        self.next = self.files.next_chunk(chunk_bytes)?;
         self.ended = self.next.is_none();
+
         let to = self.next.as_ref().map(|next| encode_key(&next.position));
-        let range = KeyRange { from: encode_key(&piece.position), to };
-        let bytes = piece.bytes.len() as u64;
-        let hash = RangeHash::of_file(&piece.bytes, self.is_resumed);
-        let listed = RangeDigest { range, bytes, hash };
-        self.hasher.add(&listed);
-        Ok(Some(Chunk { digest: listed, encoded: piece.bytes }))
+        let range = KeyRange { from: encode_key(&chunk.position), to };
+        let bytes = chunk.bytes.len() as u64;
+        let hash = RangeHash::of_file(&chunk.bytes, self.is_resumed);
+        let digest = RangeDigest { range, bytes, hash };
+        self.hasher.add(&digest);
+        Ok(Some(Chunk { digest, encoded: chunk.bytes }))
     }
 }
 
@@ -104,9 +107,9 @@ mod tests {
 
     #[test]
     fn chunk_keys_round_trip_and_never_leave_the_store_directory() {
-        let named = |name: &str, at| FilePosition { name: name.to_owned(), offset: at };
-        for there in [named("current", 0), named("tables/17", u64::MAX), named("v3", 4711)] {
-            assert_eq!(decode_key(&encode_key(&there)), Some(there));
+        let named = |name: &str, offset| FilePosition { name: name.to_owned(), offset };
+        for position in [named("current", 0), named("tables/17", u64::MAX), named("v3", 4711)] {
+            assert_eq!(decode_key(&encode_key(&position)), Some(position));
         }
 
         for name in ["", "../control-0", "/etc/passwd", "a/../../b"] {

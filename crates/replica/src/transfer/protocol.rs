@@ -181,7 +181,10 @@ impl TransferResponse {
         // Only addresses and configurations can fail to be encoded.
         let head = rpc::encode(self).unwrap_or_default();
         let len = u32::try_from(head.len()).unwrap_or(u32::MAX).to_le_bytes();
-        [&[[&len[..], &head].concat().into()], self.raw_bytes()].concat()
+
+        let mut parts = vec![Bytes::from([&len[..], &head].concat())];
+        parts.extend_from_slice(self.raw_bytes());
+        parts
     }
 }
 
@@ -204,9 +207,11 @@ impl Encoding for TransferResponse {
 
     fn decode(body: &Bytes) -> Result<Self, CodecError> {
         let mut body = body.clone();
-        let len = body.try_get_u32_le().ok().and_then(|len| usize::try_from(len).ok());
-        let len = len.filter(|len| *len <= body.len());
-        let head = body.split_to(len.ok_or(CodecError::Short)?);
+        let len = body.try_get_u32_le().map_err(|_| CodecError::Short)?;
+        let head = match usize::try_from(len) {
+            Ok(len) if len <= body.len() => body.split_to(len),
+            _ => return Err(CodecError::Short),
+        };
 
         let mut response = rpc::decode(&head)?;
         match &mut response {

@@ -1,4 +1,4 @@
-//! The side that answers. It uses no clock, no thread and no socket.
+//! The server of transfers. It uses no clock, no thread and no socket.
 //!
 //! A session is one snapshot of the state, so all its responses belong to the same LSN. For a base
 //! backup, the log is retained from before the snapshot was taken until the session ends. The
@@ -128,7 +128,7 @@ impl TransferServer {
     /// Returns when the rate limit permits an answer to this request.
     #[must_use]
     pub fn not_before(&self, request: &TransferRequest) -> Micros {
-        self.backup_target(request).map_or(Micros(0), |_| self.next_response_at)
+        if self.backup_target(request).is_some() { self.next_response_at } else { Micros(0) }
     }
 
     /// Records that a connection has closed, after which its sessions can expire.
@@ -147,12 +147,12 @@ impl TransferServer {
 
             let limit =
                 if session.ranges.is_some() { RECONNECT_MICROS } else { LOG_RETENTION_MICROS };
-            let lives = now.since(closed_at) < limit;
-            if !lives && let Some(target) = session.target {
+            let is_alive = now.since(closed_at) < limit;
+            if !is_alive && let Some(target) = session.target {
                 tracing::info!(%target, "a base backup has expired; its log is no longer retained");
                 source.retain_log(target, None);
             }
-            lives
+            is_alive
         });
     }
 
@@ -205,7 +205,9 @@ impl TransferServer {
             }
             TransferRequest::ReleaseSnapshot { session } => {
                 let session = self.session(arrival, session)?;
-                (session.ranges, session.current, session.prefetched) = Default::default();
+                session.ranges = None;
+                session.current = ChunkWindow::default();
+                session.prefetched = ChunkWindow::default();
                 TransferResponse::Done
             }
         })
@@ -255,20 +257,17 @@ impl TransferServer {
         }
 
         source.resume_apply();
-        let open = self.sessions.iter().filter(|(_, session)| session.target.is_none());
-        if open.clone().count() >= MAX_COMPARISONS
-            && let Some((_, id)) = open.map(|(id, session)| (session.last_request, *id)).min()
+        let comparisons = self.sessions.iter().filter(|(_, session)| session.target.is_none());
+        if comparisons.clone().count() >= MAX_COMPARISONS
+            && let Some((_, id)) =
+                comparisons.map(|(id, session)| (session.last_request, *id)).min()
         {
             self.sessions.remove(&id);
         }
 
         let ranges = Box::new(SnapshotChunker::new(state));
-        Ok(TransferResponse::SnapshotTaken(self.add_session(
-            arrival,
-            None,
-            ranges,
-            COMPARED_RANGE_BYTES,
-        )))
+        let session = self.add_session(arrival, None, ranges, COMPARED_RANGE_BYTES);
+        Ok(TransferResponse::SnapshotTaken(session))
     }
 
     fn open_backup(
@@ -285,7 +284,7 @@ impl TransferServer {
             )));
         }
 
-        // An instance has one session.
+        // A new base backup replaces an earlier one of the same instance.
         self.sessions.retain(|_, session| session.target != Some(params.target));
         let opened = self.start_backup(arrival, source, params);
         if opened.is_err() {
@@ -304,8 +303,11 @@ impl TransferServer {
         let segment_bytes = self.identity.segment_bytes;
         grant(source, target)?;
 
-        let open = self.sessions.values().filter(|it| it.target.is_some() && it.ranges.is_some());
-        if open.count() >= MAX_BACKUPS {
+        let backups = self
+            .sessions
+            .values()
+            .filter(|session| session.target.is_some() && session.ranges.is_some());
+        if backups.count() >= MAX_BACKUPS {
             return Err(TransferResponse::retry_later(format!(
                 "{MAX_BACKUPS} replicas already take a base backup from this one, which is the limit"
             )));
@@ -363,12 +365,15 @@ impl Session {
         // Two replicas that are compared must list the same ranges, however far each has
         // prefetched.
         let limit = if self.target.is_some() { WINDOW_BYTES } else { 1 };
-        self.prefetched.grow(&mut **ranges, self.chunk_bytes, limit).unwrap_or_else(|error| {
-            // Nothing can follow this chunk, because the iterator has ended.
-            self.ranges = None;
-            self.failed = Some(error);
-            false
-        })
+        match self.prefetched.grow(&mut **ranges, self.chunk_bytes, limit) {
+            Ok(has_grown) => has_grown,
+            Err(error) => {
+                // Nothing can follow this chunk, because the iterator has ended.
+                self.ranges = None;
+                self.failed = Some(error);
+                false
+            }
+        }
     }
 
     fn list_ranges(&mut self, window: u32) -> Answer {
@@ -403,11 +408,12 @@ impl Session {
     }
 
     fn read_chunk(&self, window: u32, index: u16, offset: u64) -> TransferResponse {
-        let chunk = self.current.chunks.get(usize::from(index)).filter(|_| window == self.window);
-        let Some(chunk) = chunk else {
-            return TransferResponse::SessionGone(format!(
-                "range {index} of window {window} is not available"
-            ));
+        let chunk = match self.current.chunks.get(usize::from(index)) {
+            Some(chunk) if window == self.window => chunk,
+            _ => {
+                let reason = format!("range {index} of window {window} is not available");
+                return TransferResponse::SessionGone(reason);
+            }
         };
 
         let len = chunk.encoded.len();

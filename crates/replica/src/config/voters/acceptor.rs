@@ -114,11 +114,21 @@ impl Acceptor {
     /// Any voter may do this at any time: it equals the late arrival of the others' requests.
     #[must_use]
     pub fn caught_up(&self, others: &[Self], rules: Rules) -> Self {
-        let others = || others.iter().filter(|other| other.cluster == self.cluster);
+        let others = others.iter().filter(|other| other.cluster == self.cluster);
+        let mut state = self.clone();
+
         // ORDER: values come first, because a promise refuses the values below it.
-        let accepted = others()
-            .fold(self.clone(), |own, other| own.accept(&other.accepted, rules).0.unwrap_or(own));
-        others().fold(accepted, |own, other| own.prepare(other.promised).0.unwrap_or(own))
+        for other in others.clone() {
+            if let (Some(next), _) = state.accept(&other.accepted, rules) {
+                state = next;
+            }
+        }
+        for other in others {
+            if let (Some(next), _) = state.prepare(other.promised) {
+                state = next;
+            }
+        }
+        state
     }
 
     /// Returns the state with a higher commit LSN, if this one is higher.
@@ -151,8 +161,9 @@ impl Acceptor {
         let config = &value.config;
         let accepted = &self.accepted.config;
         if let Some(reason) = self.reject_reason(config.epoch) {
-            let old = reason == RejectReason::LowerEpoch && !rules.enforces(Rule::S8OldEpoch);
-            if !old {
+            let is_rule_off =
+                reason == RejectReason::LowerEpoch && !rules.enforces(Rule::S8OldEpoch);
+            if !is_rule_off {
                 return (None, self.rejected(reason));
             }
         }
@@ -161,8 +172,8 @@ impl Acceptor {
             if config.version < accepted.version {
                 return (None, self.rejected(RejectReason::LowerVersion));
             }
-            let other = config.version == accepted.version && *value != self.accepted;
-            if other && rules.enforces(Rule::S8OneOpen) {
+            let is_conflicting = config.version == accepted.version && *value != self.accepted;
+            if is_conflicting && rules.enforces(Rule::S8OneOpen) {
                 return (None, self.rejected(RejectReason::ConflictingValue));
             }
         }
@@ -173,7 +184,7 @@ impl Acceptor {
             if config.epoch.number < self.promised.number { self.promised } else { config.epoch };
         let next = Self { promised, accepted: value.clone(), ..self.clone() };
         let reply = PaxosReply::Accepted { epoch: config.epoch, version: config.version };
-        ((next != *self).then_some(next), reply)
+        if next == *self { (None, reply) } else { (Some(next), reply) }
     }
 
     /// Returns why this epoch can no longer be promised or accepted.

@@ -79,7 +79,10 @@ impl VoterFile {
 
     /// Saves a commit LSN, unless the file has that one or a higher one.
     pub(super) fn raise_commit(&mut self, commit: DurableMark) -> Result<(), Error> {
-        self.acceptor.with_commit(commit).map_or(Ok(()), |next| self.replace(next))
+        match self.acceptor.with_commit(commit) {
+            Some(next) => self.replace(next),
+            None => Ok(()),
+        }
     }
 
     fn replace(&mut self, next: Acceptor) -> Result<(), Error> {

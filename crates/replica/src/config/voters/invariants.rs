@@ -106,10 +106,10 @@ impl PaxosProposer {
         match &self.stage {
             Stage::Idle => {}
             Stage::Reading { replies, .. } => self.check_learned(replies.values()),
-            Stage::Preparing { purpose, epoch, short, replies } => {
+            Stage::Preparing { purpose, epoch, lacks_majority, replies } => {
                 assert_ne!(*purpose, Purpose::Read, "a read asks for promises");
                 assert!(
-                    !short || purpose.is_forced(),
+                    !lacks_majority || purpose.is_forced(),
                     "a round went on without a majority or force"
                 );
                 assert!(epoch.number <= self.highest_epoch, "an epoch number could be used again");

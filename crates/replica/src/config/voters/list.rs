@@ -129,8 +129,10 @@ impl VoterList {
         }
 
         let mut voters = self.voters.clone();
-        if let Some(voter) = change.remove {
-            voters.remove(&voter).ok_or(VoterChangeError::Unknown(voter))?;
+        if let Some(voter) = change.remove
+            && voters.remove(&voter).is_none()
+        {
+            return Err(VoterChangeError::Unknown(voter));
         }
 
         if let Some((voter, addresses)) = change.add

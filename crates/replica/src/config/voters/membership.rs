@@ -61,14 +61,17 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
 
     let is_here = |addresses: &[String]| addresses.contains(&node.address);
     let addresses = vec![node.address.clone()];
-    let is_replaced = |it: &ReplicaInfo| is_here(&it.addresses) && it.instance != node.instance;
+    let is_replaced =
+        |replica: &ReplicaInfo| is_here(&replica.addresses) && replica.instance != node.instance;
     let own = config.replica(node.instance);
-    let replaced = config.replicas.iter().find(|it| is_replaced(it));
+    let replaced = config.replicas.iter().find(|replica| is_replaced(replica));
     let kind = own.or(replaced).map(|replica| replica.kind);
-    let old_vote = voters.iter().find(|(voter, at)| is_here(at) && *voter != node.voter);
-    let vote = voters.addresses(node.voter);
 
-    let old_vote = old_vote.map(|(voter, _)| voter);
+    let vote = voters.addresses(node.voter);
+    let old_vote = voters
+        .iter()
+        .find(|(voter, addresses)| is_here(addresses) && *voter != node.voter)
+        .map(|(voter, _)| voter);
     let has_vote = vote.is_some() || old_vote.is_some();
 
     // Only a new node proves that the old one at its address is gone. Two members may merely have
@@ -97,8 +100,9 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
         _ => kind,
     };
 
-    if vote != Some(&addresses) && (has_vote || !kind.is_some_and(ReplicaKind::is_learner)) {
-        let remove = vote.map(|_| node.voter).or(old_vote);
+    let should_vote = has_vote || !kind.is_some_and(ReplicaKind::is_learner);
+    if should_vote && vote != Some(&addresses) {
+        let remove = if vote.is_some() { Some(node.voter) } else { old_vote };
         return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
     }
     if let Some(replaced) = replaced.filter(|replica| replica.in_sync) {
@@ -108,7 +112,10 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
     let mut new = config.clone();
     new.replicas.retain(|replica| !is_replaced(replica));
     match (kind, new.replicas.iter_mut().find(|replica| replica.instance == node.instance)) {
-        (Some(kind), Some(own)) => (own.addresses, own.kind) = (addresses, kind),
+        (Some(kind), Some(own)) => {
+            own.addresses = addresses;
+            own.kind = kind;
+        }
         (Some(kind), None) => new.replicas.push(ReplicaInfo {
             instance: node.instance,
             addresses,
@@ -139,7 +146,7 @@ pub fn remove(
         return MemberStep::Wait("another change of the voters is pending");
     }
 
-    let is_here = |addresses: &[String]| addresses.iter().any(|at| at == address);
+    let is_here = |addresses: &[String]| addresses.iter().any(|known| known == address);
     let replica = config.replicas.iter().find(|replica| is_here(&replica.addresses));
     let vote = voters.iter().find(|(_, addresses)| is_here(addresses)).map(|(voter, _)| voter);
     let staying: Vec<_> = voters.iter().filter(|(voter, _)| Some(*voter) != vote).collect();
@@ -161,9 +168,10 @@ pub fn remove(
         None => config.clone(),
     };
 
-    let holds_data = |at: &[String]| config.replicas.iter().any(|replica| replica.addresses == at);
+    let holds_data =
+        |addresses: &[String]| config.replicas.iter().any(|replica| replica.addresses == addresses);
     if new.min_in_sync.copies == Copies::MajorityUnlessPair
-        && staying.iter().all(|(_, at)| holds_data(at))
+        && staying.iter().all(|(_, addresses)| holds_data(addresses))
     {
         new.min_in_sync.copies = Copies::Majority;
     }
@@ -234,7 +242,7 @@ mod tests {
 
         RegisterValue {
             config,
-            voters: VoterList::new(["a", "b", "c"].map(|at| vec![at.to_owned()])),
+            voters: VoterList::new(["a", "b", "c"].map(|address| vec![address.to_owned()])),
         }
     }
 
@@ -258,7 +266,7 @@ mod tests {
                 MemberStep::Replicas(config) => value.config = config,
                 MemberStep::Voters(change) => {
                     let pending = value.voters.change(change).unwrap();
-                    let voters = pending.iter().map(|(id, at)| (id, at.to_vec()));
+                    let voters = pending.iter().map(|(id, addresses)| (id, addresses.to_vec()));
                     value.voters = VoterList::from_iter(voters);
                 }
             }
@@ -268,7 +276,7 @@ mod tests {
     }
 
     fn voters(value: &RegisterValue) -> Vec<(u64, String)> {
-        value.voters.iter().map(|(voter, at)| (voter.0, at.join(","))).collect()
+        value.voters.iter().map(|(voter, addresses)| (voter.0, addresses.join(","))).collect()
     }
 
     #[test]
@@ -276,7 +284,8 @@ mod tests {
         let fresh = node("b", 9, 99);
         let value = carry_out(group(), |value| admit(value, &fresh, None)).unwrap();
         assert_eq!(voters(&value), [(0, "a".into()), (2, "c".into()), (99, "b".into())]);
-        let replicas: Vec<_> = value.config.replicas.iter().map(|one| one.instance.0).collect();
+        let replicas: Vec<_> =
+            value.config.replicas.iter().map(|replica| replica.instance.0).collect();
         assert_eq!(replicas, [1, 9]);
         assert!(!value.config.is_in_sync(InstanceId(9)), "it has no data yet");
     }
@@ -300,7 +309,7 @@ mod tests {
         for kind in [MemberKind::Replica, MemberKind::ReadReplica, MemberKind::Witness] {
             let value = carry_out(group(), |value| admit(value, &stranger, Some(kind))).unwrap();
             let is_witness = kind == MemberKind::Witness;
-            assert_eq!(value.voters.len(), 3 + usize::from(is_witness));
+            assert_eq!(value.voters.len(), if is_witness { 4 } else { 3 });
             assert_eq!(value.config.replica(InstanceId(9)).is_none(), is_witness);
         }
     }

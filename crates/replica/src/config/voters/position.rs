@@ -37,16 +37,22 @@ impl ReplicaPosition {
         commit: DurableMark,
     ) -> Option<DurableMark> {
         let mut floor = config.replica(me)?.durable;
+
         // A floor of a later epoch replaces the commit LSN, which may be that of a lost catalog.
-        let commit = valid_commit(config, commit).filter(|commit| floor.epoch <= commit.epoch);
+        if let Some(commit) = valid_commit(config, commit)
+            && floor.epoch <= commit.epoch
+            && (self.epoch < commit.epoch || self.end < commit.lsn)
+        {
+            return Some(commit);
+        }
+
         if let Some(end) = config.accepted_loss_end(me, floor.epoch) {
             floor.lsn = floor.lsn.min(end);
         }
 
         // A floor may include records that were never committed, and a later epoch truncates those.
         let is_below_floor = self.epoch <= floor.epoch && self.end < floor.lsn;
-        let commit = commit.filter(|commit| self.epoch < commit.epoch || self.end < commit.lsn);
-        commit.or(is_below_floor.then_some(floor))
+        is_below_floor.then_some(floor)
     }
 }
 
@@ -80,7 +86,10 @@ fn served_commit(serving: Option<Epoch>, lsn: Lsn) -> DurableMark {
 
 /// Returns the commit LSN, unless an administrator has accepted a loss since.
 fn valid_commit(config: &ShardConfig, commit: DurableMark) -> Option<DurableMark> {
-    config.accepted_loss.is_none_or(|loss| loss.epoch <= commit.epoch).then_some(commit)
+    match config.accepted_loss {
+        Some(loss) if loss.epoch > commit.epoch => None,
+        _ => Some(commit),
+    }
 }
 
 /// Raises the durable floor of every in-sync replica to the commit LSN, which each of them has held

@@ -109,7 +109,11 @@ impl PaxosProposer {
     /// S6: returns the evidence, if the candidate's log lacks what it must hold as an in-sync
     /// replica of this configuration.
     pub(super) fn rolled_back(&self, config: &ShardConfig) -> Option<RolledBack> {
-        let position = self.position.filter(|_| self.rules.enforces(Rule::S6Voters))?;
+        if !self.rules.enforces(Rule::S6Voters) {
+            return None;
+        }
+
+        let position = self.position?;
         let held = position.missing(self.identity.instance, config, self.commit)?;
         Some(RolledBack { end: DurableMark { epoch: position.epoch, lsn: position.end }, held })
     }
@@ -171,8 +175,8 @@ impl PaxosProposer {
         self.highest_version = self.highest_version.max(version);
     }
 
-    /// Proposes a change within the current epoch. `heard` holds the durable marks that replicas
-    /// have reported.
+    /// Proposes a change within the current epoch. `durable_marks` holds what the replicas have
+    /// reported.
     ///
     /// # Errors
     /// [`ProposalError`]; no request is sent then.
@@ -242,15 +246,16 @@ impl PaxosProposer {
 
     /// Resends the current request, with the same id, to the voters that have not replied.
     pub fn resend(&self, out: &mut Vec<ProposerAction>) {
-        let Some(question) = self.stage.request() else { return };
+        let Some(request) = self.stage.request() else { return };
 
         // A voter may have received the missed epoch since its reply. A read that waits for days
         // must also keep showing the primary that it can be reached.
         let asks_all = self.missed_epoch().is_some()
             || matches!(self.stage, Stage::Reading { purpose: Purpose::Read, .. });
-        let voters = self.voter_ids().into_iter();
-        for voter in voters.filter(|voter| asks_all || !self.stage.has_reply_from(*voter)) {
-            out.push(ProposerAction::Send(self.request_for(voter, self.op, question.clone())));
+        for voter in self.voter_ids() {
+            if asks_all || !self.stage.has_reply_from(voter) {
+                out.push(ProposerAction::Send(self.request_for(voter, self.op, request.clone())));
+            }
         }
     }
 
@@ -331,9 +336,9 @@ impl PaxosProposer {
                 self.learn(&newest);
             }
             (
-                Stage::Preparing { epoch: mine, replies, .. },
+                Stage::Preparing { epoch: own_epoch, replies, .. },
                 PaxosReply::Promised { epoch, newest },
-            ) if *mine == epoch => {
+            ) if *own_epoch == epoch => {
                 replies.insert(voter, newest.clone());
                 self.learn(&newest);
             }
@@ -363,33 +368,37 @@ impl PaxosProposer {
     /// expected.
     fn advance(&mut self, stop_waiting: bool, out: &mut Vec<ProposerAction>) {
         let answered = self.stage.answered();
-        let enough = self.has_majority();
-        let all = self.missing().next().is_none();
+        let has_majority = self.has_majority();
+        let all_replied = self.missing().next().is_none();
         match &self.stage {
             Stage::Idle => {}
             Stage::Reading { purpose: Purpose::Read, .. } => {
-                self.finish_read(all || (stop_waiting && enough), out)
+                self.finish_read(all_replied || (stop_waiting && has_majority), out)
             }
             Stage::Reading { purpose, replies } => {
                 let purpose = *purpose;
                 let newest = newest(replies).cloned();
 
                 // A forced round waits for every voter first.
-                let short = purpose.is_forced() && stop_waiting && answered > 0;
-                let goes_on = if purpose.is_forced() { all || short } else { enough };
+                let settles_for_fewer = purpose.is_forced() && stop_waiting && answered > 0;
+                let goes_on = if purpose.is_forced() {
+                    all_replied || settles_for_fewer
+                } else {
+                    has_majority
+                };
                 if goes_on {
-                    self.prepare(purpose, newest, !enough, out);
+                    self.prepare(purpose, newest, !has_majority, out);
                 }
             }
-            Stage::Preparing { purpose, epoch, short, replies } => {
+            Stage::Preparing { purpose, epoch, lacks_majority, replies } => {
                 let purpose = *purpose;
                 let epoch = *epoch;
                 let newest = newest(replies).cloned();
-                let goes_on_short = purpose.is_forced() && stop_waiting && answered > 0;
+                let settles_for_fewer = purpose.is_forced() && stop_waiting && answered > 0;
 
-                if enough || (goes_on_short && *short) {
+                if has_majority || (settles_for_fewer && *lacks_majority) {
                     self.propose(purpose, epoch, newest, answered, out);
-                } else if goes_on_short {
+                } else if settles_for_fewer {
                     // A majority replied a moment ago. Read again: the new epoch has to exceed
                     // every epoch that the missing voters hold.
                     self.begin(purpose, out);
@@ -428,7 +437,7 @@ impl PaxosProposer {
         &mut self,
         purpose: Purpose,
         newest: Option<RegisterValue>,
-        short: bool,
+        lacks_majority: bool,
         out: &mut Vec<ProposerAction>,
     ) {
         let Some(newest) = newest else { return };
@@ -438,7 +447,7 @@ impl PaxosProposer {
             return;
         }
 
-        let step = if short { FORCED_STEP } else { 1 };
+        let step = if lacks_majority { FORCED_STEP } else { 1 };
         let (nonce, at_least) = match purpose {
             Purpose::Read => return,
             Purpose::Start { nonce, number, .. } => (nonce, number),
@@ -447,7 +456,10 @@ impl PaxosProposer {
 
         let epoch = Epoch { number: self.highest_epoch.saturating_add(step).max(at_least), nonce };
         self.highest_epoch = epoch.number;
-        self.enter_stage(Stage::Preparing { purpose, epoch, short, replies: BTreeMap::new() }, out);
+        self.enter_stage(
+            Stage::Preparing { purpose, epoch, lacks_majority, replies: BTreeMap::new() },
+            out,
+        );
     }
 
     /// S8: the newest value must be accepted again, with the candidate as primary, before anybody
@@ -468,7 +480,7 @@ impl PaxosProposer {
         }
 
         let me = self.identity.instance;
-        let short = !self.has_majority();
+        let lacks_majority = !self.has_majority();
         let was_in_sync = match purpose {
             // A replacement catalog has no predecessor to be in sync with.
             Purpose::Replace { .. } => true,
@@ -476,9 +488,13 @@ impl PaxosProposer {
             _ => newest.is_in_sync(me),
         };
 
-        let outcome =
-            ElectionOutcome { answered, voters: voters.len(), had_majority: !short, was_in_sync };
-        let step = if short { FORCED_STEP } else { 1 };
+        let outcome = ElectionOutcome {
+            answered,
+            voters: voters.len(),
+            had_majority: !lacks_majority,
+            was_in_sync,
+        };
+        let step = if lacks_majority { FORCED_STEP } else { 1 };
         self.observe_version(newest.version);
         self.highest_version = ConfigVersion(self.highest_version.0.saturating_add(step));
 
@@ -512,12 +528,13 @@ impl PaxosProposer {
 
         // An interrupted forced round has made this replica in sync, which proves nothing.
         let loss = config.accepted_loss.filter(|loss| loss.instance == me);
-        let is_unproved = loss.zip(self.position).is_some_and(|(loss, at)| at.epoch < loss.epoch);
+        let is_unproved =
+            loss.zip(self.position).is_some_and(|(loss, position)| position.epoch < loss.epoch);
         let was_in_sync = was_in_sync && !is_unproved;
         let value = RegisterValue { config, voters };
 
         self.outcome = Some(ElectionOutcome { was_in_sync, ..outcome });
-        self.forced_quorum = short.then_some(answered);
+        self.forced_quorum = lacks_majority.then_some(answered);
         if !self.rules.enforces(Rule::S8Again) {
             let recorded = Some(value.clone());
             self.op = self.next_op();
@@ -558,12 +575,12 @@ impl PaxosProposer {
         let PaxosReply::Current { promised, newest } = reply else {
             return;
         };
-        let Some(mine) = self.recorded() else {
+        let Some(own) = self.recorded() else {
             return;
         };
 
-        let foreign = promised.number == mine.epoch.number && *promised != mine.epoch;
-        if promised.number > mine.epoch.number || foreign {
+        let is_foreign = promised.number == own.epoch.number && *promised != own.epoch;
+        if promised.number > own.epoch.number || is_foreign {
             let promised = *promised;
             let newest = newest.clone();
             self.preempted(promised, newest, out);
@@ -633,9 +650,9 @@ impl PaxosProposer {
         self.last_op
     }
 
-    const fn request_for(&self, voter: VoterId, op: u64, question: PaxosRequest) -> VoterRequest {
+    const fn request_for(&self, voter: VoterId, op: u64, request: PaxosRequest) -> VoterRequest {
         let ProposerIdentity { cluster, instance: me } = self.identity;
-        VoterRequest { cluster, voter, from: me, op, request: question }
+        VoterRequest { cluster, voter, from: me, op, request }
     }
 
     /// Returns the value whose voters decide in the current phase, if it is known yet.
@@ -649,13 +666,15 @@ impl PaxosProposer {
 
     /// Returns the voters to ask: the newest that are known, and those that decide.
     fn voter_ids(&self) -> BTreeSet<VoterId> {
-        let deciding = self.deciding_value().map(|value| value.voters.voter_ids());
-        match (&self.stage, deciding) {
-            (Stage::Accepting { .. }, Some(deciding)) => deciding.collect(),
-            (_, deciding) => {
-                self.voters.voter_ids().chain(deciding.into_iter().flatten()).collect()
-            }
+        if let Stage::Accepting { value, .. } = &self.stage {
+            return value.voters.voter_ids().collect();
         }
+
+        let mut voters: BTreeSet<_> = self.voters.voter_ids().collect();
+        if let Some(value) = self.deciding_value() {
+            voters.extend(value.voters.voter_ids());
+        }
+        voters
     }
 
     /// Returns whether a majority has replied in the current phase.
@@ -673,7 +692,8 @@ impl PaxosProposer {
         else {
             return None;
         };
-        (newest(replies)?.config.epoch.number < self.missed_epoch).then_some(self.missed_epoch)
+        let newest_epoch = newest(replies)?.config.epoch.number;
+        (newest_epoch < self.missed_epoch).then_some(self.missed_epoch)
     }
 
     /// Returns the newest list of voters that is known, recorded or not.

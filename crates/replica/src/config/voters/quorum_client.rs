@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::event::{Action, Event, Input, QuorumOptions};
 use super::list::{VoterChange, VoterId, VoterList};
-use super::message::PaxosReply;
+use super::message::{PaxosReply, VoterReply};
 use super::outcome::{
     Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
 };
@@ -165,10 +165,10 @@ impl QuorumClient {
     }
 
     /// Handles one input and appends the resulting actions to `out`.
-    pub fn step(&mut self, now: Micros, event: Input, out: &mut Vec<Action>) {
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
         self.now = self.now.max(now);
         let mut proposer_actions = Vec::new();
-        match event {
+        match input {
             Input::Read => self.read(&mut proposer_actions, out),
             Input::Swap { seen, new, by } => self.swap(seen, &new, by, &mut proposer_actions, out),
             Input::ChangeVoters(change) => self.change_voters(change, &mut proposer_actions, out),
@@ -184,27 +184,7 @@ impl QuorumClient {
                     self.take_over(&mut proposer_actions);
                 }
             }
-            Input::Reply(reply) => {
-                self.unreachable.remove(&reply.voter);
-                if let Some(succession) = &mut self.succession {
-                    succession.on_answer(reply.voter, self.now);
-                }
-
-                if let PaxosReply::Current { promised, .. } = &reply.reply
-                    && self.options.takeover_millis.is_some()
-                    && self.proposer.awaits(reply.op)
-                {
-                    let hearing = if self.is_too_long(reply.primary_silence_millis) {
-                        Hearing::Silence
-                    } else {
-                        Hearing::Epoch(promised.number)
-                    };
-                    self.heard.insert(reply.voter, hearing);
-                }
-
-                self.proposer.receive(reply, &mut proposer_actions);
-                self.skip_unreachable(&mut proposer_actions);
-            }
+            Input::Reply(reply) => self.on_reply(reply, &mut proposer_actions),
             Input::Unreachable(voter) => {
                 self.unreachable.insert(voter);
                 self.skip_unreachable(&mut proposer_actions);
@@ -213,8 +193,8 @@ impl QuorumClient {
         }
         self.consider_takeover(&mut proposer_actions);
         while !proposer_actions.is_empty() {
-            for act in std::mem::take(&mut proposer_actions) {
-                self.perform(act, &mut proposer_actions, out);
+            for action in std::mem::take(&mut proposer_actions) {
+                self.perform(action, &mut proposer_actions, out);
             }
         }
         self.consider_step_down(out);
@@ -227,17 +207,17 @@ impl QuorumClient {
     /// Returns when the next [`Input::Tick`] is due.
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
-        let again = self
+        let resend = self
             .proposer
             .is_waiting()
             .then(|| self.after(self.requested_at, self.options.resend_millis));
-        let patience =
+        let timeout =
             (self.goal != Goal::Idle).then(|| self.after(self.goal_since, self.timeout_millis()));
         let watch = self
             .proposer
             .recorded()
             .map(|_| self.after(self.watched_at, self.options.watch_millis));
-        [again, patience, watch, self.retry_at, self.next_read_without_epoch()]
+        [resend, timeout, watch, self.retry_at, self.next_read_without_epoch()]
             .into_iter()
             .flatten()
             .min()
@@ -273,6 +253,28 @@ impl QuorumClient {
         self.proposer.awaits(op)
     }
 
+    fn on_reply(&mut self, reply: VoterReply, proposer_actions: &mut Vec<ProposerAction>) {
+        self.unreachable.remove(&reply.voter);
+        if let Some(succession) = &mut self.succession {
+            succession.on_answer(reply.voter, self.now);
+        }
+
+        if let PaxosReply::Current { promised, .. } = &reply.reply
+            && self.options.takeover_millis.is_some()
+            && self.proposer.awaits(reply.op)
+        {
+            let hearing = if self.is_too_long(reply.primary_silence_millis) {
+                Hearing::Silence
+            } else {
+                Hearing::Epoch(promised.number)
+            };
+            self.heard.insert(reply.voter, hearing);
+        }
+
+        self.proposer.receive(reply, proposer_actions);
+        self.skip_unreachable(proposer_actions);
+    }
+
     fn read(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
         match self.proposer.recorded().cloned() {
             Some(config) => self.notify(config, out),
@@ -295,8 +297,9 @@ impl QuorumClient {
         let Some(recorded) = self.proposer.recorded().cloned() else {
             // A change within an epoch that has ended has to wait for the new epoch, which
             // `next_read_without_epoch` brings about. The replica repeats its request.
-            let over = self.last_notified.as_ref().is_some_and(|last| last.epoch == new.epoch);
-            if is_own_start && !over && self.goal.is_passive() {
+            let has_epoch_ended =
+                self.last_notified.as_ref().is_some_and(|last| last.epoch == new.epoch);
+            if is_own_start && !has_epoch_ended && self.goal.is_passive() {
                 self.pursue(Goal::Start(new.epoch), proposer_actions);
             }
             return;
@@ -360,8 +363,8 @@ impl QuorumClient {
             out.push(denied(text::too_few_voters(self.voters().len())));
         } else {
             let nonce = self.next_random();
-            let left = self.options.max_attempts;
-            self.pursue(Goal::Activate { op, nonce, force, attempts_left: left }, proposer_actions);
+            let attempts_left = self.options.max_attempts;
+            self.pursue(Goal::Activate { op, nonce, force, attempts_left }, proposer_actions);
         }
     }
 
@@ -394,12 +397,12 @@ impl QuorumClient {
         out: &mut Vec<Action>,
     ) {
         match action {
-            ProposerAction::Send(ask) => {
+            ProposerAction::Send(request) => {
                 // A frequent watch must not put off the next attempt of a request.
-                if !self.proposer.is_watch(ask.op) {
+                if !self.proposer.is_watch(request.op) {
                     self.requested_at = self.now;
                 }
-                out.push(Action::Send(ask));
+                out.push(Action::Send(request));
             }
             ProposerAction::Recorded(config) => self.on_recorded(config, out),
             ProposerAction::Read(found) => self.on_read(found, proposer_actions, out),
@@ -433,7 +436,9 @@ impl QuorumClient {
             out.push(Action::Activated { op, config: config.clone(), outcome, text });
         }
 
-        if let Some(succession) = self.succession.as_mut().filter(|_| self.goal != Goal::Idle) {
+        if let Some(succession) = &mut self.succession
+            && self.goal != Goal::Idle
+        {
             succession.elected_at = self.now;
         }
 
@@ -499,7 +504,10 @@ impl QuorumClient {
         }
 
         let may_start = goal != Goal::ReadAfterRefusal
-            && !self.succession.as_ref().is_some_and(|it| it.is_holding_off(self.now));
+            && !self
+                .succession
+                .as_ref()
+                .is_some_and(|succession| succession.is_holding_off(self.now));
         if newest.primary == me && !is_restart && may_start {
             // The value lacks a majority, or got one after its round was given up. A new epoch has
             // it accepted again, and lets this proposer record the changes that follow.
@@ -530,7 +538,8 @@ impl QuorumClient {
 
     /// Logs the evidence once, because the replica keeps trying.
     fn log_rollback(&mut self, evidence: RolledBack, out: &mut Vec<Action>) {
-        if self.logged_rollback.replace(evidence) != Some(evidence) {
+        if self.logged_rollback != Some(evidence) {
+            self.logged_rollback = Some(evidence);
             let text = text::rolled_back(self.identity.instance, evidence);
             out.push(Action::Event(Event::RolledBack { text }));
         }
@@ -580,9 +589,9 @@ impl QuorumClient {
                 self.goal = Goal::Idle;
                 return deny(op, text::preempted(by).into(), out);
             }
-            Goal::Activate { op, force, attempts_left: left, .. } => {
+            Goal::Activate { op, force, attempts_left, .. } => {
                 let nonce = self.next_random();
-                self.goal = Goal::Activate { op, nonce, force, attempts_left: left - 1 };
+                self.goal = Goal::Activate { op, nonce, force, attempts_left: attempts_left - 1 };
             }
             Goal::Start(_) => {}
             Goal::Idle | Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
@@ -593,8 +602,7 @@ impl QuorumClient {
         }
 
         let back_off = self.options.back_off_millis.saturating_mul(1000);
-        let jitter = u64::try_from(self.next_random() >> 64).unwrap_or_default() % back_off.max(1);
-        self.retry_at = Some(self.now.plus(back_off.saturating_add(jitter)));
+        self.retry_at = Some(self.after_random_pause(back_off));
     }
 
     /// Leaves the next attempt to a rival. The wait follows the duration of the failed round,
@@ -610,7 +618,7 @@ impl QuorumClient {
     }
 
     fn tick(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
-        if self.retry_at.is_some_and(|at| at <= self.now) {
+        if self.retry_at.is_some_and(|due| due <= self.now) {
             self.pursue(self.goal, proposer_actions);
         }
 
@@ -635,7 +643,7 @@ impl QuorumClient {
         if self.goal != Goal::Idle && self.has_elapsed(self.goal_since, self.timeout_millis()) {
             self.on_quorum_timeout(proposer_actions, out);
         }
-        if self.next_read_without_epoch().is_some_and(|at| at <= self.now) {
+        if self.next_read_without_epoch().is_some_and(|due| due <= self.now) {
             self.pursue(Goal::Read, proposer_actions);
         }
     }
@@ -709,21 +717,21 @@ impl QuorumClient {
     /// that no majority is there to record. The latter is Raft's CheckQuorum: without it, the nodes
     /// that still hear this primary would keep a majority from replacing it.
     fn consider_step_down(&mut self, out: &mut Vec<Action>) {
-        let (Some(succession), Some(limit), Some(position)) =
+        let (Some(succession), Some(takeover), Some(position)) =
             (&mut self.succession, self.options.takeover_millis, self.proposer.position())
         else {
             return;
         };
 
-        let limit = u64::from(limit) * 1_000;
-        let held = self.proposer.recorded().map(|it| it.epoch);
+        let takeover = u64::from(takeover) * 1_000;
+        let held_epoch = self.proposer.recorded().map(|config| config.epoch);
 
         // Voters that are slow to save a change answer nobody meanwhile, so each step-down allows
         // them more time, until the replica works again.
-        let patience = limit * succession.patience_factor(position.fitness);
+        let patience = takeover * succession.patience_factor(position.fitness);
         let epoch = match position.fitness {
-            Fitness::SteppedDown(epoch) if held == Some(epoch) => {
-                succession.hold_off(self.now, limit);
+            Fitness::SteppedDown(epoch) if held_epoch == Some(epoch) => {
+                succession.hold_off(self.now, takeover);
                 epoch
             }
             Fitness::Blocked(epoch)
@@ -736,7 +744,7 @@ impl QuorumClient {
             _ => return,
         };
 
-        if held == Some(epoch) {
+        if held_epoch == Some(epoch) {
             succession.step_downs += 1;
             self.proposer.stop();
         }
@@ -749,7 +757,7 @@ impl QuorumClient {
         let is_silent = self.primary_silence.is_some_and(|silence| self.is_too_long(silence));
         let mut pause = u64::from(limit).min(MAX_POLL_PAUSE_MILLIS).saturating_mul(1000);
         if let (Some(succession), Some(config)) = (&mut self.succession, &self.last_notified) {
-            let unapplied = self.proposer.position().map_or(0, |it| it.unapplied_bytes);
+            let unapplied = self.proposer.position().map_or(0, |position| position.unapplied_bytes);
             let waited = succession.orphaned_for(self.now, is_silent);
             if waited < takeover_delay(config, self.identity.instance, unapplied) {
                 return;
@@ -766,8 +774,7 @@ impl QuorumClient {
             && self.next_poll <= self.now
         {
             // Two replicas that poll at the same time would compete, so the next poll is random.
-            let jitter = u64::try_from(self.next_random() >> 64).unwrap_or_default() % pause.max(1);
-            self.next_poll = self.now.plus(pause.saturating_add(jitter));
+            self.next_poll = self.after_random_pause(pause);
             self.pursue(Goal::PollSilence, proposer_actions);
         }
     }
@@ -802,9 +809,7 @@ impl QuorumClient {
 
     /// Stops waiting once every voter has either replied or is unreachable.
     fn skip_unreachable(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
-        let mut missing = self.proposer.missing();
-        if missing.all(|voter| self.unreachable.contains(&voter)) {
-            drop(missing);
+        if self.proposer.missing().all(|voter| self.unreachable.contains(&voter)) {
             self.proposer.stop_waiting(proposer_actions);
         }
     }
@@ -822,6 +827,13 @@ impl QuorumClient {
         since.plus(millis.saturating_mul(1000))
     }
 
+    /// Returns a time that is one to two times `pause_micros` from now.
+    fn after_random_pause(&mut self, pause_micros: u64) -> Micros {
+        let random = u64::try_from(self.next_random() >> 64).unwrap_or_default();
+        let jitter = random % pause_micros.max(1);
+        self.now.plus(pause_micros.saturating_add(jitter))
+    }
+
     fn next_random(&mut self) -> u128 {
         self.draws = self.draws.wrapping_add(1);
         let mut input = self.seed.to_le_bytes().to_vec();
@@ -832,9 +844,9 @@ impl QuorumClient {
 
 /// Reports a failed activation: to the operator who requested it, or to the log.
 fn deny(op: u64, denial: Denial, out: &mut Vec<Action>) {
-    out.push(if op == TAKEOVER_OP {
-        Action::Event(Event::TakeoverFailed { text: denial.text })
+    if op == TAKEOVER_OP {
+        out.push(Action::Event(Event::TakeoverFailed { text: denial.text }));
     } else {
-        Action::Denied { op, denial }
-    });
+        out.push(Action::Denied { op, denial });
+    }
 }

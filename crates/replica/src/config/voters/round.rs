@@ -46,11 +46,11 @@ pub(super) enum Stage {
         purpose: Purpose,
         replies: BTreeMap<VoterId, RegisterValue>,
     },
-    /// Phase 1 (prepare). `short`: fewer than a majority answered the read before it.
+    /// Phase 1 (prepare). `lacks_majority`: fewer than a majority answered the read before it.
     Preparing {
         purpose: Purpose,
         epoch: Epoch,
-        short: bool,
+        lacks_majority: bool,
         replies: BTreeMap<VoterId, RegisterValue>,
     },
     /// Phase 2 (accept). A change is pending while `value` differs from `recorded`, the last

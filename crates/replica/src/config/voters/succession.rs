@@ -19,6 +19,7 @@ const BACKLOG_MICROS: u64 = 40_000;
 /// A primary that could not work leaves the others this many takeover times. After that it is
 /// better than none, because its successor may have failed too.
 const HOLD_OFF_FACTOR: u64 = 4;
+/// How often a primary's wait for a majority can double.
 const MAX_DOUBLINGS: u32 = 5;
 
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
@@ -40,7 +41,8 @@ impl Succession {
 
     /// Returns the voters that have answered within this time.
     pub(super) fn answering(&self, now: Micros, micros: u64) -> BTreeSet<VoterId> {
-        let recent = self.answered_at.iter().filter(|(_, at)| now.since(**at) < micros);
+        let recent =
+            self.answered_at.iter().filter(|(_, answered_at)| now.since(**answered_at) < micros);
         recent.map(|(voter, _)| *voter).collect()
     }
 
@@ -63,8 +65,11 @@ impl Succession {
 
     /// Returns for how many microseconds the primary has counted as lost.
     pub(super) fn orphaned_for(&mut self, now: Micros, is_primary_lost: bool) -> u64 {
-        self.orphaned_at = is_primary_lost.then(|| self.orphaned_at.unwrap_or(now));
-        now.since(self.orphaned_at.unwrap_or(now))
+        if !is_primary_lost {
+            self.orphaned_at = None;
+            return 0;
+        }
+        now.since(*self.orphaned_at.get_or_insert(now))
     }
 }
 
@@ -72,8 +77,8 @@ impl Succession {
 /// only when it has applied its whole log, so the one with the least left goes first. No mirror
 /// needs to hear from another one for that.
 pub(super) fn takeover_delay(config: &ShardConfig, me: InstanceId, unapplied_bytes: u64) -> u64 {
-    let mirrors = config.in_sync_set().filter(|at| *at != config.primary);
-    let rank = mirrors.take_while(|at| *at != me).count() as u64;
+    let mirrors = config.in_sync_set().filter(|instance| *instance != config.primary);
+    let rank = mirrors.take_while(|instance| *instance != me).count() as u64;
     let doublings = (unapplied_bytes.div_ceil(PAGE_BYTES) + 1).ilog2();
     rank * RANK_MICROS + u64::from(doublings) * BACKLOG_MICROS
 }

@@ -24,7 +24,8 @@ pub struct Voter {
     primary_heard: Option<Micros>,
     /// The candidate that holds this voter's promise and is still at work, and when it last asked.
     candidate: Option<(InstanceId, Micros)>,
-    /// The highest commit LSN that a primary has sent. The file may hold a lower one.
+    /// The highest commit LSN that a primary has sent. The file may hold a lower one, or a higher
+    /// one that it has adopted from other voters.
     commit: DurableMark,
     next_commit_save: Micros,
 }
@@ -91,15 +92,22 @@ impl Voter {
             }
             _ => {}
         }
-        let heard = self.primary_heard.max(self.candidate.map(|(_, heard)| heard));
-        let silence = heard.and_then(|heard| u32::try_from(finished.since(heard) / 1_000).ok());
-        reply.primary_silence_millis = silence.unwrap_or(u32::MAX);
+        reply.primary_silence_millis = self.silence_millis(finished);
         reply.commit = reply.commit.max(self.commit);
 
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
         Ok(reply)
+    }
+
+    /// Returns for how long neither the primary nor a candidate has been heard.
+    fn silence_millis(&self, now: Micros) -> u32 {
+        let candidate_heard = self.candidate.map(|(_, heard)| heard);
+        match self.primary_heard.max(candidate_heard) {
+            Some(heard) => u32::try_from(now.since(heard) / 1_000).unwrap_or(u32::MAX),
+            None => u32::MAX,
+        }
     }
 
     /// Returns whether handling this request now may write the file.
