@@ -99,13 +99,13 @@ impl RequestDispatcher {
         let seed = crate::data_dir::random()?;
         let seed = u64::try_from(seed >> 64).unwrap_or_default();
         let server = TransferServer::new(identity, seed, bytes_per_second);
-        let (questions, queue) = sync_channel(MAX_QUEUED_REQUESTS);
+        let (sender, queue) = sync_channel(MAX_QUEUED_REQUESTS);
         let stopping = Arc::new(AtomicBool::new(false));
         let thread_stopping = Arc::clone(&stopping);
         let thread = crate::process::spawn_thread("backup", move || {
             serve(server, source, &repairs, &queue, &thread_stopping)
         })?;
-        *self.backup_queue.lock() = Some(questions);
+        *self.backup_queue.lock() = Some(sender);
         Ok(BackupThread { dispatcher: Arc::clone(self), stopping, thread: Some(thread) })
     }
 }

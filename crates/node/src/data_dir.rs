@@ -3,7 +3,6 @@
 //! Existing files are never overwritten, except those of an unfinished creation, which can be
 //! started again at any step. It keeps the instance id, because others may already know it.
 
-use std::io;
 use std::path::Path;
 
 use outrigger_replica::control::{ControlError, Identity};
@@ -72,10 +71,13 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     }
 
     if marker_id.is_none() {
-        return ownership::write_marker(dir, INIT_MARKER, wanted).map(|()| true);
+        ownership::write_marker(dir, INIT_MARKER, wanted)?;
+        return Ok(true);
     }
 
-    PARTIAL_ENTRIES.iter().try_for_each(|name| remove_entry(&dir.join(name)))?;
+    for name in PARTIAL_ENTRIES {
+        remove_entry(&dir.join(name))?;
+    }
     Ok(true)
 }
 
@@ -88,10 +90,10 @@ pub fn remove_entry(path: &Path) -> Result<(), Error> {
 /// Creates a directory with mode 0700, and its parents, durably. Existing directories are left as
 /// they are.
 pub fn create_dir(dir: &Path) -> Result<(), Error> {
-    plain::make_dir(dir).map_err(|fault| {
+    plain::make_dir(dir).map_err(|error| {
         Error::system(
             "the directory cannot be created",
-            io::Error::other(fault.to_string()),
+            error,
             "check the path and its permissions",
         )
     })
@@ -114,11 +116,7 @@ pub fn finish(dir: &Path) -> Result<(), Error> {
 pub fn random() -> Result<u128, Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Error::system(
-            "no random numbers are available",
-            io::Error::other(error.to_string()),
-            "check the system's random source",
-        )
+        Error::system("no random numbers are available", error, "check the system's random source")
     })?;
     Ok(u128::from_le_bytes(bytes))
 }

@@ -18,7 +18,7 @@ use crate::error::Error;
 #[derive(Debug)]
 pub(crate) struct DiskProbe {
     age: ProbeAge,
-    _ends: mpsc::Sender<()>,
+    _running: mpsc::Sender<()>,
 }
 
 /// The time since both directories last accepted a write.
@@ -39,7 +39,7 @@ impl DiskProbe {
             last_success: Arc::new(AtomicU64::new(0)),
         };
 
-        let (ends, ended) = mpsc::channel();
+        let (running, owner) = mpsc::channel();
         let thread_age = age.clone();
         let mut prober = DirectoryProber { dirs, probes: Vec::new(), failing: false };
         crate::process::spawn_thread("disk-probe", move || {
@@ -48,12 +48,12 @@ impl DiskProbe {
                     thread_age.record_success();
                 }
                 // Nothing is ever sent: the channel closes when the owner is dropped.
-                if ended.recv_timeout(interval) != Err(mpsc::RecvTimeoutError::Timeout) {
+                if owner.recv_timeout(interval) != Err(mpsc::RecvTimeoutError::Timeout) {
                     return;
                 }
             }
         })?;
-        Ok(Self { age, _ends: ends })
+        Ok(Self { age, _running: running })
     }
 
     /// Returns the age of the last success, which stays up to date.
@@ -94,13 +94,15 @@ impl DirectoryProber {
     fn probe(&mut self) -> bool {
         match self.write() {
             Ok(()) => {
-                if std::mem::take(&mut self.failing) {
+                if self.failing {
+                    self.failing = false;
                     tracing::info!("the disk accepts writes again");
                 }
                 true
             }
             Err((dir, cause)) => {
-                if !std::mem::replace(&mut self.failing, true) {
+                if !self.failing {
+                    self.failing = true;
                     tracing::error!(
                         dir = %dir.display(), %cause,
                         "the disk does not accept writes; the replica may be replaced, so check \
@@ -113,8 +115,8 @@ impl DirectoryProber {
     }
 
     fn write(&mut self) -> Result<(), (PathBuf, std::io::Error)> {
-        for (at, dir) in self.dirs.iter().enumerate() {
-            match self.probes.get_mut(at) {
+        for (index, dir) in self.dirs.iter().enumerate() {
+            match self.probes.get_mut(index) {
                 Some(probe) => probe.write().map_err(|cause| (dir.clone(), cause))?,
                 None => self.probes.push(open(dir).map_err(|cause| (dir.clone(), cause))?),
             }
@@ -159,9 +161,9 @@ mod tests {
 
     #[test]
     fn the_age_grows_until_a_write_succeeds() {
-        let born = Instant::now().checked_sub(Duration::from_secs(5)).unwrap();
+        let started = Instant::now().checked_sub(Duration::from_secs(5)).unwrap();
         let age = ProbeAge {
-            started: born,
+            started,
             interval: Duration::ZERO,
             last_success: Arc::new(AtomicU64::new(0)),
         };

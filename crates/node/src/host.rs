@@ -140,10 +140,11 @@ impl LockedReplica {
         let tls = options.net.tls.as_ref();
         let dispatcher = Arc::new(RequestDispatcher::default());
         let services = dispatcher.add_to(services);
-        let clients = connections.map_or_else(
-            || ClientService::Requests(Arc::clone(&services)),
-            ClientService::Connections,
-        );
+        let clients = match connections {
+            Some(handler) => ClientService::Connections(handler),
+            None => ClientService::Requests(Arc::clone(&services)),
+        };
+
         let open = |lock| {
             let store = Arc::clone(&store);
             let config_store = Arc::clone(&config_store);
@@ -345,14 +346,17 @@ impl ReplicaHost {
 
     /// Uploads the rest of the log, and stops archiving.
     pub fn stop_archiver(&self) {
-        let archiver = self.threads.lock().as_mut().and_then(|(it, _)| it.archiver.take());
+        let archiver =
+            self.threads.lock().as_mut().and_then(|(readers, _)| readers.archiver.take());
         drop(archiver);
     }
 
     /// Returns the archiver, if one runs.
     #[must_use]
     pub fn archiver(&self) -> Option<Arc<Archiver>> {
-        self.threads.lock().as_ref()?.0.archiver.clone()
+        let threads = self.threads.lock();
+        let (readers, _) = threads.as_ref()?;
+        readers.archiver.clone()
     }
 }
 

@@ -5,7 +5,6 @@
 #![forbid(unsafe_code)]
 
 mod backup_service;
-
 pub mod data_dir;
 mod disk_probe;
 mod error;

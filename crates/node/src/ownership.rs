@@ -54,15 +54,20 @@ pub(crate) const ENTRIES: [&str; 17] = [
 pub fn owner(dir: &Path) -> Option<InstanceId> {
     // Reading a control file opens the log's disk, which is not done in any other directory.
     let has_control = (0..2).any(|slot| dir.join(FileId::Control(slot).name()).is_file());
-    let identity = has_control.then(|| Replica::read_identity(dir).ok()).flatten();
-    let recorded = identity.map(|identity| identity.instance);
-    recorded.or_else(|| read_marker(dir, INIT_MARKER)).or_else(|| read_marker(dir, OWNER_MARKER))
+    if has_control && let Ok(identity) = Replica::read_identity(dir) {
+        return Some(identity.instance);
+    }
+
+    read_marker(dir, INIT_MARKER).or_else(|| read_marker(dir, OWNER_MARKER))
 }
 
 /// Returns the instance that a marker names.
 pub(crate) fn read_marker(dir: &Path, name: &str) -> Option<InstanceId> {
     let path = dir.join(name);
-    path.symlink_metadata().ok().filter(is_small_file)?;
+    if !is_small_file(&path.symlink_metadata().ok()?) {
+        return None;
+    }
+
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
@@ -87,7 +92,8 @@ fn is_small_file(metadata: &fs::Metadata) -> bool {
 pub fn is_without_data(entry: &DirEntry) -> bool {
     let name = entry.file_name();
     let is_marker = [LOCK_NAME, INIT_MARKER, OWNER_MARKER].iter().any(|marker| name == *marker);
-    name == "lost+found" || (is_marker && entry.metadata().is_ok_and(|it| is_small_file(&it)))
+    name == "lost+found"
+        || (is_marker && entry.metadata().is_ok_and(|metadata| is_small_file(&metadata)))
 }
 
 /// Checks that an instance may use a directory: it is missing, empty, or already this instance's.
@@ -196,7 +202,7 @@ pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
     let found = dir.join("found-in-wal");
 
     // A link is replaced, and its target stays as it is.
-    if !log.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+    if !log.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
         return Ok(());
     }
 

@@ -111,11 +111,9 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
     crate::set_aside::preserve_kept(dir)?;
     ownership::move_other_files_out_of_log(dir)?;
     let failed = |error: RebuildError| rebuild_error(dir, &error);
-    let mut staging = {
-        let open = Arc::clone(&options.open_store);
-        StagingDir::new(dir, move |path: &Path| open(path))
-    }
-    .map_err(|error| failed(error.into()))?;
+    let open_store = Arc::clone(&options.open_store);
+    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))
+        .map_err(|error| failed(error.into()))?;
 
     let identity = identity(&mut staging, dir, options)?;
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
@@ -127,8 +125,8 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
     let mut target = Target::open(&mut staging, plan).map_err(failed)?;
     let mut source = SourceClient::new(&client, &options.from, identity)?;
     let mut reporter = ProgressReporter::new(options);
-    let born = Instant::now();
-    let now = || Micros(u64::try_from(born.elapsed().as_micros()).unwrap_or(u64::MAX));
+    let started = Instant::now();
+    let now = || Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
 
     loop {
         reporter.report(&target);
@@ -146,14 +144,14 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
                 tokio::time::sleep(Duration::from_micros(until.since(now()))).await;
             }
             NextAction::Send(request) => {
-                let mut worked = Ok(());
-                let soon = (1..=PREFETCHED_REQUESTS)
+                let mut processed = Ok(());
+                let upcoming = (1..=PREFETCHED_REQUESTS)
                     .map_while(|ahead| target.prefetch_request(ahead))
                     .collect();
                 let answer = source
-                    .ask(request, soon, || worked = target.process_pending(&mut staging))
+                    .ask(request, upcoming, || processed = target.process_pending(&mut staging))
                     .await;
-                worked.map_err(failed)?;
+                processed.map_err(failed)?;
                 source.on_response(&mut target, now(), &mut staging, answer).map_err(failed)?;
             }
         }
@@ -215,8 +213,8 @@ async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Res
             });
             Ok(true)
         }
-        Err(why) => {
-            tracing::warn!(%why, "the log could not be repaired; rebuilding the replica");
+        Err(reason) => {
+            tracing::warn!(%reason, "the log could not be repaired; rebuilding the replica");
             Ok(false)
         }
     }
@@ -288,50 +286,50 @@ impl<'a> SourceClient<'a> {
         upcoming: Vec<TransferRequest>,
         meanwhile: impl FnOnce(),
     ) -> Option<bytes::Bytes> {
-        // If this request fails, the next connection starts without requests in advance.
-        let mut before = std::mem::take(&mut self.prefetched);
-        let mut prefetched = Vec::new();
-        let answer = async {
-            let connection = match self.connection.take() {
-                Some(connection) => connection,
-                None => self.connect().await.map_err(|broken| broken.0)?,
-            };
-            let mut ask = |request: &TransferRequest| {
-                let known = before.iter().position(|(asked, _)| asked == request);
-                match known.map(|at| before.swap_remove(at)) {
-                    Some((_, asked)) => Ok(asked),
-                    None => {
-                        let body = request.encode().map_err(|error| error.to_string())?;
-                        connection.request(Service::ReplicaReads, body).map_err(|broken| broken.0)
-                    }
-                }
-            };
-
-            let asked = ask(&request)?;
-            for request in upcoming {
-                prefetched.push((request.clone(), ask(&request)?));
-            }
-
-            meanwhile();
-
-            // There is no time limit, because the source may have to copy its whole state first.
-            let answer = asked.wait().await;
-            Ok((connection, answer.map_err(|broken| broken.0)?))
-        };
-
-        let answer: Result<_, String> = answer.await;
-        match answer {
-            Ok((connection, answer)) => {
-                self.connection = Some(connection);
-                self.prefetched = prefetched;
-                Some(answer)
-            }
-            Err(why) => {
-                tracing::warn!(%why, "the source cannot be reached; retrying");
-                self.unavailable.get_or_insert_with(|| (Instant::now(), why));
+        match self.try_ask(request, upcoming, meanwhile).await {
+            Ok(answer) => Some(answer),
+            Err(RpcError(reason)) => {
+                tracing::warn!(%reason, "the source cannot be reached; retrying");
+                self.unavailable.get_or_insert_with(|| (Instant::now(), reason));
                 None
             }
         }
+    }
+
+    async fn try_ask(
+        &mut self,
+        request: TransferRequest,
+        upcoming: Vec<TransferRequest>,
+        meanwhile: impl FnOnce(),
+    ) -> Result<bytes::Bytes, RpcError> {
+        // Both are put back only on success, so that a failure leads to a fresh connection.
+        let mut already_sent = std::mem::take(&mut self.prefetched);
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.connect().await?,
+        };
+
+        let mut send = |request: &TransferRequest| match already_sent
+            .iter()
+            .position(|(sent, _)| sent == request)
+        {
+            Some(index) => Ok(already_sent.swap_remove(index).1),
+            None => connection.request(Service::ReplicaReads, request.encode()?),
+        };
+        let pending = send(&request)?;
+        let mut prefetched = Vec::new();
+        for request in upcoming {
+            let response = send(&request)?;
+            prefetched.push((request, response));
+        }
+
+        meanwhile();
+        // There is no time limit, because the source may have to copy its whole state first.
+        let answer = pending.wait().await?;
+
+        self.connection = Some(connection);
+        self.prefetched = prefetched;
+        Ok(answer)
     }
 
     /// Passes the answer on to the target, if there is one.
@@ -359,13 +357,13 @@ impl<'a> SourceClient<'a> {
 
     /// Fails if the source has been of no use for too long.
     fn check_timeout(&self, waits_for: Option<&str>, options: &Options) -> Result<(), Error> {
-        let Some((since, why)) = &self.unavailable else { return Ok(()) };
+        let Some((since, reason)) = &self.unavailable else { return Ok(()) };
         if since.elapsed() < options.source_timeout {
             return Ok(());
         }
 
         let address = self.addresses.join(", ");
-        let cause = waits_for.unwrap_or(why).to_owned();
+        let cause = waits_for.unwrap_or(reason).to_owned();
         Err(Error::peer(
             address,
             "no base backup",

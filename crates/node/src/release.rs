@@ -29,6 +29,7 @@ impl Call for ReleaseRequest {
         Service::Release
     }
 }
+
 /// The file that names the release which has used a directory last.
 const FILE_NAME: &str = "release";
 /// The version, in a form that `grep` finds in the executable.
@@ -52,7 +53,10 @@ impl Release {
             ("requests", outrigger_net::rpc::VERSION.into()),
         ];
         let version = std::hint::black_box(STAMP).rsplit(' ').next().unwrap_or_default().to_owned();
-        Self { version, protocols: protocols.map(|(name, it)| (name.to_owned(), it)).into() }
+        Self {
+            version,
+            protocols: protocols.map(|(name, version)| (name.to_owned(), version)).into(),
+        }
     }
 }
 

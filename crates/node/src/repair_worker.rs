@@ -35,6 +35,8 @@ use crate::error::Error;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time until a failed repair is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest pause before the worker looks for newly sealed segments.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 /// Reports blocks that could not be read to the repair worker.
 #[derive(Clone, Debug)]
@@ -105,6 +107,19 @@ impl RepairWorker {
     }
 }
 
+/// Why a range was not repaired.
+struct RepairFailure {
+    reason: String,
+    /// Whether the range is corrupt on every other replica, too.
+    is_lost_everywhere: bool,
+}
+
+impl RepairFailure {
+    fn new(reason: impl ToString) -> Self {
+        Self { reason: reason.to_string(), is_lost_everywhere: false }
+    }
+}
+
 struct RepairLoop {
     tls: Option<Tls>,
     scrub: Scrub,
@@ -121,10 +136,10 @@ struct RepairLoop {
 }
 
 impl RepairLoop {
-    fn run(mut self, wishes: &Receiver<RepairCommand>) {
+    fn run(mut self, commands: &Receiver<RepairCommand>) {
         while !*self.stopping.borrow() {
             let due = self.step();
-            match wishes.recv_timeout(due) {
+            match commands.recv_timeout(due) {
                 Ok(RepairCommand::CheckBlock(at)) => {
                     self.suspects.insert(at);
                 }
@@ -147,14 +162,14 @@ impl RepairLoop {
 
     /// Scrubs what is due and repairs what is corrupt. Returns how long there is nothing to do.
     fn step(&mut self) -> Duration {
-        let cold = self.sealed_range();
-        let still_written = self.suspects.split_off(&cold.end);
+        let sealed = self.sealed_range();
+        let still_written = self.suspects.split_off(&sealed.end);
         for at in std::mem::replace(&mut self.suspects, still_written) {
             self.scrub.add_suspect(at);
         }
 
         let now = self.now();
-        let due = match self.scrub.next_step(now, &cold) {
+        let due = match self.scrub.next_step(now, &sealed) {
             ScrubStep::Wait { until } => Duration::from_micros(until.since(now)),
             ScrubStep::Read { file, at, len } => {
                 let device = self.disk.blocking().read_device(file, at, len);
@@ -172,14 +187,17 @@ impl RepairLoop {
             }
         };
 
-        let is_due = self.retry_at.is_none_or(|again| Instant::now() >= again);
+        let is_due = self.retry_at.is_none_or(|retry_at| Instant::now() >= retry_at);
         let known = self.replica.corrupt_ranges().len();
         if is_due && (!self.scrub.corrupt_ranges().is_empty() || known > 0) {
             self.repair_all();
         }
 
-        let again = self.retry_at.map(|again| again.saturating_duration_since(Instant::now()));
-        due.min(again.unwrap_or(Duration::MAX)).min(Duration::from_secs(10))
+        let pause = due.min(MAX_PAUSE);
+        match self.retry_at {
+            Some(retry_at) => pause.min(retry_at.saturating_duration_since(Instant::now())),
+            None => pause,
+        }
     }
 
     fn repair_all(&mut self) {
@@ -194,7 +212,7 @@ impl RepairLoop {
         ranges.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
         let identity = self.replica.identity();
         let config = self.replica.status().config;
-        let mut peers = peers(config.iter().flat_map(|at| &at.replicas), &identity);
+        let mut peers = peers(config.iter().flat_map(|config| &config.replicas), &identity);
         let mut corrupt_ranges = Vec::new();
 
         for (range, cause) in ranges {
@@ -207,27 +225,29 @@ impl RepairLoop {
                     self.scrub.mark_repaired(range.start);
                     self.replica.report_repaired(&range, moved_bytes);
                 }
-                Err((is_everywhere, reason)) => {
+                Err(RepairFailure { reason, is_lost_everywhere }) => {
                     let cause = format!("{cause}; {reason}");
-                    tracing::error!(from = %range.start, to = %range.end, %cause, "a corrupt range of the log \
-                        could not be repaired; retrying later");
+                    tracing::error!(
+                        from = %range.start, to = %range.end, %cause,
+                        "a corrupt range of the log could not be repaired; retrying later"
+                    );
                     corrupt_ranges.push(UnrepairedRange {
                         from: range.start,
                         to: range.end,
                         cause,
-                        is_lost_everywhere: is_everywhere,
+                        is_lost_everywhere,
                     });
                 }
             }
         }
 
-        self.retry_at = (!corrupt_ranges.is_empty()).then(|| Instant::now() + RETRY_INTERVAL);
+        self.retry_at =
+            if corrupt_ranges.is_empty() { None } else { Some(Instant::now() + RETRY_INTERVAL) };
         self.replica.set_corrupt_ranges(corrupt_ranges);
     }
 
-    /// Repairs a range and returns the bytes that were transferred. The error says whether every
-    /// replica has lost the range, and why the repair failed.
-    fn repair(&mut self, range: &Range<Lsn>, peers: &mut [Peer]) -> Result<u64, (bool, String)> {
+    /// Repairs a range and returns the bytes that were transferred.
+    fn repair(&mut self, range: &Range<Lsn>, peers: &mut [Peer]) -> Result<u64, RepairFailure> {
         let size = self.replica.identity().segment_bytes.max(1);
         let segment = Lsn(range.start.0 - range.start.0 % size);
         if self.replica.retain_log(RetainReason::Repair, Some(segment)) > segment {
@@ -249,32 +269,33 @@ impl RepairLoop {
         &mut self,
         range: &Range<Lsn>,
         peers: &mut [Peer],
-    ) -> Result<u64, (bool, String)> {
+    ) -> Result<u64, RepairFailure> {
         let identity = self.replica.identity();
-        let openings = self.replica.log_generation();
+        let generation = self.replica.log_generation();
         let job = fetch_from_peers(self.tls.as_ref(), &mut self.disk, &identity, range, peers);
-        let repaired = self.runtime.block_on(until_stopped(&mut self.stopping, job));
-        let repaired =
-            repaired.unwrap_or_else(|| Err((false, "the instance is stopping".to_owned())))?;
-        let failed = |error: &dyn std::fmt::Display| (false, error.to_string());
-        repaired.sync(&mut self.disk).map_err(|error| failed(&error))?;
+        let Some(fetched) = self.runtime.block_on(until_stopped(&mut self.stopping, job)) else {
+            return Err(RepairFailure::new("the instance is stopping"));
+        };
 
-        match self.replica.replace_segment(openings, repaired.segment()) {
+        let repaired = fetched?;
+        repaired.sync(&mut self.disk).map_err(RepairFailure::new)?;
+
+        match self.replica.replace_segment(generation, repaired.segment()) {
             Ok(true) => Ok(repaired.received_bytes()),
-            Ok(false) => Err((false, "the log was truncated meanwhile".to_owned())),
-            Err(fault) => Err(failed(&fault)),
+            Ok(false) => Err(RepairFailure::new("the log was truncated meanwhile")),
+            Err(error) => Err(RepairFailure::new(error)),
         }
     }
 }
 
 /// Returns the result of `work`, or `None` if the instance is stopping.
 async fn until_stopped<T>(
-    ends: &mut watch::Receiver<bool>,
+    stopping: &mut watch::Receiver<bool>,
     work: impl Future<Output = T>,
 ) -> Option<T> {
     tokio::select! {
         biased;
-        _ = ends.wait_for(|ends| *ends) => None,
+        _ = stopping.wait_for(|stopping| *stopping) => None,
         done = work => Some(done),
     }
 }
@@ -302,19 +323,17 @@ fn peers<'a>(replicas: impl Iterator<Item = &'a ReplicaInfo>, identity: &Identit
         .collect()
 }
 
-/// Fetches a range from the first replica that has it. The error says whether every replica has
-/// lost the range, and why it could not be fetched.
+/// Fetches a range from the first replica that has it.
 async fn fetch_from_peers(
     tls: Option<&Tls>,
     disk: &mut dyn Disk,
     identity: &Identity,
     range: &Range<Lsn>,
     peers: &mut [Peer],
-) -> Result<RepairJob, (bool, String)> {
+) -> Result<RepairJob, RepairFailure> {
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
-    let log = (identity.log, identity.segment_bytes);
-    let begun = RepairJob::start(disk, log.0, log.1, range.clone());
-    let mut job = begun.map_err(|error| (false, error.to_string()))?;
+    let mut job = RepairJob::start(disk, identity.log, identity.segment_bytes, range.clone())
+        .map_err(RepairFailure::new)?;
     let mut lost = 0;
     let mut reasons = Vec::new();
 
@@ -322,17 +341,21 @@ async fn fetch_from_peers(
         match fetch_from(&client, &mut job, disk, peer).await {
             Ok(()) => return Ok(job),
             Err(error) => {
-                lost += usize::from(matches!(error, RepairError::AlsoCorrupt { .. }));
+                if matches!(error, RepairError::AlsoCorrupt { .. }) {
+                    lost += 1;
+                }
                 reasons.push(error.to_string());
             }
         }
-        job.restart(disk).map_err(|error| (false, error.to_string()))?;
+        job.restart(disk).map_err(RepairFailure::new)?;
     }
 
     if reasons.is_empty() {
         reasons.push("there is no other replica".to_owned());
     }
-    Err((lost > 0 && lost == peers.len(), reasons.join("; ")))
+
+    let is_lost_everywhere = lost > 0 && lost == peers.len();
+    Err(RepairFailure { reason: reasons.join("; "), is_lost_everywhere })
 }
 
 async fn fetch_from(
@@ -346,18 +369,18 @@ async fn fetch_from(
         return Err(RepairError::Refused(reason.clone()));
     }
 
-    let mut unasked = |RpcError(cause): RpcError| {
+    let mut mark_unreachable = |RpcError(cause): RpcError| {
         let reason = format!("another replica cannot be reached: {cause}");
         *unreachable = Some(reason.clone());
         RepairError::Refused(reason)
     };
 
-    let line = client.connect(target).await.map_err(&mut unasked)?;
+    let connection = client.connect(target).await.map_err(&mut mark_unreachable)?;
     while let Some(range) = job.missing() {
         let request = TransferRequest::ReadBlocks { session: None, range };
-        let answer = timeout(RESPONSE_TIMEOUT, line.call(&request)).await;
+        let answer = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
         let answer = answer.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
-        job.handle_response(disk, answer.map_err(&mut unasked)?)?;
+        job.handle_response(disk, answer.map_err(&mut mark_unreachable)?)?;
     }
     Ok(())
 }
@@ -383,15 +406,15 @@ pub(crate) async fn repair_offline(
     sources: &[String],
     tls: Option<&Tls>,
 ) -> Result<OfflineRepair, String> {
-    let text_of = |error: &dyn std::fmt::Display| error.to_string();
     let mut options = PlainOptions::new(dir.join("wal"));
     options.instance_dir = Some(dir.to_owned());
     options.threads = 1;
 
-    let mut disk = PlainDisk::open(options).map_err(|fault| text_of(&fault))?;
-    let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(|error| text_of(&error))?;
+    let mut disk = PlainDisk::open(options).map_err(|error| error.to_string())?;
+    let (_, control) =
+        ControlFile::read(&mut disk.blocking()).map_err(|error| error.to_string())?;
     let identity = control.identity;
-    let mut peers = peers(control.config.iter().flat_map(|at| &at.replicas), &identity);
+    let mut peers = peers(control.config.iter().flat_map(|config| &config.replicas), &identity);
 
     if !sources.is_empty() {
         let target = RpcTarget {
@@ -404,36 +427,42 @@ pub(crate) async fn repair_offline(
         peers = vec![Peer { target, unreachable: None }];
     }
 
+    let ranges = find_corrupt_ranges(&mut disk, identity.segment_bytes)
+        .map_err(|error| error.to_string())?;
     let mut done = OfflineRepair { repaired_ranges: 0, unrepaired_ranges: 0, moved_bytes: 0 };
-    let mut lost = String::new();
-    for range in
-        find_corrupt_ranges(&mut disk, identity.segment_bytes).map_err(|error| text_of(&error))?
-    {
+    let mut last_failure = String::new();
+
+    for range in ranges {
         match fetch_from_peers(tls, &mut disk, &identity, &range, &mut peers).await {
             Ok(job) => {
-                job.install(&mut disk).map_err(|error| text_of(&error))?;
+                job.install(&mut disk).map_err(|error| error.to_string())?;
                 tracing::info!(from = %range.start, to = %range.end, "repaired a corrupt range of \
                     the log");
                 done.repaired_ranges += 1;
                 done.moved_bytes += job.received_bytes();
             }
-            Err((_, reason)) => {
+            Err(RepairFailure { reason, .. }) => {
                 drop(RepairJob::discard(&mut disk));
 
                 // An unacknowledged write may have left a hole in the torn tail, which no other
                 // replica can fill. The ranges before it are repaired nevertheless.
                 tracing::warn!(
-                    from = %range.start, to = %range.end, why = %reason,
+                    from = %range.start, to = %range.end, %reason,
                     "a corrupt range of the log could not be repaired; start a replica that has \
                      it, or rebuild this one"
                 );
-                lost = format!("the log from LSN {} to {}: {reason}", range.start, range.end);
+                last_failure =
+                    format!("the log from LSN {} to {}: {reason}", range.start, range.end);
                 done.unrepaired_ranges += 1;
             }
         }
     }
 
-    if done.repaired_ranges == 0 && done.unrepaired_ranges > 0 { Err(lost) } else { Ok(done) }
+    if done.repaired_ranges == 0 && done.unrepaired_ranges > 0 {
+        Err(last_failure)
+    } else {
+        Ok(done)
+    }
 }
 
 /// Returns whether, as far as this directory knows, no other replica can take over from this
@@ -457,15 +486,15 @@ mod tests {
     #[test]
     fn stopping_cancels_every_repair() -> Result<(), Error> {
         let runtime = crate::process::runtime()?;
-        let (end, mut ends) = watch::channel(false);
-        assert_eq!(runtime.block_on(until_stopped(&mut ends, ready(7))), Some(7));
+        let (end, mut stopping) = watch::channel(false);
+        assert_eq!(runtime.block_on(until_stopped(&mut stopping, ready(7))), Some(7));
 
         end.send_replace(true);
         for _ in 0..3 {
             let ended = runtime.block_on(async {
                 tokio::select! {
                     biased;
-                    done = until_stopped(&mut ends, pending::<()>()) => done.is_none(),
+                    done = until_stopped(&mut stopping, pending::<()>()) => done.is_none(),
                     () = ready(()) => false,
                 }
             });

@@ -136,8 +136,12 @@ impl From<EndedSessions> for VecDeque<(u64, u128)> {
 
 impl<T> Default for Sessions<T> {
     fn default() -> Self {
-        let (open, ended, changed, removed) = Default::default();
-        Self { open, ended, changed, removed }
+        Self {
+            open: BTreeMap::new(),
+            ended: EndedSessions::default(),
+            changed: BTreeSet::new(),
+            removed: Vec::new(),
+        }
     }
 }
 
@@ -146,8 +150,10 @@ impl<T> Sessions<T> {
     #[must_use]
     pub fn find(&self, name: WriteName) -> Known<&T> {
         let Some(session) = self.open.get(&name.session) else {
-            let ended = self.ended.by_id.get(&name.session);
-            return ended.map_or(Known::New, |&at| Known::SessionEnded { at: Lsn(at) });
+            return match self.ended.by_id.get(&name.session) {
+                Some(&at) => Known::SessionEnded { at: Lsn(at) },
+                None => Known::New,
+            };
         };
 
         match session.replies.get(&name.sequence) {
@@ -161,7 +167,8 @@ impl<T> Sessions<T> {
     /// that even its id is forgotten.
     #[must_use]
     pub fn may_be_forgotten(&self, name: WriteName) -> bool {
-        let first = self.open.get(&name.session).and_then(|it| it.replies.first_key_value());
+        let first =
+            self.open.get(&name.session).and_then(|session| session.replies.first_key_value());
         self.ended.oldest_first.len() >= MAX_ENDED
             && first.is_none_or(|(first, _)| name.sequence < *first)
     }
@@ -193,7 +200,9 @@ impl<T> Sessions<T> {
             && let Some((sequence, reply)) = session.replies.pop_first()
         {
             session.oldest_known = session.oldest_known.max(sequence.saturating_add(1));
-            self.removed.extend(reply.is_stored.then(|| write_key(id, sequence)));
+            if reply.is_stored {
+                self.removed.push(write_key(id, sequence));
+            }
         }
         self.changed.insert(id);
     }
@@ -207,14 +216,19 @@ impl<T> Sessions<T> {
         self.changed.remove(&id);
         let stored = session.replies.iter().filter(|(_, reply)| reply.is_stored);
         self.removed.extend(stored.map(|(sequence, _)| write_key(id, *sequence)));
-        self.removed.extend(session.is_stored.then(|| session_key(id)));
+        if session.is_stored {
+            self.removed.push(session_key(id));
+        }
+
         self.ended.push(at.0, id);
 
         if self.ended.oldest_first.len() > MAX_ENDED
             && let Some((at, id)) = self.ended.oldest_first.pop_front()
         {
             self.ended.by_id.remove(&id);
-            self.removed.extend((Some(at) <= self.ended.stored_until).then(|| ended_key(at)));
+            if self.ended.stored_until.is_some_and(|stored_until| at <= stored_until) {
+                self.removed.push(ended_key(at));
+            }
         }
     }
 }
@@ -243,7 +257,9 @@ impl<T: Serialize + DeserializeOwned> Sessions<T> {
             let Some(session) = self.open.get_mut(&id) else { continue };
             session.is_stored = true;
             change(session_key(id), Some(session.head()));
-            for (sequence, reply) in session.replies.iter_mut().filter(|(_, it)| !it.is_stored) {
+            for (sequence, reply) in
+                session.replies.iter_mut().filter(|(_, reply)| !reply.is_stored)
+            {
                 reply.is_stored = true;
                 change(write_key(id, *sequence), Some(reply.encode()));
             }
@@ -345,7 +361,9 @@ mod tests {
     /// Returns the table after these writes. Each remembers its position, which begins at 1.
     fn table(writes: impl IntoIterator<Item = WriteName>) -> Sessions<u64> {
         let mut table = Sessions::default();
-        (1..).zip(writes).for_each(|(at, name)| table.insert(name, Lsn(at), at, SMALL));
+        for (at, name) in (1..).zip(writes) {
+            table.insert(name, Lsn(at), at, SMALL);
+        }
         table
     }
 

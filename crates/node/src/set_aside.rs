@@ -34,7 +34,7 @@ pub fn preserve_kept(dir: &Path) -> Result<(), Error> {
     let mut names = (1..u32::MAX).map(|number| kept.with_extension(number.to_string()));
     let free = names.find(|name| !name.exists()).unwrap_or_default();
     plain::move_to(&kept, &free)
-        .map_err(|fault| Error::file("cannot be renamed", &kept, std::io::Error::other(fault)))
+        .map_err(|error| Error::file("cannot be renamed", &kept, std::io::Error::other(error)))
 }
 
 /// Removes the marked data once the replica is in sync; never returns.

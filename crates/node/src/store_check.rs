@@ -39,14 +39,14 @@ pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<St
         return None;
     }
 
-    let mark = marker_path(dir);
-    if let Ok(text) = std::fs::read_to_string(&mark) {
+    let marker = marker_path(dir);
+    if let Ok(text) = std::fs::read_to_string(&marker) {
         return Some(text);
     }
 
     let began = Instant::now();
     match store.verify(&mut |_| began.elapsed() < STARTUP_CHECK_LIMIT) {
-        Err(error @ StoreError::Corrupt { .. }) => Some(mark_corrupt(&mark, &error)),
+        Err(error @ StoreError::Corrupt { .. }) => Some(mark_corrupt(&marker, &error)),
         Err(error) => {
             tracing::warn!(%error, "the store cannot be verified; starting without this check");
             None
@@ -60,10 +60,10 @@ fn marker_path(dir: &Path) -> PathBuf {
 }
 
 /// Writes the marker file and returns its text.
-fn mark_corrupt(mark: &Path, error: &StoreError) -> String {
+fn mark_corrupt(marker: &Path, error: &StoreError) -> String {
     let text = error.to_string();
     // Without the marker the corruption is found again.
-    if let Err(error) = private::write(mark, &text) {
+    if let Err(error) = private::write(marker, &text) {
         tracing::warn!(%error, "the marker file of a corrupt store cannot be written; the next \
                                 check finds the corruption again");
     }
@@ -73,15 +73,18 @@ fn mark_corrupt(mark: &Path, error: &StoreError) -> String {
 /// The thread that verifies the store of a running replica. It stops when this is dropped.
 #[derive(Debug)]
 pub(crate) struct StoreCheck {
-    ends: Option<mpsc::Sender<()>>,
+    running: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Drop for StoreCheck {
     fn drop(&mut self) {
         // The store can be opened again only after the thread has let go of it.
-        self.ends = None;
-        self.thread.take().map(JoinHandle::join);
+        self.running = None;
+        if let Some(thread) = self.thread.take() {
+            // A panic has already been reported.
+            thread.join().ok();
+        }
     }
 }
 
@@ -93,23 +96,23 @@ impl StoreCheck {
         store: Arc<dyn StateStore>,
         bytes_per_second: u64,
     ) -> Result<Self, Error> {
-        let (ends, ended) = mpsc::channel();
-        let mark = marker_path(dir);
+        let (running, owner) = mpsc::channel();
+        let marker = marker_path(dir);
         let replica = replica.clone();
 
         // Nothing is ever sent: the channel closes when the owner is dropped.
-        let is_over = move |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+        let stops_within = move |pause| owner.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
         let check = move || {
             if bytes_per_second == 0 {
                 return;
             }
 
             loop {
-                let mut ends = false;
+                let mut is_stopping = false;
                 let read = store.verify(&mut |bytes| {
                     let micros = bytes.saturating_mul(1_000_000) / bytes_per_second;
-                    ends = is_over(Duration::from_micros(micros));
-                    !ends
+                    is_stopping = stops_within(Duration::from_micros(micros));
+                    !is_stopping
                 });
 
                 if let Err(error) = read {
@@ -121,18 +124,18 @@ impl StoreCheck {
 
                     let is_needed = !matches!(role, Role::Mirror | Role::Waiting);
                     if !is_needed && matches!(error, StoreError::Corrupt { .. }) {
-                        replica.mark_store_corrupt(mark_corrupt(&mark, &error));
+                        replica.mark_store_corrupt(mark_corrupt(&marker, &error));
                         return;
                     }
                 }
 
-                if ends || is_over(PASS_INTERVAL) {
+                if is_stopping || stops_within(PASS_INTERVAL) {
                     return;
                 }
             }
         };
         let thread = crate::process::spawn_thread("store-check", check)?;
-        Ok(Self { ends: Some(ends), thread: Some(thread) })
+        Ok(Self { running: Some(running), thread: Some(thread) })
     }
 }
 

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use outrigger_net::message::Role;
@@ -123,7 +122,7 @@ impl VoterClient {
             Micros(0),
         );
 
-        let session = VoterTask {
+        let task = VoterTask {
             tls,
             quorum,
             has_begun: false,
@@ -138,9 +137,9 @@ impl VoterClient {
             next_search: Instant::now(),
             commands: commands.clone(),
             activations: BTreeMap::new(),
-            last_op: AtomicU64::new(0),
+            next_op: 0,
         };
-        tokio::spawn(session.run(queue));
+        tokio::spawn(task.run(queue));
         Arc::new(Self { identity, commands })
     }
 
@@ -172,9 +171,9 @@ impl VoterClient {
 
     /// Makes this process's replica the primary. Returns the result.
     pub async fn activate(&self, force: bool) -> Result<String, Denial> {
-        let (answer, hear) = oneshot::channel();
+        let (answer, outcome) = oneshot::channel();
         self.send(TaskCommand::Activate { force, answer });
-        hear.await.unwrap_or_else(|_| Err("the process is ending".to_owned().into()))
+        outcome.await.unwrap_or_else(|_| Err("the process is ending".to_owned().into()))
     }
 
     /// Reports how long the replica has not heard its primary; `None` if it has no other primary.
@@ -245,30 +244,32 @@ struct VoterTask {
     places: BTreeMap<VoterId, String>,
     commands: UnboundedSender<TaskCommand>,
     activations: BTreeMap<u64, oneshot::Sender<Result<String, Denial>>>,
-    last_op: AtomicU64,
+    next_op: u64,
 }
 
 impl VoterTask {
     async fn run(mut self, mut queue: UnboundedReceiver<TaskCommand>) {
         loop {
             let now = self.now();
-            let due = self.quorum.deadline().map_or(MAX_IDLE_MICROS, |at| at.since(now));
-            let event = tokio::select! {
+            let due =
+                self.quorum.deadline().map_or(MAX_IDLE_MICROS, |deadline| deadline.since(now));
+            let pause = Duration::from_micros(due.min(MAX_IDLE_MICROS));
+            let input = tokio::select! {
                 biased;
                 command = queue.recv() => match command {
                     Some(TaskCommand::Stop) | None => return,
                     Some(command) => self.input_for(command),
                 },
-                () = tokio::time::sleep(Duration::from_micros(due.min(MAX_IDLE_MICROS))) => Some(Input::Tick),
+                () = tokio::time::sleep(pause) => Some(Input::Tick),
             };
-            let Some(event) = event else { continue };
+            let Some(input) = input else { continue };
 
             if let Some(status) = self.config_sink.as_ref().and_then(ConfigSink::status) {
                 self.quorum.set_position((&status).into());
             }
 
             let mut out = Vec::new();
-            self.quorum.step(self.now(), event, &mut out);
+            self.quorum.step(self.now(), input, &mut out);
             for action in out {
                 self.perform(action);
             }
@@ -288,16 +289,17 @@ impl VoterTask {
             TaskCommand::Begin(voters, own_voter, places) => {
                 self.own_voter = own_voter;
                 self.places = places;
-                self.configured = voters.iter().flat_map(|(_, at)| at.to_vec()).collect();
+                self.configured =
+                    voters.iter().flat_map(|(_, addresses)| addresses.to_vec()).collect();
                 self.has_begun = true;
                 self.quorum.step(self.now(), Input::Voters(voters), &mut Vec::new());
                 Some(Input::Read)
             }
             TaskCommand::Stop => None,
-            TaskCommand::Input(event) => self.has_begun.then_some(event),
+            TaskCommand::Input(input) => self.has_begun.then_some(input),
             TaskCommand::Activate { force, answer } => {
-                // Relaxed: only this task draws numbers.
-                let op = self.last_op.fetch_add(1, Ordering::Relaxed);
+                let op = self.next_op;
+                self.next_op += 1;
                 self.activations.insert(op, answer);
                 Some(Input::Activate { op, force })
             }
@@ -315,7 +317,7 @@ impl VoterTask {
 
     fn perform(&mut self, action: Action) {
         match action {
-            Action::Send(ask) => self.ask_voter(ask),
+            Action::Send(request) => self.ask_voter(request),
             Action::Recorded { config } => {
                 // ORDER: the process learns the configuration before its replica can start the
                 // epoch.
@@ -330,7 +332,9 @@ impl VoterTask {
             }
             Action::StepDown(epoch) => {
                 self.connections.clear();
-                self.config_sink.iter().for_each(|sink| sink.quorum_lost(epoch));
+                if let Some(sink) = &self.config_sink {
+                    sink.quorum_lost(epoch);
+                }
             }
             Action::Activated { op, text, .. } => self.finish_activation(op, Ok(text)),
             Action::Denied { op, denial } => self.finish_activation(op, Err(denial)),
@@ -389,7 +393,9 @@ impl VoterTask {
         }
 
         let Identity { cluster, instance: from, .. } = self.identity;
-        let is_new = |at: &&String| !self.quorum.voters().iter().any(|(_, it)| it.contains(at));
+        let is_new = |address: &&String| {
+            !self.quorum.voters().iter().any(|(_, recorded)| recorded.contains(address))
+        };
         for address in self.configured.iter().filter(is_new).cloned() {
             self.next_search = Instant::now() + VOTE_TIMEOUT;
             let connection =
@@ -408,9 +414,15 @@ impl VoterTask {
     /// Returns the connection to a voter. A voter that has moved gets another one.
     fn connection(&mut self, voter: VoterId) -> Arc<VoterConnection> {
         let mut addresses = self.quorum.addresses(voter).to_vec();
-        addresses.extend(self.places.get(&voter).filter(|at| !addresses.contains(at)).cloned());
-        let known = self.connections.get(&voter).filter(|known| known.addresses == addresses);
-        if let Some(connection) = known {
+        if let Some(seen_at) = self.places.get(&voter)
+            && !addresses.contains(seen_at)
+        {
+            addresses.push(seen_at.clone());
+        }
+
+        if let Some(connection) = self.connections.get(&voter)
+            && connection.addresses == addresses
+        {
             return Arc::clone(connection);
         }
 
@@ -419,30 +431,35 @@ impl VoterTask {
         connection
     }
 
-    fn ask_voter(&mut self, ask: VoterRequest) {
-        let voter = ask.voter;
-        let own = self.own_voter.as_ref().filter(|own| own.id == voter);
-        if let Some(reply) = own.and_then(|own| own.host.try_lock()?.as_mut()?.try_handle(&ask)) {
-            return drop(self.commands.send(TaskCommand::VoterResponse(Ok(reply))));
+    fn ask_voter(&mut self, request: VoterRequest) {
+        let voter = request.voter;
+        let commands = self.commands.clone();
+        let respond = move |reply: Option<VoterReply>| {
+            // If the task is gone, nobody waits for the reply.
+            drop(commands.send(TaskCommand::VoterResponse(reply.ok_or(voter))));
+        };
+
+        let host = match &self.own_voter {
+            Some(own) if own.id == voter => Arc::clone(&own.host),
+            _ => {
+                let connection = self.connection(voter);
+                tokio::spawn(async move { respond(connection.ask_in_time(&request).await) });
+                return;
+            }
+        };
+
+        if let Some(mut vote) = host.try_lock()
+            && let Some(vote) = vote.as_mut()
+            && let Some(reply) = vote.try_handle(&request)
+        {
+            respond(Some(reply));
+            return;
         }
 
-        let endpoint = match own.map(|own| Arc::clone(&own.host)) {
-            Some(host) => Ok(host),
-            None => Err(self.connection(voter)),
-        };
-        let commands = self.commands.clone();
         tokio::spawn(async move {
-            let outcome = match endpoint {
-                Err(connection) => connection.ask_in_time(&ask).await,
-                Ok(host) => {
-                    // The voter syncs its file before it replies.
-                    let voting = tokio::task::spawn_blocking(move || {
-                        host.lock().as_mut().map(|host| host.handle(&ask))
-                    });
-                    voting.await.ok().flatten().and_then(Result::ok)
-                }
-            };
-            drop(commands.send(TaskCommand::VoterResponse(outcome.ok_or(voter))));
+            // The voter syncs its file before it replies.
+            let vote = move || host.lock().as_mut()?.handle(&request).ok();
+            respond(tokio::task::spawn_blocking(vote).await.ok().flatten());
         });
     }
 }
@@ -452,7 +469,7 @@ pub struct VoterConnection {
     identity: Identity,
     tls: Option<Tls>,
     addresses: Vec<String>,
-    line: Mutex<Option<Arc<RpcConnection>>>,
+    connection: Mutex<Option<Arc<RpcConnection>>>,
     connecting: tokio::sync::Mutex<()>,
 }
 
@@ -463,29 +480,40 @@ impl VoterConnection {
             identity,
             tls,
             addresses,
-            line: Mutex::default(),
+            connection: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
         }
     }
 
-    async fn ask_in_time(&self, ask: &VoterRequest) -> Option<VoterReply> {
-        let answer = timeout(VOTE_TIMEOUT, self.ask(ask)).await;
-        if answer.is_err() {
-            self.disconnect();
+    async fn ask_in_time(&self, request: &VoterRequest) -> Option<VoterReply> {
+        match timeout(VOTE_TIMEOUT, self.ask(request)).await {
+            Ok(reply) => reply,
+            Err(_) => {
+                self.disconnect();
+                None
+            }
         }
-        answer.ok().flatten()
     }
 
-    async fn ask(&self, ask: &VoterRequest) -> Option<VoterReply> {
-        let reply = self.line().await?.call(ask).await.ok()?;
-        reply.inspect_err(|denial| tracing::debug!(%denial, "a voter has refused to vote")).ok()
+    async fn ask(&self, request: &VoterRequest) -> Option<VoterReply> {
+        let connection = self.connect().await?;
+        match connection.call(request).await.ok()? {
+            Ok(reply) => Some(reply),
+            Err(denial) => {
+                tracing::debug!(%denial, "a voter has refused to vote");
+                None
+            }
+        }
     }
 
-    async fn line(&self) -> Option<Arc<RpcConnection>> {
-        let _one = self.connecting.lock().await;
-        let current = self.line.lock().clone().filter(|line| !line.is_closed());
-        if current.is_some() {
-            return current;
+    /// Returns the open connection, or opens one.
+    async fn connect(&self) -> Option<Arc<RpcConnection>> {
+        let _one_at_a_time = self.connecting.lock().await;
+        let current = self.connection.lock().clone();
+        if let Some(connection) = current
+            && !connection.is_closed()
+        {
+            return Some(connection);
         }
 
         let target = RpcTarget {
@@ -496,14 +524,14 @@ impl VoterConnection {
             role: Role::Operator,
         };
 
-        let line = Arc::new(RpcConnection::connect(&target, self.tls.as_ref()).await.ok()?);
-        *self.line.lock() = Some(Arc::clone(&line));
-        Some(line)
+        let connection = Arc::new(RpcConnection::connect(&target, self.tls.as_ref()).await.ok()?);
+        *self.connection.lock() = Some(Arc::clone(&connection));
+        Some(connection)
     }
 
     /// Drops the connection to a voter that did not answer in time. The next request opens another
     /// one, on whichever network answers.
     fn disconnect(&self) {
-        self.line.lock().take();
+        self.connection.lock().take();
     }
 }

@@ -40,7 +40,8 @@ impl Certificates {
         let Some(dir) = dir else { return Ok(Self::default()) };
         let (loaded, renewer) = CertificateRenewer::load(dir, kind)?;
         if kind != ProcessKind::Command {
-            tracing::info!(identity = %loaded.tls.identity(), dir = %dir.display(), "connections use TLS 1.3");
+            let identity = loaded.tls.identity();
+            tracing::info!(%identity, dir = %dir.display(), "connections use TLS 1.3");
             loaded.warn_before_expiry();
             crate::process::spawn_thread("identity", || renewer.run())?;
         }
@@ -76,16 +77,18 @@ pub fn credentials(directory: &Path, kind: ProcessKind) -> Result<Credentials, E
 
 impl Loaded {
     fn warn_before_expiry(&self) {
-        if let Some(expiry) = self.expiry.lock().as_ref().filter(|it| it.is_near(SystemTime::now()))
+        if let Some(expiry) = &*self.expiry.lock()
+            && expiry.is_near(SystemTime::now())
         {
             tracing::warn!("{expiry}; replace its files with a new certificate");
         }
     }
 
     fn report_expiry(&self) {
-        if let Some(Ok(at)) = self.expiry.lock().as_ref().map(|it| it.at.duration_since(UNIX_EPOCH))
+        if let Some(expiry) = &*self.expiry.lock()
+            && let Ok(timestamp) = expiry.at.duration_since(UNIX_EPOCH)
         {
-            metrics::gauge!("outrigger_certificate_expiry_timestamp_seconds").set(at);
+            metrics::gauge!("outrigger_certificate_expiry_timestamp_seconds").set(timestamp);
         }
     }
 }
@@ -110,9 +113,10 @@ impl CertificateRenewer {
         let stamp = directory.stamp();
         let files = directory.read()?;
         let expiry = Mutex::new(files.expiry());
-        let tls = Tls::new(files.credentials(kind, CERTIFICATE_LIFETIME)?);
-        let owner =
-            Arc::new(Loaded { tls: tls.map_err(|error| directory.unusable(&error))?, expiry });
+        let credentials = files.credentials(kind, CERTIFICATE_LIFETIME)?;
+        let tls = Tls::new(credentials).map_err(|error| directory.unusable(&error))?;
+
+        let owner = Arc::new(Loaded { tls, expiry });
         let loaded = Arc::downgrade(&owner);
         let created = SystemTime::now();
         Ok((owner, Self { loaded, directory, kind, stamp, created, last_error: None }))
@@ -147,9 +151,9 @@ impl CertificateRenewer {
             return None;
         }
 
-        let renewed = self.directory.read().and_then(|found| {
-            let expiry = found.expiry();
-            let credentials = found.credentials(self.kind, CERTIFICATE_LIFETIME)?;
+        let renewed = self.directory.read().and_then(|files| {
+            let expiry = files.expiry();
+            let credentials = files.credentials(self.kind, CERTIFICATE_LIFETIME)?;
             loaded.tls.renew(credentials).map_err(|error| self.directory.unusable(&error))?;
             *loaded.expiry.lock() = expiry;
             Ok(())
@@ -166,9 +170,12 @@ impl CertificateRenewer {
             // not change them.
             Err(error) => {
                 let error_state = Some((stamp, error.to_string()));
-                let is_new = error_state != self.last_error;
+                if error_state == self.last_error {
+                    return None;
+                }
+
                 self.last_error = error_state;
-                is_new.then_some(Err(error))
+                Some(Err(error))
             }
         }
     }

@@ -69,23 +69,26 @@ pub struct CertificateAuthority {
 impl CertificateAuthority {
     /// Opens the authority in this directory, and creates it if there is none.
     pub fn open(dir: &Path) -> Result<Self, Error> {
-        let own = dir.join(CA_DIR);
-        let at = own.join(IDENTITY_FILE);
-        if !at.exists() {
-            make_private_dir(&own)?;
+        let ca_dir = dir.join(CA_DIR);
+        let key_path = ca_dir.join(IDENTITY_FILE);
+        if !key_path.exists() {
+            make_private_dir(&ca_dir)?;
             let id = crate::data_dir::random()?;
-            let made = create_authority(&format!("outrigger:authority:{id:032x}"), DAY * CA_DAYS);
-            let made = made.map_err(|error| ca_error(&own, error.to_string()))?;
-            write_private_file(&own, AUTHORITY_FILE, &made.certificate.pem())?;
+            let authority =
+                create_authority(&format!("outrigger:authority:{id:032x}"), DAY * CA_DAYS);
+            let authority = authority.map_err(|error| ca_error(&ca_dir, error.to_string()))?;
+            write_private_file(&ca_dir, AUTHORITY_FILE, &authority.certificate.pem())?;
             // ORDER: the key is written last, because the authority exists once it has a key.
-            write_private_file(&own, IDENTITY_FILE, &made.pem())?;
+            write_private_file(&ca_dir, IDENTITY_FILE, &authority.pem())?;
         }
 
-        let text = read_key(&at)?;
-        let unreadable = |error: rustls::pki_types::pem::Error| ca_error(&at, error.to_string());
+        let text = read_key(&key_path)?;
+        let unreadable =
+            |error: rustls::pki_types::pem::Error| ca_error(&key_path, error.to_string());
         let certificate = CertificateDer::from_pem_slice(&text).map_err(unreadable)?;
         let key = PrivateKeyDer::from_pem_slice(&text).map_err(unreadable)?;
-        let signer = Signer::read(&certificate, &key).map_err(|cause| ca_error(&at, cause))?;
+        let signer =
+            Signer::read(&certificate, &key).map_err(|cause| ca_error(&key_path, cause))?;
         Ok(Self { dir: dir.to_owned(), signer })
     }
 
@@ -105,9 +108,9 @@ impl CertificateAuthority {
         }
 
         let directory = self.dir.join(subject.directory());
-        let what = if kind == "host" { CertificateUse::Host } else { CertificateUse::Client };
+        let usage = if kind == "host" { CertificateUse::Host } else { CertificateUse::Client };
         let name = format!("outrigger:{kind}:{name}");
-        let signed = self.signer.sign(&name, what, DAY * days);
+        let signed = self.signer.sign(&name, usage, DAY * days);
         let signed = signed.map_err(|error| ca_error(&directory, error.to_string()))?;
 
         // ORDER: the list is written before the certificate. A certificate that is not in the list
@@ -117,9 +120,10 @@ impl CertificateAuthority {
         self.write_issued(&lines)?;
         make_private_dir(&directory)?;
 
-        let own = self.dir.join(CA_DIR).join(AUTHORITY_FILE);
-        let authority = fs::read_to_string(&own);
-        let authority = authority.map_err(|cause| Error::file("cannot be read", &own, cause))?;
+        let authority_path = self.dir.join(CA_DIR).join(AUTHORITY_FILE);
+        let authority = fs::read_to_string(&authority_path);
+        let authority =
+            authority.map_err(|cause| Error::file("cannot be read", &authority_path, cause))?;
         write_private_file(&directory, AUTHORITY_FILE, &authority)?;
         write_private_file(&directory, REVOKED_FILE, &self.revocation_list(&lines)?)?;
         write_private_file(&directory, IDENTITY_FILE, &signed.pem())?;
@@ -158,11 +162,11 @@ impl CertificateAuthority {
     }
 
     fn issued(&self) -> Result<Vec<String>, Error> {
-        let at = self.dir.join(CA_DIR).join(ISSUED_FILE);
-        match fs::read_to_string(&at) {
+        let path = self.dir.join(CA_DIR).join(ISSUED_FILE);
+        match fs::read_to_string(&path) {
             Ok(text) => Ok(text.lines().map(str::to_owned).collect()),
             Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(cause) => Err(Error::file("cannot be read", &at, cause)),
+            Err(cause) => Err(Error::file("cannot be read", &path, cause)),
         }
     }
 
@@ -199,25 +203,20 @@ impl CertificateAuthority {
 
 /// Creates a directory that only its owner can use.
 fn make_private_dir(dir: &Path) -> Result<(), Error> {
-    plain::make_dir(dir).map_err(|fault| ca_error(dir, fault.to_string()))
+    plain::make_dir(dir).map_err(|error| ca_error(dir, error.to_string()))
 }
 
 /// Writes or replaces a file that only its owner can read.
 fn write_private_file(dir: &Path, name: &str, text: &str) -> Result<(), Error> {
     let new = dir.join(format!("{name}.new"));
-    let at = dir.join(name);
-    let failed = |cause| Error::file("cannot be written", &at, cause);
+    let path = dir.join(name);
+    let failed = |cause| Error::file("cannot be written", &path, cause);
     private::write(&new, text).map_err(failed)?;
-    plain::replace(&new, &at).map_err(|fault| failed(std::io::Error::other(fault.to_string())))
+    plain::replace(&new, &path).map_err(|error| failed(std::io::Error::other(error.to_string())))
 }
 
 fn ca_error(path: &Path, cause: String) -> Error {
-    Error::path(
-        path,
-        cause,
-        "check the files of the certificate \
-                                                         authority",
-    )
+    Error::path(path, cause, "check the files of the certificate authority")
 }
 
 #[cfg(test)]
@@ -233,9 +232,9 @@ mod tests {
         kind(name.to_owned())
     }
 
-    fn identity_in(directory: &Path, part: ProcessKind) -> Result<PeerIdentity, Error> {
+    fn identity_in(directory: &Path, kind: ProcessKind) -> Result<PeerIdentity, Error> {
         let directory = IdentityDirectory::new(directory);
-        let credentials = directory.read()?.credentials(part, DAY)?;
+        let credentials = directory.read()?.credentials(kind, DAY)?;
         Ok(Tls::new(credentials).map_err(|error| directory.unusable(&error))?.identity())
     }
 
@@ -259,10 +258,10 @@ mod tests {
         assert_eq!(identity_in(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
         assert_eq!(identity_in(&app, ProcessKind::Command)?, PeerIdentity::Client("app".into()));
 
-        for (directory, part) in
+        for (directory, kind) in
             [(&host, ProcessKind::Command), (&ann, ProcessKind::Agent), (&app, ProcessKind::Agent)]
         {
-            assert!(identity_in(directory, part).is_err(), "{directory:?} as {part:?}");
+            assert!(identity_in(directory, kind).is_err(), "{directory:?} as {kind:?}");
         }
 
         assert!(authority.sign(&subject(Subject::Host, "../h1"), 365).is_err());

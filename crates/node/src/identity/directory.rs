@@ -61,25 +61,26 @@ impl IdentityDirectory {
     }
 
     pub(super) fn read(&self) -> Result<IdentityFiles, Error> {
-        let at = |name: &str| self.path.join(name);
-        let text = |name: &str| {
-            fs::read(at(name)).map_err(|cause| Error::file("cannot be read", &at(name), cause))
+        let path_of = |name: &str| self.path.join(name);
+        let read_file = |name: &str| {
+            fs::read(path_of(name))
+                .map_err(|cause| Error::file("cannot be read", &path_of(name), cause))
         };
-        let wrong = |name: &str, cause: String| unusable(&at(name), cause);
-        let authority = CertificateDer::pem_slice_iter(&text(AUTHORITY_FILE)?)
+        let invalid = |name: &str, cause: String| unusable(&path_of(name), cause);
+        let authority = CertificateDer::pem_slice_iter(&read_file(AUTHORITY_FILE)?)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| wrong(AUTHORITY_FILE, error.to_string()))?;
+            .map_err(|error| invalid(AUTHORITY_FILE, error.to_string()))?;
 
-        let identity = read_key(&at(IDENTITY_FILE))?;
+        let identity = read_key(&path_of(IDENTITY_FILE))?;
         let certificate = CertificateDer::from_pem_slice(&identity)
-            .map_err(|error| wrong(IDENTITY_FILE, error.to_string()))?;
+            .map_err(|error| invalid(IDENTITY_FILE, error.to_string()))?;
         let key = PrivateKeyDer::from_pem_slice(&identity)
-            .map_err(|error| wrong(IDENTITY_FILE, error.to_string()))?;
+            .map_err(|error| invalid(IDENTITY_FILE, error.to_string()))?;
 
-        let revoked = if at(REVOKED_FILE).exists() {
-            CertificateRevocationListDer::pem_slice_iter(&text(REVOKED_FILE)?)
+        let revoked = if path_of(REVOKED_FILE).exists() {
+            CertificateRevocationListDer::pem_slice_iter(&read_file(REVOKED_FILE)?)
                 .collect::<Result<Vec<_>, _>>()
-                .map_err(|error| wrong(REVOKED_FILE, error.to_string()))?
+                .map_err(|error| invalid(REVOKED_FILE, error.to_string()))?
         } else {
             Vec::new()
         };
@@ -94,7 +95,7 @@ impl IdentityFiles {
         let roots = self.authority.iter().filter_map(|root| Some((Validity::read(root)?, root)));
         let signers = roots.filter(|(root, _)| root.subject == own.issuer);
         let (first, certificate) = match signers.max_by_key(|(root, _)| root.not_after) {
-            Some(signer) if signer.0.not_after < own.not_after => signer,
+            Some((signer, root)) if signer.not_after < own.not_after => (signer, root),
             _ => (own, &self.certificate),
         };
         Some(Expiry { at: first.not_after, name: certificate_uri(certificate).unwrap_or_default() })

@@ -29,8 +29,10 @@ impl Expiry {
     /// Returns the kind and the name of the certificate's owner; `None` for an authority.
     #[must_use]
     pub fn party(&self) -> Option<(&str, &str)> {
-        let party = self.name.strip_prefix("outrigger:")?.split_once(':');
-        party.filter(|(kind, _)| *kind != "authority")
+        match self.name.strip_prefix("outrigger:")?.split_once(':')? {
+            ("authority", _) => None,
+            party => Some(party),
+        }
     }
 }
 

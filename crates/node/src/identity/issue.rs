@@ -59,9 +59,9 @@ impl Signer {
         let name = certificate_uri(certificate)?;
         let key = KeyPair::try_from(key).map_err(|error| error.to_string())?;
         // Issued certificates name the signer by its URI, as its own certificate does.
-        let params = params(&name, CertificateUse::Host, Duration::ZERO)
+        let (params, _) = params(&name, CertificateUse::Host, Duration::ZERO)
             .map_err(|error| error.to_string())?;
-        Ok(Self { issuer: Issuer::new(params.0, key) })
+        Ok(Self { issuer: Issuer::new(params, key) })
     }
 
     /// Creates a key and a certificate for it that is valid for `life` from now.
@@ -115,24 +115,30 @@ fn params(
     if let Some(first) = serial.first_mut() {
         *first = (*first & 0x7F) | 0x40;
     }
-
     params.serial_number = Some(SerialNumber::from_slice(&serial));
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let epoch = date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + since.saturating_sub(CLOCK_SKEW);
-    params.not_after = epoch + since.saturating_add(life);
-    use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
-    let below = |count| {
-        let signs = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        (IsCa::Ca(BasicConstraints::Constrained(count)), signs, Vec::new())
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let epoch = date_time_ymd(1970, 1, 1);
+    params.not_before = epoch + now.saturating_sub(CLOCK_SKEW);
+    params.not_after = epoch + now.saturating_add(life);
+
+    params.is_ca = match usage {
+        CertificateUse::Authority => IsCa::Ca(BasicConstraints::Constrained(1)),
+        CertificateUse::Host => IsCa::Ca(BasicConstraints::Constrained(0)),
+        CertificateUse::Process | CertificateUse::Client => IsCa::ExplicitNoCa,
     };
-    let leaf = |uses| (IsCa::ExplicitNoCa, vec![KeyUsagePurpose::DigitalSignature], uses);
-    (params.is_ca, params.key_usages, params.extended_key_usages) = match usage {
-        CertificateUse::Authority => below(1),
-        CertificateUse::Host => below(0),
-        CertificateUse::Process => leaf(vec![ServerAuth, ClientAuth]),
-        CertificateUse::Client => leaf(vec![ClientAuth]),
+    params.key_usages = match usage {
+        CertificateUse::Authority | CertificateUse::Host => {
+            vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign]
+        }
+        CertificateUse::Process | CertificateUse::Client => vec![KeyUsagePurpose::DigitalSignature],
+    };
+    params.extended_key_usages = match usage {
+        CertificateUse::Authority | CertificateUse::Host => Vec::new(),
+        CertificateUse::Process => {
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth]
+        }
+        CertificateUse::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
     };
 
     let digits = serial.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -87,6 +87,6 @@ pub fn check_exposure(
 }
 
 fn is_loopback(address: &str) -> bool {
-    let found = Resolver::system().resolve_blocking(address).unwrap_or_default();
-    !found.is_empty() && found.iter().all(|at| at.ip().is_loopback())
+    let resolved = Resolver::system().resolve_blocking(address).unwrap_or_default();
+    !resolved.is_empty() && resolved.iter().all(|socket| socket.ip().is_loopback())
 }

@@ -74,10 +74,11 @@ impl ReplicaSettings {
     #[doc(hidden)]
     #[must_use]
     pub fn slot_budget(&self) -> SlotBudget {
-        let max_age = Some(self.slot_max_age).filter(|age| !age.is_zero());
+        let max_age_millis =
+            if self.slot_max_age.is_zero() { u64::MAX } else { millis(self.slot_max_age) };
         SlotBudget {
             max_bytes: self.slot_max_bytes,
-            max_age_millis: max_age.map_or(u64::MAX, millis),
+            max_age_millis,
             min_free_bytes: self.slot_min_free_bytes,
             at_limit: self.slot_at_limit,
         }

@@ -80,9 +80,10 @@ pub trait Settings: Sized {
     /// # Errors
     /// The name of the first one that is not, and its range.
     fn check(&self) -> Result<(), String> {
-        Self::table().iter().zip(self.numbers()).try_for_each(|(setting, number)| {
-            setting.check(number).map_err(|cause| format!("{}: {cause}", setting.name))
-        })
+        for (setting, number) in Self::table().iter().zip(self.numbers()) {
+            setting.check(number).map_err(|cause| format!("{}: {cause}", setting.name))?;
+        }
+        Ok(())
     }
 }
 
@@ -127,16 +128,21 @@ impl Setting {
     /// # Errors
     /// There is none. The message suggests the closest name.
     pub fn find(table: Vec<Self>, name: &str) -> Result<Self, String> {
-        let hint = closest(name, table.iter().map(|setting| setting.name))
-            .map_or_else(String::new, |closest| format!("; did you mean {closest}?"));
-        let found = table.into_iter().find(|setting| setting.name == name);
-        found.ok_or_else(|| format!("there is no setting {name:?}{hint}"))
+        if let Some(setting) = table.iter().find(|setting| setting.name == name) {
+            return Ok(setting.clone());
+        }
+
+        match closest(name, table.iter().map(|setting| setting.name)) {
+            Some(closest) => Err(format!("there is no setting {name:?}; did you mean {closest}?")),
+            None => Err(format!("there is no setting {name:?}")),
+        }
     }
 
     /// Parses and checks a value.
     pub fn parse(&self, text: &str) -> Result<u64, String> {
         let number = (self.parse)(text)?;
-        self.check(number).map(|()| number)
+        self.check(number)?;
+        Ok(number)
     }
 
     /// Checks a value.
@@ -163,8 +169,8 @@ impl Setting {
 /// Returns the most similar name, if one is similar enough.
 pub fn closest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let scored = names.into_iter().map(|known| (strsim::jaro_winkler(name, known), known));
-    let best = scored.max_by(|(one, _), (other, _)| one.total_cmp(other));
-    best.filter(|(similarity, _)| *similarity >= SIMILAR).map(|(_, known)| known)
+    let (similarity, best) = scored.max_by(|(left, _), (right, _)| left.total_cmp(right))?;
+    (similarity >= SIMILAR).then_some(best)
 }
 
 /// A value as a file has it.

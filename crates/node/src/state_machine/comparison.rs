@@ -152,7 +152,9 @@ impl Drop for Comparison {
     fn drop(&mut self) {
         // Many databases can be opened again only after their last reader has left.
         self.shared.is_open.store(false, Ordering::Release);
-        self.thread.get_mut().take().map(JoinHandle::join);
+        if let Some(thread) = self.thread.get_mut().take() {
+            thread.join().ok();
+        }
     }
 }
 
@@ -161,7 +163,12 @@ impl Shared {
         if let Err(error) = &hash {
             tracing::warn!(%error, "the state cannot be hashed, so it is not compared this time");
         }
-        self.update(|round| (round.is_hashing, round.hash, round.cost) = (false, hash.ok(), cost));
+
+        self.update(|round| {
+            round.is_hashing = false;
+            round.hash = hash.ok();
+            round.cost = cost;
+        });
     }
 
     /// Changes the round, and judges it once both hashes are known.
@@ -170,21 +177,20 @@ impl Shared {
         let mut round = self.round.borrow().clone();
         change(&mut round);
         if let (Some(own), Some(expected)) = (round.hash, round.expected) {
-            round.diverged = (own != expected).then(|| {
-                format!(
+            // If the file cannot be changed, the next round corrects what a restart shows.
+            if own == expected {
+                plain::remove_all(&self.file).ok();
+                round.diverged = None;
+            } else {
+                let reason = format!(
                     "its state at LSN {} differs from the primary's, so `apply` is not \
                      deterministic, the releases differ, or one of the two states was changed from \
                      outside",
                     round.at
-                )
-            });
-
-            // If the file cannot be changed, the next round corrects what a restart shows.
-            if let Some(reason) = &round.diverged {
+                );
                 tracing::error!(%reason, "this replica has diverged");
-                private::write(&self.file, reason).ok();
-            } else {
-                plain::remove_all(&self.file).ok();
+                private::write(&self.file, &reason).ok();
+                round.diverged = Some(reason);
             }
         }
 

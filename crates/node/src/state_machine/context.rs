@@ -35,7 +35,9 @@ impl ApplyContext {
     #[track_caller]
     #[expect(clippy::expect_used, reason = "any other answer would let replicas diverge")]
     pub fn current() -> Self {
-        CURRENT.try_with(|it| *it).expect("`ApplyContext::current` was called outside `apply`")
+        CURRENT
+            .try_with(|context| *context)
+            .expect("`ApplyContext::current` was called outside `apply`")
     }
 
     /// Creates a context for a test.

@@ -78,7 +78,7 @@ pub(super) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
         return Err(StoreError::other("the directory has no files"));
     }
 
-    names.into_iter().try_for_each(|name| {
+    for name in names {
         let source = from.join(&name);
         let target = to.join(&name);
         let parent = target.parent().unwrap_or(to);
@@ -89,8 +89,9 @@ pub(super) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
             file.sync_all()?;
             File::open(parent)?.sync_all()
         });
-        copied.map_err(cannot("copy", &source))
-    })
+        copied.map_err(cannot("copy", &source))?;
+    }
+    Ok(())
 }
 
 /// Returns the relative paths of the embedder's files below `root`, in order.
@@ -101,9 +102,14 @@ fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
         let path = root.join(&directory);
         for entry in fs::read_dir(&path).map_err(cannot("list", &path))? {
             let name = directory.join(entry.map_err(cannot("list", &path))?.file_name());
-            if !OWN_NAMES.iter().any(|own| name == Path::new(own)) {
-                let list = if root.join(&name).is_dir() { &mut directories } else { &mut files };
-                list.push(name);
+            if OWN_NAMES.iter().any(|own| name == Path::new(own)) {
+                continue;
+            }
+
+            if root.join(&name).is_dir() {
+                directories.push(name);
+            } else {
+                files.push(name);
             }
         }
     }

@@ -174,7 +174,8 @@ macro_rules! ordered {
                 $(_: $name,)?
                 part: &T,
             ) -> Result<(), Error> {
-                part.serialize(*self).map(|hash| self.0 = hash)
+                self.0 = part.serialize(*self)?;
+                Ok(())
             }
 
             fn end(self) -> Hashed {
@@ -205,7 +206,9 @@ impl ser::SerializeSeq for Unordered {
     type Error = Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        value.serialize(Hasher(self.key)).map(|hash| self.sum = self.sum.wrapping_add(hash))
+        let hash = value.serialize(Hasher(self.key))?;
+        self.sum = self.sum.wrapping_add(hash);
+        Ok(())
     }
 
     fn end(self) -> Hashed {
@@ -218,7 +221,8 @@ impl ser::SerializeMap for Unordered {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        fingerprint(key).map(|hash| self.key = hash)
+        self.key = fingerprint(key)?;
+        Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {

@@ -42,7 +42,7 @@ pub(super) struct History {
     /// A store on disk has the pairs of `skipped` up to this one.
     #[serde(skip)]
     stored_until: u64,
-    /// Those of them that it must remove.
+    /// The ends that have left `skipped`, and whose pairs a store on disk must remove.
     #[serde(skip)]
     forgotten: Vec<u64>,
 }
@@ -61,9 +61,11 @@ impl History {
 
         if let Some(reply) = WriteReply::of_repeated(&self.sessions, head.name) {
             self.skipped.insert(record.end.0);
-            if self.skipped.len() > MAX_SKIPPED {
-                let oldest = self.skipped.pop_first();
-                self.forgotten.extend(oldest.filter(|end| *end <= self.stored_until));
+            if self.skipped.len() > MAX_SKIPPED
+                && let Some(oldest) = self.skipped.pop_first()
+                && oldest <= self.stored_until
+            {
+                self.forgotten.push(oldest);
             }
             return Ok((head, reply));
         }
@@ -101,7 +103,9 @@ impl History {
     /// As [`Sessions::import`].
     pub(super) fn import(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_be_bytes);
-        if let Some(micros) = number(value).filter(|_| key == TIME_KEY) {
+        if key == TIME_KEY
+            && let Some(micros) = number(value)
+        {
             self.micros = micros;
         } else if let Some(end) = key.strip_prefix(SKIPPED_PREFIX).and_then(number) {
             self.skipped.insert(end);

@@ -27,7 +27,6 @@ use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::comparison::{Comparison, HashJob, is_comparison};
-use super::entry::Head;
 use super::file_snapshot::{self, SnapshotDir};
 use super::history::History;
 use super::replies::Replies;
@@ -151,6 +150,16 @@ struct Live {
     failed: Option<StoreError>,
 }
 
+impl Live {
+    /// Returns the error that has made the store unusable, if there is one.
+    fn check_intact(&self) -> Result<(), StoreError> {
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
+    }
+}
+
 impl<M: OnDiskStateMachine> OnDiskStore<M> {
     /// Opens the store in a directory, and creates the directory if it does not exist.
     ///
@@ -162,22 +171,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         SnapshotDir::remove_abandoned(dir)?;
         let is_new = file_snapshot::mark_if_new(dir)?;
         let machine = M::open(dir, options)?;
-        let mark = read_mark(&machine)?;
-        let applied = match mark.strip_prefix(APPLIED_PREFIX) {
-            Some(at) => u64::from_be_bytes(at.try_into().map_err(StoreError::other)?),
-            None if mark == RESTORING => undo_restore(&machine).map(|()| 0)?,
-            // Its pairs need not show its rows, so it gets the mark as soon as it is created.
-            None if machine.file_snapshot().is_some() => {
-                if !is_new {
-                    return Err(StoreError::other(
-                        "the database was not created by a node, so other replicas would lack its \
-                         rows; move it away, and import it when you found the group",
-                    ));
-                }
-                commit_mark(&machine, Some(&applied_mark(Lsn::ZERO))).map(|()| 0)?
-            }
-            None => refuse_rows(machine.pairs(&KeyRange::all())?).map(|()| 0)?,
-        };
+        let applied = recover_applied(&machine, is_new)?;
 
         // ORDER: the log may be recycled up to here as soon as this returns.
         machine.sync()?;
@@ -243,7 +237,8 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let Some(write_files) = self.machine.file_snapshot() else {
             let copy = Self::open(dir, &self.options)?;
             let mut pairs = self.snapshot(&rows())?;
-            return copy.restore(pairs.at(), &mut pairs).map(|()| copy);
+            copy.restore(pairs.at(), &mut pairs)?;
+            return Ok(copy);
         };
 
         // Commands go on meanwhile, so only the mark in the copy can tell its LSN.
@@ -258,7 +253,9 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
                 copy.applied()
             )));
         }
-        copy.verify(&mut |_| true).map(|()| copy)
+
+        copy.verify(&mut |_| true)?;
+        Ok(copy)
     }
 
     /// Returns the hash by which replicas are compared.
@@ -277,9 +274,15 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     /// Ends the transaction at each step of a comparison, because only commits can be read.
     fn apply_and_compare(&self, live: &mut Live, run: &[Record]) -> Result<(), StoreError> {
         for part in run.split_inclusive(is_comparison) {
-            let step = part.split_last().filter(|(last, _)| is_comparison(last));
-            self.apply_run(live, step.map_or(part, |(_, commands)| commands))?;
-            if let Some((step, _)) = step.filter(|(step, _)| step.end > live.applied) {
+            let (commands, step) = match part {
+                [commands @ .., last] if is_comparison(last) => (commands, Some(last)),
+                commands => (commands, None),
+            };
+
+            self.apply_run(live, commands)?;
+            if let Some(step) = step
+                && step.end > live.applied
+            {
                 self.comparison.apply(step, || self.hash_job())?;
                 live.applied = step.end;
                 self.applied.store(step.end.0, Ordering::Release);
@@ -298,7 +301,8 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let mut replies = Vec::new();
         let mut end = live.applied;
         for record in records {
-            replies.push(live.history.apply(record, |it| M::apply(&mut transaction, it))?);
+            replies
+                .push(live.history.apply(record, |command| M::apply(&mut transaction, command))?);
             end = record.end;
         }
 
@@ -312,8 +316,9 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         live.committed = end;
         self.applied.store(end.0, Ordering::Release);
 
-        let hand_out = |(head, reply): (Head, _)| self.replies.hand_out(&head, reply);
-        replies.into_iter().for_each(hand_out);
+        for (head, reply) in replies {
+            self.replies.hand_out(&head, reply);
+        }
         Ok(())
     }
 
@@ -355,9 +360,12 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
 struct PairsHash(u64);
 
 impl PairsHash {
-    fn of(mut pairs: impl Iterator<Item = Result<Pair, StoreError>>) -> Result<Self, StoreError> {
+    fn of(pairs: impl Iterator<Item = Result<Pair, StoreError>>) -> Result<Self, StoreError> {
         let mut hash = Self::default();
-        pairs.try_for_each(|pair| pair.map(|(key, value)| hash.add(&key, &value)))?;
+        for pair in pairs {
+            let (key, value) = pair?;
+            hash.add(&key, &value);
+        }
         Ok(hash)
     }
 
@@ -385,6 +393,31 @@ fn node_rows() -> KeyRange {
 fn read_mark<M: OnDiskStateMachine>(machine: &M) -> Result<Bytes, StoreError> {
     let mut mark = machine.pairs(&KeyRange { from: MARK.into(), to: Some(after(MARK)) })?;
     Ok(mark.next().transpose()?.map(|(_, mark)| mark).unwrap_or_default())
+}
+
+/// Returns the applied LSN of a database that has just been opened. One without that LSN in its
+/// mark is emptied or refused, as the table at the top of this file says.
+fn recover_applied<M: OnDiskStateMachine>(machine: &M, is_new: bool) -> Result<u64, StoreError> {
+    let mark = read_mark(machine)?;
+    if let Some(lsn) = mark.strip_prefix(APPLIED_PREFIX) {
+        return Ok(u64::from_be_bytes(lsn.try_into().map_err(StoreError::other)?));
+    }
+
+    if mark == RESTORING {
+        undo_restore(machine)?;
+    } else if machine.file_snapshot().is_none() {
+        refuse_rows(machine.pairs(&KeyRange::all())?)?;
+    } else if is_new {
+        // The pairs of a database that is copied as files need not show its rows, so it gets the
+        // mark as soon as it is created.
+        commit_mark(machine, Some(&applied_mark(Lsn::ZERO)))?;
+    } else {
+        return Err(StoreError::other(
+            "the database was not created by a node, so other replicas would lack its rows; move \
+             it away, and import it when you found the group",
+        ));
+    }
+    Ok(0)
 }
 
 fn applied_mark(at: Lsn) -> Vec<u8> {
@@ -440,7 +473,7 @@ fn remove_pairs<M: OnDiskStateMachine>(machine: &M, range: &KeyRange) -> Result<
 impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         let mut live = self.live.lock();
-        live.failed.clone().map_or(Ok(()), Err)?;
+        live.check_intact()?;
         let Err(error) = self.apply_and_compare(&mut live, run) else { return Ok(()) };
 
         if let StoreError::DiskFull { .. } = error {
@@ -468,7 +501,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
         let applied = {
             let mut live = self.live.lock();
-            live.failed.clone().map_or(Ok(()), Err)?;
+            live.check_intact()?;
             if live.committed != live.applied {
                 commit_mark(&self.machine, Some(&applied_mark(live.applied)))?;
                 live.committed = live.applied;
@@ -527,7 +560,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
             return Err(StoreError::NotEmpty { applied });
         }
 
-        live.failed.clone().map_or(Ok(()), Err)?;
+        live.check_intact()?;
         refuse_rows(self.machine.pairs(&rows())?)?;
 
         // Any error from here on may leave the mark. A command must not replace it then, because

@@ -53,10 +53,14 @@ impl SnapshotFile {
             place: path.display().to_string(),
             what: what.to_owned(),
         };
-        let checked = file
-            .split_last_chunk()
-            .filter(|(checked, checksum)| xxh3_128(checked) == u128::from_le_bytes(**checksum));
-        let (checked, _) = checked.ok_or_else(|| corrupt("its checksum does not match"))?;
+
+        let checked = match file.split_last_chunk() {
+            Some((checked, checksum)) if xxh3_128(checked) == u128::from_le_bytes(*checksum) => {
+                checked
+            }
+            _ => return Err(corrupt("its checksum does not match")),
+        };
+
         let head = checked.strip_prefix(&MAGIC).and_then(<[u8]>::split_first_chunk::<9>);
         let (&[version, at @ ..], body) = head.ok_or_else(|| corrupt("it is no snapshot"))?;
         if version != VERSION {
@@ -78,17 +82,26 @@ impl SnapshotFile {
         write(&new, at, &body).map_err(failed)?;
         drop(body);
 
-        let decoded = fs::read(&new)
-            .map_err(|cause| self.error("reading the new snapshot", &cause))
-            .and_then(|file| self.parse(&new, &file.into()))
-            .and_then(|(_, body)| decode(&body))
-            .inspect_err(|_| drop(fs::remove_file(&new)))?;
+        let decoded = match self.read_back(&new).and_then(|body| decode(&body)) {
+            Ok(decoded) => decoded,
+            Err(error) => {
+                fs::remove_file(&new).ok();
+                return Err(error);
+            }
+        };
 
         plain::replace(&new, &self.dir.join(FILE)).map_err(|error| match error {
             DiskError::NoSpace { .. } => failed(ErrorKind::StorageFull.into()),
             other => failed(io::Error::other(other.to_string())),
         })?;
         Ok(decoded)
+    }
+
+    fn read_back(&self, path: &Path) -> Result<Bytes, StoreError> {
+        let file =
+            fs::read(path).map_err(|cause| self.error("reading the new snapshot", &cause))?;
+        let (_, body) = self.parse(path, &file.into())?;
+        Ok(body)
     }
 
     fn error(&self, operation: &'static str, cause: &io::Error) -> StoreError {

@@ -68,7 +68,10 @@ impl<S: Clone> Live<S> {
 
     /// Returns the state, unless a command has failed halfway.
     fn intact(&self) -> Result<&Self, StoreError> {
-        self.failed.clone().map_or(Ok(self), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(self),
+        }
     }
 }
 
@@ -131,8 +134,8 @@ impl<S: StateMachine> MachineStore<S> {
         let encoded = std::fs::read(from).map_err(StoreError::other)?;
         let machine = decode_state(&encoded).map_err(StoreError::other)?;
         let (encoded, original) = encode_state(&State::<S> { machine, ..State::default() })?;
-        SnapshotFile::open(dir)?
-            .save(at, encoded, |body| original.read_back::<State<S>>(body).map(drop))
+        SnapshotFile::open(dir)?.save(at, encoded, |body| original.read_back::<State<S>>(body))?;
+        Ok(())
     }
 
     /// Returns the encoded state. A rebuild asks for it range by range, so it is kept until the
@@ -142,7 +145,9 @@ impl<S: StateMachine> MachineStore<S> {
         let (state, applied) = {
             let live = self.live.read();
             let live = live.intact()?;
-            if let Some((at, encoded)) = exported.as_ref().filter(|(at, _)| *at == live.applied) {
+            if let Some((at, encoded)) = &*exported
+                && *at == live.applied
+            {
                 return Ok((*at, encoded.clone()));
             }
             (self.upkeep.run(|| live.state()), live.applied)
@@ -195,8 +200,9 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
             for record in batch {
                 if is_comparison(record) {
                     let job = || Ok(hash_job(self.upkeep.run(|| S::clone(&machine))));
-                    let step = self.comparison.apply(record, job);
-                    step.map_err(|error| live.failed.insert(error).clone())?;
+                    if let Err(error) = self.comparison.apply(record, job) {
+                        return Err(live.failed.insert(error).clone());
+                    }
                     continue;
                 }
 
@@ -206,7 +212,9 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
                 }
             }
 
-            live.applied = batch.last().map_or(live.applied, |last| last.end);
+            if let Some(last) = batch.last() {
+                live.applied = last.end;
+            }
         }
 
         Ok(())
@@ -235,9 +243,9 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         let (encoded, original) = encode_state(&state)?;
         drop(state);
 
-        // Nobody has asked for it since the state changed.
+        // An export of an older state will not be asked for again, so its memory is freed.
         self.exported.lock().take_if(|(at, _)| *at != applied);
-        self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body).map(drop))?;
+        self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body))?;
         self.checkpointed.store(applied.0, Ordering::Release);
         self.comparison.on_snapshot();
         Ok(applied)
@@ -247,7 +255,9 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
         // The bytes are freed first, because the caller may pause for long.
         let read = self.file.load()?.map(|(_, body)| body.len() as u64);
-        read.map(keep_going);
+        if let Some(bytes) = read {
+            keep_going(bytes);
+        }
         Ok(())
     }
 

@@ -18,14 +18,14 @@ pub enum WriteError {
     /// Nothing was written. The write can be repeated.
     #[error("nothing was written: {reason}")]
     NotWritten {
-        /// The reason.
+        /// Why no primary accepted the write.
         reason: String,
     },
     /// The write may have taken effect, or may still do so. Only a write with a name can be
     /// repeated safely: see `write_once`.
     #[error("the write may have taken effect: {reason}")]
     InDoubt {
-        /// The reason.
+        /// Why its outcome is not known.
         reason: String,
     },
     /// The session of a `write_once` has ended, because 4,096 others have written since its last
