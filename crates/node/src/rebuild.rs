@@ -309,13 +309,14 @@ impl<'a> SourceClient<'a> {
             None => self.connect().await?,
         };
 
-        let mut send = |request: &TransferRequest| match already_sent
-            .iter()
-            .position(|(sent, _)| sent == request)
-        {
-            Some(index) => Ok(already_sent.swap_remove(index).1),
-            None => connection.request(Service::ReplicaReads, request.encode()?),
+        let mut send = |request: &TransferRequest| {
+            if let Some(index) = already_sent.iter().position(|(sent, _)| sent == request) {
+                let (_, response) = already_sent.swap_remove(index);
+                return Ok(response);
+            }
+            connection.request(Service::ReplicaReads, request.encode()?)
         };
+
         let pending = send(&request)?;
         let mut prefetched = Vec::new();
         for request in upcoming {

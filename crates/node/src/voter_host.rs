@@ -69,7 +69,10 @@ impl VoterHost {
             return;
         }
 
-        tracing::error!(%error, "cannot save the vote, so this process no longer votes; restart it");
+        tracing::error!(
+            %error,
+            "cannot save the vote, so this process no longer votes; restart it"
+        );
         self.failure.send_replace(Some(error.clone()));
     }
 

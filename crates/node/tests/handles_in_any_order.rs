@@ -98,7 +98,9 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
     let peers = (1..=3).map(|node| format!("127.8{node}.{high}.{low}:7400")).collect();
     let nodes = (0..3).map(|_| Mutex::default()).collect();
     let group = Group { dir: dir.path(), peers, nodes };
-    (0..3).for_each(|at| group.open(at));
+    for at in 0..3 {
+        group.open(at);
+    }
 
     let until = std::time::Instant::now() + TIMEOUT;
     while let Err(error) = group.node(0).unwrap().init_blocking() {

@@ -144,7 +144,9 @@ fn replacing_a_value_allocates_no_disk_space() {
         files
     };
 
-    (0..2).for_each(|_| save(300));
+    for _ in 0..2 {
+        save(300);
+    }
     let before = taken();
     assert_eq!(before.len(), 3);
 

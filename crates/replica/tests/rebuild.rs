@@ -150,7 +150,9 @@ fn prefetched_requests_match_the_next_requests() {
         let mut wire = Wire::new(1);
         let mut directory =
             if old { Directory::replica_of(&mut primary) } else { Directory::default() };
-        (0..3000).step_by(3).for_each(|row| primary.put(&format!("row-{row:05}"), b"changed"));
+        for row in (0..3000).step_by(3) {
+            primary.put(&format!("row-{row:05}"), b"changed");
+        }
 
         let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut directory, plan(), None);
         assert!(used > 50, "{used}");
@@ -168,7 +170,9 @@ fn prefetching_the_next_window_does_not_lose_large_ranges() {
         let mut primary = filled(50);
         let mut directory = Directory::default();
         let mut wire = Wire::new(1);
-        (0..60).for_each(|row| primary.put(&format!("large-{row:02}"), &[7; 200_000]));
+        for row in 0..60 {
+            primary.put(&format!("large-{row:02}"), &[7; 200_000]);
+        }
 
         let mut wide = plan();
         wide.chunk_bytes = chunk_bytes;
@@ -682,12 +686,12 @@ fn resuming_a_rebuild_as_another_instance_is_refused() {
 }
 
 fn open_request(target: u128) -> TransferRequest {
-    let who = identity(PRIMARY);
+    let source = identity(PRIMARY);
     TransferRequest::OpenBackup(OpenParams {
         target: InstanceId(target),
-        cluster: who.cluster,
-        shard: who.shard,
-        log: who.log,
+        cluster: source.cluster,
+        shard: source.shard,
+        log: source.log,
         chunk_bytes: 4096,
         form: StateForm::Pairs,
     })
@@ -771,10 +775,11 @@ fn a_session_lives_as_long_as_its_latest_connection() {
 fn concurrent_rebuilds_share_the_rate_limit_of_their_source() {
     let mut primary = filled(2_000);
     let mut source = TransferServer::new(identity(PRIMARY), 5, 1_000_000);
-    let both = [1, 2]
-        .map(|n| session_of(source.answer(Micros(7), CONNECTION, &mut primary, &open_request(n))));
+    let both = [1, 2].map(|target| {
+        session_of(source.answer(Micros(7), CONNECTION, &mut primary, &open_request(target)))
+    });
 
-    let mut given = 0;
+    let mut sent_bytes = 0;
     for session in both {
         source.answer(
             Micros(7),
@@ -791,8 +796,8 @@ fn concurrent_rebuilds_share_the_rate_limit_of_their_source() {
         };
 
         assert!(!bytes.is_empty());
-        given += bytes.len() as u64;
-        assert_eq!(source.not_before(&chunk), Micros(7 + given));
+        sent_bytes += bytes.len() as u64;
+        assert_eq!(source.not_before(&chunk), Micros(7 + sent_bytes));
         assert_eq!(source.not_before(&TransferRequest::Summary), Micros(0));
     }
 }

@@ -12,7 +12,7 @@ use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_replica::transfer::TransferResponse;
 
-use crate::rebuild_support::directory::{check, live, open_store, run_in};
+use crate::rebuild_support::directory::{check, open_store, run_in, run_until};
 use crate::rebuild_support::{Primary, REPLICA, Wire, body, plan};
 
 /// A primary whose store is on disk, and the directory of a replica.
@@ -61,7 +61,7 @@ fn an_empty_replica_receives_the_store_files() {
     let dir = fixture.target_dir();
     let mut wire = Wire::new(1);
     let mut mode = None;
-    assert!(live(&dir, &mut wire, &mut fixture.primary, &plan(), |target| {
+    assert!(run_until(&dir, &mut wire, &mut fixture.primary, &plan(), |target| {
         mode = Some(target.progress().mode);
         false
     }));
@@ -89,7 +89,7 @@ fn a_replica_with_an_empty_store_receives_the_store_files() {
     let dir = fixture.target_dir();
     let mut wire = Wire::new(1);
     drop(open_store(&dir.join("store")).unwrap());
-    assert!(live(&dir, &mut wire, &mut fixture.primary, &plan(), never));
+    assert!(run_until(&dir, &mut wire, &mut fixture.primary, &plan(), never));
     assert_eq!(wire.asked["open files"], 1);
     check(&dir, &fixture.primary);
 }
@@ -99,7 +99,7 @@ fn the_source_may_write_while_its_files_are_sent() {
     let mut fixture = Fixture::new(50);
     let mut row = 0;
     let mut wire = Wire::new(1);
-    let resume = |primary: &mut Primary, answer| {
+    let keep_writing = |primary: &mut Primary, answer| {
         for _ in 0..3 {
             row += 1;
             primary.put(&format!("row-{:05}", row % 70), format!("{row:03000}").as_bytes());
@@ -108,7 +108,10 @@ fn the_source_may_write_while_its_files_are_sent() {
     };
 
     let mut staging = fixture.staging();
-    assert!(run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), resume, never).unwrap());
+    assert!(
+        run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), keep_writing, never)
+            .unwrap()
+    );
     assert!(row > 100, "{row} rows");
 
     drop(staging);
@@ -122,7 +125,7 @@ fn a_rebuild_interrupted_after_each_step_reaches_the_same_state() {
     let mut wire = Wire::new(1);
     for steps in 1.. {
         let mut left = steps;
-        let ended = live(&dir, &mut wire, &mut fixture.primary, &plan(), |_| {
+        let ended = run_until(&dir, &mut wire, &mut fixture.primary, &plan(), |_| {
             left -= 1;
             left == 0
         });
@@ -142,19 +145,19 @@ fn valid_files_of_an_earlier_attempt_are_reused_and_others_removed() {
     let mut fixture = Fixture::new(300);
     let dir = fixture.target_dir();
     let mut first = Wire::new(1);
-    let logging = |target: &Target| target.progress().step == Step::FetchingLog;
-    assert!(!live(&dir, &mut first, &mut fixture.primary, &plan(), logging));
-    let made = dir.join("rebuilding/store");
-    let table = tables(&made).pop().unwrap();
+    let is_fetching_log = |target: &Target| target.progress().step == Step::FetchingLog;
+    assert!(!run_until(&dir, &mut first, &mut fixture.primary, &plan(), is_fetching_log));
+    let staged = dir.join("rebuilding/store");
+    let table = tables(&staged).pop().unwrap();
     flip(&table);
     let file = std::fs::File::options().append(true).open(&table).unwrap();
     file.write_all_at(b"of a longer one", file.metadata().unwrap().len()).unwrap();
-    std::fs::write(made.join("tables/4711"), "of another session").unwrap();
-    std::fs::create_dir(made.join("stray")).unwrap();
-    std::fs::write(made.join("stray/file"), "of nobody").unwrap();
+    std::fs::write(staged.join("tables/4711"), "of another session").unwrap();
+    std::fs::create_dir(staged.join("stray")).unwrap();
+    std::fs::write(staged.join("stray/file"), "of nobody").unwrap();
 
     let mut second = Wire::new(2);
-    assert!(live(&dir, &mut second, &mut fixture.primary, &plan(), never));
+    assert!(run_until(&dir, &mut second, &mut fixture.primary, &plan(), never));
     assert!(first.asked["chunk"] > 100, "{:?}", first.asked);
     assert_eq!(second.asked["chunk"], 1, "the chunk with the flipped bit");
     assert!(!dir.join("store/stray/file").exists());
@@ -168,20 +171,29 @@ fn leftovers_of_an_earlier_attempt_do_not_block_a_rebuild() {
     for broken in ["file for a directory", "directory for a file"] {
         let mut fixture = Fixture::new(50);
         let dir = fixture.target_dir();
-        let made = fixture.target_dir().join("rebuilding/store");
-        let logging = |target: &Target| target.progress().step == Step::FetchingLog;
-        assert!(!live(&dir, &mut Wire::new(1), &mut fixture.primary, &plan(), logging));
+        let staged = fixture.target_dir().join("rebuilding/store");
+        let is_fetching_log = |target: &Target| target.progress().step == Step::FetchingLog;
+        assert!(!run_until(
+            &dir,
+            &mut Wire::new(1),
+            &mut fixture.primary,
+            &plan(),
+            is_fetching_log
+        ));
 
         if broken == "file for a directory" {
-            std::fs::remove_dir_all(made.join("tables")).unwrap();
-            std::fs::write(made.join("tables"), "a file").unwrap();
+            std::fs::remove_dir_all(staged.join("tables")).unwrap();
+            std::fs::write(staged.join("tables"), "a file").unwrap();
         } else {
-            let table = tables(&made).pop().unwrap();
+            let table = tables(&staged).pop().unwrap();
             std::fs::remove_file(&table).unwrap();
             std::fs::create_dir_all(table.join("and/more")).unwrap();
         }
 
-        assert!(live(&dir, &mut Wire::new(2), &mut fixture.primary, &plan(), never), "{broken}");
+        assert!(
+            run_until(&dir, &mut Wire::new(2), &mut fixture.primary, &plan(), never),
+            "{broken}"
+        );
         check(&dir, &fixture.primary);
     }
 }
@@ -190,14 +202,14 @@ fn leftovers_of_an_earlier_attempt_do_not_block_a_rebuild() {
 fn a_disk_failure_at_the_end_keeps_the_fetched_files() {
     let mut fixture = Fixture::new(300);
     let dir = fixture.target_dir();
-    let made = fixture.target_dir().join("rebuilding/store");
+    let staged = fixture.target_dir().join("rebuilding/store");
     let mut staging = fixture.staging();
     let mut first = Wire::new(1);
     let mut lost = false;
     let lose_one = |_: &mut Primary, answer: Bytes| {
         if matches!(TransferResponse::decode(&answer), Ok(TransferResponse::Done)) && !lost {
             lost = true;
-            std::fs::remove_file(made.join("current")).unwrap();
+            std::fs::remove_file(staged.join("current")).unwrap();
         }
         answer
     };
@@ -207,7 +219,7 @@ fn a_disk_failure_at_the_end_keeps_the_fetched_files() {
     drop(staging);
 
     let mut second = Wire::new(2);
-    assert!(live(&dir, &mut second, &mut fixture.primary, &plan(), never));
+    assert!(run_until(&dir, &mut second, &mut fixture.primary, &plan(), never));
     assert_eq!((second.asked["open files"], second.asked["chunk"]), (1, 1));
     check(&dir, &fixture.primary);
 }
@@ -220,7 +232,7 @@ fn a_source_that_cannot_list_its_files_sends_pairs() {
 
     let dir = fixture.target_dir();
     let mut wire = Wire::new(1);
-    assert!(live(&dir, &mut wire, &mut fixture.primary, &plan(), never));
+    assert!(run_until(&dir, &mut wire, &mut fixture.primary, &plan(), never));
     assert_eq!((wire.asked["open files"], wire.asked["open"]), (1, 2));
     check(&dir, &fixture.primary);
 }
@@ -272,7 +284,7 @@ fn a_corrupt_source_table_is_named_and_the_rebuild_stops() {
 
     // Once the table is intact again, the source sends what is still missing.
     flip(&rotten);
-    assert!(live(&dir, &mut Wire::new(2), &mut fixture.primary, &plan(), never));
+    assert!(run_until(&dir, &mut Wire::new(2), &mut fixture.primary, &plan(), never));
     check(&dir, &fixture.primary);
 }
 

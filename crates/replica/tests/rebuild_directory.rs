@@ -4,7 +4,7 @@
 use outrigger_replica::rebuild::{Mode, Step, Target};
 use outrigger_replica::runtime::{Replica, ReplicaError};
 
-use crate::rebuild_support::directory::{check, live};
+use crate::rebuild_support::directory::{check, run_until};
 use crate::rebuild_support::{Primary, Wire, plan};
 
 #[test]
@@ -19,17 +19,17 @@ fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
         primary.put("row-00001", format!("round {round}").as_bytes());
         let mut wire = Wire::new(100 * round);
         let placing = |target: &Target| target.progress().step >= Step::Placing;
-        assert!(!live(dir, &mut wire, &mut primary, &plan(), placing));
+        assert!(!run_until(dir, &mut wire, &mut primary, &plan(), placing));
 
         let asked = wire.asked.clone();
-        let mut lives = 0;
+        let mut runs = 0;
         loop {
-            for refused in [Replica::lock(dir).map(drop), Replica::read_identity(dir).map(drop)] {
-                assert!(matches!(refused, Err(ReplicaError::Rebuilding { .. })), "{refused:?}");
+            for refused in [Replica::lock(dir).err(), Replica::read_identity(dir).err()] {
+                assert!(matches!(refused, Some(ReplicaError::Rebuilding { .. })), "{refused:?}");
             }
 
-            lives += 1;
-            let ended = live(dir, &mut wire, &mut primary, &plan(), |target| {
+            runs += 1;
+            let ended = run_until(dir, &mut wire, &mut primary, &plan(), |target| {
                 assert!(placing(target), "the rebuild started again from the beginning");
                 target.progress().step < Step::Ready
             });
@@ -38,7 +38,7 @@ fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
             }
         }
 
-        assert!(lives >= 5, "{lives} renames");
+        assert!(runs >= 5, "{runs} renames");
         assert_eq!(wire.asked, asked, "the remaining steps need no source");
         check(dir, &primary);
 
@@ -58,7 +58,7 @@ fn a_rebuild_interrupted_after_each_step_reaches_the_same_state() {
     let mut wire = Wire::new(1);
     for steps in 1.. {
         let mut left = steps;
-        let ended = live(dir, &mut wire, &mut primary, &plan(), |_| {
+        let ended = run_until(dir, &mut wire, &mut primary, &plan(), |_| {
             left -= 1;
             left == 0
         });

@@ -27,7 +27,10 @@ impl Disk for KilledDisk {
         if self.left == 0 {
             return self.refused.push(op);
         }
-        self.left -= u32::from(!reads);
+
+        if !reads {
+            self.left -= 1;
+        }
         self.disk.submit(op, io);
     }
 
@@ -43,7 +46,9 @@ impl Disk for KilledDisk {
 
 fn filled() -> Primary {
     let mut primary = Primary::new(1);
-    (0..3).for_each(|_| primary.fill(60));
+    for _ in 0..3 {
+        primary.fill(60);
+    }
     assert!(primary.log.end() > Lsn(4 * SEGMENT));
     primary
 }
@@ -53,8 +58,7 @@ fn repair_range(
     from: &mut Primary,
     range: &Range<Lsn>,
 ) -> Result<u64, RepairError> {
-    let log = (identity(PRIMARY).log, SEGMENT);
-    let mut job = RepairJob::start(disk, log.0, log.1, range.clone())?;
+    let mut job = RepairJob::start(disk, identity(PRIMARY).log, SEGMENT, range.clone())?;
     while let Some(missing) = job.missing() {
         let response = TransferResponse::decode(&body(&read_blocks(from, missing)));
         job.handle_response(disk, response.unwrap())?;
@@ -133,10 +137,10 @@ fn any_corruption_is_repaired_even_if_the_repair_is_killed() {
         let mut corrupt = replica_of(&mut primary.disk);
         harm(&mut corrupt);
         assert!(!logs_equal(&mut corrupt, &mut primary.disk), "{what}: nothing is corrupt");
-        let mut whole = replica_of(&mut corrupt);
-        let moved =
-            repair_all(&mut whole, &mut primary).unwrap_or_else(|error| panic!("{what}: {error}"));
-        assert!(logs_equal(&mut whole, &mut primary.disk), "{what}");
+        let mut repaired = replica_of(&mut corrupt);
+        let moved = repair_all(&mut repaired, &mut primary)
+            .unwrap_or_else(|error| panic!("{what}: {error}"));
+        assert!(logs_equal(&mut repaired, &mut primary.disk), "{what}");
         assert!(moved > 0 && moved <= 2 * SEGMENT, "{what}: {moved}");
 
         let mut ended = false;
@@ -174,16 +178,18 @@ fn blocks_that_the_other_replica_cannot_prove_are_not_installed() {
 
     // Another log with the same id, and other rows.
     let mut other = Primary::new(1);
-    (0..900).for_each(|row| other.put(&format!("other-{row}"), &[1; 5_000]));
+    for row in 0..900 {
+        other.put(&format!("other-{row}"), &[1; 5_000]);
+    }
 
-    let found = repair_all(&mut corrupt, &mut other).unwrap_err();
-    assert!(!matches!(found, RepairError::Disk(_)), "{found}");
+    let error = repair_all(&mut corrupt, &mut other).unwrap_err();
+    assert!(!matches!(error, RepairError::Disk(_)), "{error}");
     unharmed(&mut corrupt);
 
     // The same block is corrupt on the other replica, in its payload.
     flip(&mut primary.disk, Lsn(at.0 + 96));
-    let found = repair_all(&mut corrupt, &mut primary).unwrap_err();
-    assert!(matches!(found, RepairError::AlsoCorrupt { at: lost, .. } if lost == at), "{found}");
+    let error = repair_all(&mut corrupt, &mut primary).unwrap_err();
+    assert!(matches!(error, RepairError::AlsoCorrupt { at: lost, .. } if lost == at), "{error}");
     unharmed(&mut corrupt);
 }
 

@@ -14,8 +14,11 @@ use outrigger_wal::{ClusterId, InstanceId};
 
 use crate::configs::{A, B, CLUSTER, epoch, pair};
 
-/// The voters, and the epoch of a coordinator that the host of each has worked under.
-struct Voters([(Acceptor, u64); 3]);
+struct Voters {
+    acceptors: [Acceptor; 3],
+    /// The epoch of a coordinator that the host of each voter has worked under.
+    followed: [u64; 3],
+}
 
 fn first_value() -> RegisterValue {
     RegisterValue { config: pair(), voters: VoterList::new(vec![Vec::new(); 3]) }
@@ -33,10 +36,11 @@ fn candidate(instance: InstanceId) -> PaxosProposer {
 impl Voters {
     /// Returns the voters after the activation of B, with voter 2 rolled back.
     fn restored() -> Self {
-        let mut voters = Self([0, 1, 2].map(|id| (snapshot(id), 0)));
-        let activated = voters.run(&mut candidate(B), &[1, 2], |b, out| b.activate(7, false, out));
+        let mut voters = Self { acceptors: [0, 1, 2].map(snapshot), followed: [0; 3] };
+        let activated =
+            voters.run(&mut candidate(B), &[1, 2], |standby, out| standby.activate(7, false, out));
         assert_eq!(activated.unwrap().epoch.number, 2);
-        voters.0[2].0 = snapshot(2);
+        voters.acceptors[2] = snapshot(2);
         voters
     }
 
@@ -53,10 +57,14 @@ impl Voters {
             for action in std::mem::take(&mut actions) {
                 let ProposerAction::Send(request) = action else { continue };
                 if up.contains(&request.voter.0) {
-                    let (voter, followed) = &mut self.0[usize::try_from(request.voter.0).unwrap()];
+                    let index = usize::try_from(request.voter.0).unwrap();
+                    let voter = &mut self.acceptors[index];
                     let (next, mut reply) = voter.step(&request, Rules::all());
-                    *voter = next.unwrap_or_else(|| voter.clone());
-                    reply.missed_epoch = voter.missed_epoch(*followed);
+                    if let Some(next) = next {
+                        *voter = next;
+                    }
+
+                    reply.missed_epoch = voter.missed_epoch(self.followed[index]);
                     proposer.receive(reply, &mut actions);
                 }
             }
@@ -70,12 +78,12 @@ impl Voters {
     }
 
     fn start_old_coordinator(&mut self, up: &[u64]) -> Option<ShardConfig> {
-        self.run(&mut candidate(A), up, |a, out| a.start(epoch(2), out))
+        self.run(&mut candidate(A), up, |coordinator, out| coordinator.start(epoch(2), out))
     }
 
     fn catch_up(&mut self) {
-        let others = [self.0[0].0.clone(), self.0[1].0.clone()];
-        self.0[2].0 = self.0[2].0.caught_up(&others, Rules::all());
+        let others = [self.acceptors[0].clone(), self.acceptors[1].clone()];
+        self.acceptors[2] = self.acceptors[2].caught_up(&others, Rules::all());
     }
 }
 
@@ -90,31 +98,39 @@ fn a_voter_that_has_asked_the_others_refuses_the_old_coordinator() {
 #[test]
 fn voters_are_no_majority_while_they_lack_an_epoch_that_a_host_has_worked_under() {
     let mut voters = Voters::restored();
-    voters.0[2].1 = 2;
+    voters.followed[2] = 2;
     assert_eq!(voters.start_old_coordinator(&[0, 2]), None);
-    voters.0[1] = (snapshot(1), 2);
+
+    voters.acceptors[1] = snapshot(1);
+    voters.followed[1] = 2;
     assert_eq!(voters.start_old_coordinator(&[0, 1, 2]), None, "not even all of them");
-    assert_eq!(voters.0[0].0, snapshot(0), "nothing was promised");
+    assert_eq!(voters.acceptors[0], snapshot(0), "nothing was promised");
 }
 
 #[test]
 fn a_voter_that_has_missed_an_epoch_counts_beside_one_that_has_it() {
     let mut voters = Voters::restored();
-    voters.0[2].1 = 2;
-    let mut b = candidate(B);
-    assert_eq!(voters.run(&mut b, &[0, 2], |b, out| b.start(epoch(3), out)), None);
+    voters.followed[2] = 2;
+    let mut standby = candidate(B);
+    assert_eq!(
+        voters.run(&mut standby, &[0, 2], |standby, out| standby.start(epoch(3), out)),
+        None
+    );
 
     // Voter 0 receives the value after its reply, and is asked again.
-    voters.0[0].0 = snapshot(0).caught_up(std::slice::from_ref(&voters.0[1].0), Rules::all());
-    let started = voters.run(&mut b, &[0, 2], |b, out| b.resend(out)).unwrap();
+    voters.acceptors[0] =
+        snapshot(0).caught_up(std::slice::from_ref(&voters.acceptors[1]), Rules::all());
+    let started = voters.run(&mut standby, &[0, 2], |standby, out| standby.resend(out)).unwrap();
     assert_eq!((started.primary, started.accepted_loss), (B, None));
 }
 
 #[test]
 fn force_passes_a_missed_epoch_and_records_the_loss() {
     let mut voters = Voters::restored();
-    voters.0[2].1 = 5_000_000;
-    let forced = voters.run(&mut candidate(A), &[0, 2], |a, out| a.activate(9, true, out)).unwrap();
+    voters.followed[2] = 5_000_000;
+    let forced = voters
+        .run(&mut candidate(A), &[0, 2], |coordinator, out| coordinator.activate(9, true, out))
+        .unwrap();
     assert!(forced.epoch.number > 5_000_000 && forced.accepted_loss.is_some(), "{forced:?}");
 }
 
@@ -128,7 +144,7 @@ fn catching_up_regains_promises_and_breaks_none() {
         voter.step(&VoterRequest { cluster, voter: id, from: A, op: 1, request }, rules).0.unwrap()
     };
 
-    let others = [promise(snapshot(0)), Voters::restored().0[1].0.clone()];
+    let others = [promise(snapshot(0)), Voters::restored().acceptors[1].clone()];
     let regained = snapshot(2).caught_up(&others, rules);
     assert_eq!((regained.promised(), regained.accepted()), (epoch(9), others[1].accepted()));
     assert_eq!(promise(snapshot(2)).caught_up(&others, rules), promise(snapshot(2)));

@@ -188,9 +188,9 @@ fn list(voters: usize) -> VoterList {
 
 fn without(config: &ShardConfig, gone: InstanceId) -> ShardConfig {
     next(config, |new| {
-        new.replicas.iter_mut().filter(|replica| replica.instance == gone).for_each(|replica| {
+        for replica in new.replicas.iter_mut().filter(|replica| replica.instance == gone) {
             replica.in_sync = false;
-        });
+        }
     })
 }
 
@@ -828,9 +828,9 @@ fn a_replica_that_is_not_in_sync_does_not_take_over() {
     let (mut quorum, mut primary, mut mirror) = primary_and_mirror();
     let old = primary.recorded().unwrap();
     let alone = next(&old, |new| {
-        new.replicas.iter_mut().filter(|replica| replica.instance == B).for_each(|replica| {
+        for replica in new.replicas.iter_mut().filter(|replica| replica.instance == B) {
             replica.in_sync = false;
-        });
+        }
     });
     quorum.swap(&mut primary, &old, &alone);
     quorum.deliver(&mut primary, &[0, 1, 2]);

@@ -25,12 +25,12 @@ fn voter() -> Acceptor {
     Acceptor::create(CLUSTER, VoterId(1), value(pair())).unwrap()
 }
 
-fn request(question: PaxosRequest) -> VoterRequest {
-    VoterRequest { cluster: CLUSTER, voter: VoterId(1), from: A, op: 9, request: question }
+fn request(operation: PaxosRequest) -> VoterRequest {
+    VoterRequest { cluster: CLUSTER, voter: VoterId(1), from: A, op: 9, request: operation }
 }
 
-fn step(voter: &mut Acceptor, question: PaxosRequest) -> (bool, PaxosReply) {
-    let (next, response) = voter.step(&request(question), Rules::all());
+fn step(voter: &mut Acceptor, operation: PaxosRequest) -> (bool, PaxosReply) {
+    let (next, response) = voter.step(&request(operation), Rules::all());
     assert_eq!((response.op, response.voter, response.cluster), (9, VoterId(1), CLUSTER));
     let changed = next.is_some();
     if let Some(next) = next {
@@ -96,8 +96,7 @@ fn lower_epochs_and_foreign_nonces_are_rejected() {
     assert_eq!(
         reject_reason(&reply),
         Some(RejectReason::LowerEpoch),
-        "a late accept request of the previous \
-                                                        epoch"
+        "a late accept request of the previous epoch"
     );
 }
 
@@ -147,8 +146,8 @@ fn a_misdirected_request_changes_nothing() {
         (VoterRequest { voter: VoterId(2), ..promise() }, "this is voter 1"),
     ];
 
-    for (ask, text) in strangers {
-        let (next, response) = voter.step(&ask, Rules::all());
+    for (request, text) in strangers {
+        let (next, response) = voter.step(&request, Rules::all());
         assert_eq!(next, None);
         assert!(
             matches!(response.reply, PaxosReply::Misdirected { text: got, .. } if got.contains(text))
@@ -235,16 +234,16 @@ fn sample_replies() -> Vec<VoterReply> {
 
 #[test]
 fn messages_round_trip_and_trailing_bytes_are_refused() {
-    let questions = [
+    let operations = [
         PaxosRequest::Read,
         PaxosRequest::Watch { commit: DurableMark { epoch: 2, lsn: Lsn(4_096) } },
         PaxosRequest::Prepare { epoch: epoch(3) },
         PaxosRequest::Accept { value: value(next(&pair(), |new| new.primary = B)) },
     ];
 
-    for question in questions {
-        let bytes = request(question.clone()).encode().unwrap();
-        assert_eq!(VoterRequest::decode(&bytes), Ok(request(question)));
+    for operation in operations {
+        let bytes = request(operation.clone()).encode().unwrap();
+        assert_eq!(VoterRequest::decode(&bytes), Ok(request(operation)));
         let longer = [&bytes[..], &[0]].concat();
         assert_eq!(VoterRequest::decode(&longer.into()), Err(CodecError::Trailing));
     }
@@ -268,10 +267,10 @@ proptest! {
         at in any::<prop::sample::Index>(),
         flip in 1_u8..,
     ) {
-        let total = |bytes: &[u8]| {
+        let check_round_trip = |bytes: &[u8]| {
             let bytes = &bytes::Bytes::copy_from_slice(bytes);
-            if let Ok(ask) = VoterRequest::decode(bytes) {
-                assert_eq!(VoterRequest::decode(&ask.encode().unwrap()), Ok(ask));
+            if let Ok(request) = VoterRequest::decode(bytes) {
+                assert_eq!(VoterRequest::decode(&request.encode().unwrap()), Ok(request));
             }
             if let Ok(response) = VoterReply::decode(bytes) {
                 assert_eq!(VoterReply::decode(&response.encode().unwrap()), Ok(response));
@@ -280,14 +279,14 @@ proptest! {
                 assert_eq!(Acceptor::decode(&voter.encode().unwrap()), Ok(voter));
             }
         };
-        total(&bytes);
+        check_round_trip(&bytes);
         let mut good: Vec<_> = sample_replies().iter().map(|response| response.encode().unwrap().to_vec()).collect();
         good.push(voter().encode().unwrap().to_vec());
         for mut bytes in good {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
-            total(&bytes);
-            total(&bytes[..at]);
+            check_round_trip(&bytes);
+            check_round_trip(&bytes[..at]);
         }
     }
 }

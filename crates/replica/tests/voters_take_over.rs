@@ -42,7 +42,9 @@ impl Process {
     }
 
     fn count(&self, is_wanted: impl Fn(&Event) -> bool) -> usize {
-        self.actions.iter().filter(|it| matches!(it, Action::Event(it) if is_wanted(it))).count()
+        let is_match =
+            |action: &&Action| matches!(action, Action::Event(event) if is_wanted(event));
+        self.actions.iter().filter(is_match).count()
     }
 }
 
@@ -94,14 +96,14 @@ impl Group {
         }
     }
 
-    fn start(&mut self, at: usize, position: ReplicaPosition) {
+    fn start(&mut self, index: usize, position: ReplicaPosition) {
         let takeover_millis = Some(TAKEOVER_MILLIS);
         let options = QuorumOptions { takeover_millis, watch_millis: 100, ..Default::default() };
         let voters = &self.voters[0].voter.acceptor().accepted().voters;
-        let seed = (u128::from(self.now.0) + INSTANCES[at].0) << 80;
+        let seed = (u128::from(self.now.0) + INSTANCES[index].0) << 80;
         let mut client = QuorumClient::new(
             CLUSTER,
-            INSTANCES[at],
+            INSTANCES[index],
             voters,
             options,
             Rules::all(),
@@ -109,8 +111,8 @@ impl Group {
             self.now,
         );
         client.set_position(position);
-        self.processes[at] = Some(Process { client, actions: Vec::new() });
-        self.step(at, Input::Read);
+        self.processes[index] = Some(Process { client, actions: Vec::new() });
+        self.step(index, Input::Read);
         self.run(20);
     }
 
@@ -135,9 +137,11 @@ impl Group {
         self.processes[0] = None;
         self.voters[0].is_dead = true;
         self.in_flight.retain(|(_, message)| !matches!(message, Message::Request(0, _)));
-        self.voters.iter_mut().for_each(|voter| voter.voter.primary_disconnected());
-        for at in [1, 2] {
-            self.step(at, Input::PrimarySilence(Some(u32::MAX)));
+        for voter in &mut self.voters {
+            voter.voter.primary_disconnected();
+        }
+        for index in [1, 2] {
+            self.step(index, Input::PrimarySilence(Some(u32::MAX)));
         }
     }
 
@@ -149,8 +153,8 @@ impl Group {
         }
     }
 
-    fn process(&self, at: usize) -> &Process {
-        self.processes[at].as_ref().unwrap()
+    fn process(&self, index: usize) -> &Process {
+        self.processes[index].as_ref().unwrap()
     }
 
     /// Returns the process that holds an epoch.
@@ -159,15 +163,15 @@ impl Group {
         self.processes.iter().position(|process| process.as_ref().is_some_and(holds))
     }
 
-    fn step(&mut self, at: usize, input: Input) {
-        let Some(process) = &mut self.processes[at] else { return };
+    fn step(&mut self, index: usize, input: Input) {
+        let Some(process) = &mut self.processes[index] else { return };
         let mut actions = Vec::new();
         process.client.step(self.now, input, &mut actions);
 
         for action in actions {
             if let Action::Send(request) = action {
-                let due = self.now.plus((self.delay_millis)(at, request.voter.0) * 1_000);
-                self.in_flight.push((due, Message::Request(at, request)));
+                let due = self.now.plus((self.delay_millis)(index, request.voter.0) * 1_000);
+                self.in_flight.push((due, Message::Request(index, request)));
             } else {
                 process.actions.push(action);
             }
@@ -181,10 +185,12 @@ impl Group {
                 match message {
                     _ if self.now < due => self.in_flight.push((due, message)),
                     Message::Request(from, request) => self.vote(from, request),
-                    Message::Input(at, input) => self.step(at, input),
+                    Message::Input(index, input) => self.step(index, input),
                 }
             }
-            (0..3).for_each(|at| self.step(at, Input::Tick));
+            for index in 0..3 {
+                self.step(index, Input::Tick);
+            }
         }
     }
 
@@ -255,14 +261,15 @@ fn a_restart_of_the_primary_takes_one_epoch() {
 fn two_candidates_that_tie_need_far_less_than_a_timeout() {
     let mut group = Group::new(5);
     // Each candidate is closer to two of the four voters that are left.
-    group.delay_millis = |at, voter| if (at == 1) == (voter <= 2) { 1 } else { 3 };
+    group.delay_millis = |index, voter| if (index == 1) == (voter <= 2) { 1 } else { 3 };
     group.start(1, position(1, 1_000));
     group.start(2, position(1, 1_000));
     group.kill_primary();
     group.run(30);
 
-    for at in [1, 2] {
-        let failures = group.process(at).count(|it| matches!(it, Event::TakeoverFailed { .. }));
+    for index in [1, 2] {
+        let failures =
+            group.process(index).count(|event| matches!(event, Event::TakeoverFailed { .. }));
         assert_eq!(failures, 1, "they tie");
     }
 
@@ -331,7 +338,7 @@ fn a_primary_on_a_slow_link_learns_that_it_was_deposed() {
     group.start(1, position(2, 2_000));
 
     // A round trip takes longer than the interval of its watch.
-    group.delay_millis = |at, _| if at == 0 { 80 } else { 1 };
+    group.delay_millis = |index, _| if index == 0 { 80 } else { 1 };
     group.step(1, Input::Activate { op: 1, force: false });
     group.run(2_000);
     assert_eq!(group.process(0).notified().unwrap().primary, B);
@@ -365,7 +372,7 @@ fn a_voter_that_was_rolled_back_gets_the_value_and_the_commit_lsn_again() {
     group.start_primary(5_000);
     group.voters[2] = Group::new(3).voters.remove(2);
     group.run(3_000);
-    let [_, sound, restored] = [0, 1, 2].map(|at| group.voters[at].voter.acceptor());
+    let [_, sound, restored] = [0, 1, 2].map(|index| group.voters[index].voter.acceptor());
     assert_eq!((restored.accepted(), restored.commit()), (sound.accepted(), sound.commit()));
 }
 
@@ -386,7 +393,7 @@ fn a_rolled_back_mirror_says_why_it_does_not_take_over_and_leaves_the_way_to_oth
     // A short log, a long one of an older epoch, and a short one that follows a later primary.
     for rolled_back in [position(2, 4_999), position(1, 9_000), position(3, 4_999)] {
         let mut group = rolled_back_mirror(rolled_back);
-        assert!(group.voters.iter().all(|it| it.voter.acceptor().promised().number == 2));
+        assert!(group.voters.iter().all(|host| host.voter.acceptor().promised().number == 2));
         let reasons = group.process(1).count(
             |event| matches!(event, Event::RolledBack { text } if text.contains("lacks commits")),
         );

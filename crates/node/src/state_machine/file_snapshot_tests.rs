@@ -14,6 +14,12 @@ use super::{OnDiskStateMachine, OnDiskStore, Pairs};
 /// The total, and the node's pairs.
 type Contents = (u64, BTreeMap<Bytes, Bytes>);
 
+pub(crate) struct Changes {
+    total: u64,
+    pairs: BTreeMap<Bytes, Bytes>,
+    surplus: u64,
+}
+
 /// A sum in a file. Pairs can compare it, but cannot restore it.
 pub(crate) struct Sum {
     dir: PathBuf,
@@ -52,38 +58,37 @@ impl OnDiskStateMachine for Sum {
     type Command = u64;
     type Reply = u64;
     type Options = SumOptions;
-    type Transaction<'a> = (Contents, u64);
+    type Transaction<'a> = Changes;
 
     fn open(dir: &Path, &options: &SumOptions) -> Result<Self, StoreError> {
         let file = std::fs::read(dir.join("nested/sum"));
-        let contents = file.map(|it| postcard::from_bytes(&it).unwrap()).unwrap_or_default();
+        let contents = file.map(|bytes| postcard::from_bytes(&bytes).unwrap()).unwrap_or_default();
         save(dir, &contents)?;
         let sum = Self { dir: dir.to_owned(), contents: Mutex::new(contents), options };
         if options.fails_to_open { Err(StoreError::other("a crash")) } else { Ok(sum) }
     }
 
-    fn begin(&self) -> Result<(Contents, u64), StoreError> {
-        Ok((self.contents.lock().clone(), self.options.surplus))
+    fn begin(&self) -> Result<Changes, StoreError> {
+        let (total, pairs) = self.contents.lock().clone();
+        Ok(Changes { total, pairs, surplus: self.options.surplus })
     }
 
-    fn apply(((total, _), surplus): &mut (Contents, u64), add: u64) -> Result<u64, StoreError> {
-        *total += add + *surplus;
-        Ok(*total)
+    fn apply(changes: &mut Changes, add: u64) -> Result<u64, StoreError> {
+        changes.total += add + changes.surplus;
+        Ok(changes.total)
     }
 
-    fn put(
-        ((_, pairs), _): &mut (Contents, u64),
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Result<(), StoreError> {
+    fn put(changes: &mut Changes, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
         assert_eq!(key[0], 0);
-        pairs.remove(key);
-        pairs.extend(value.map(|value| (key.to_vec().into(), value.to_vec().into())));
+        match value {
+            Some(value) => changes.pairs.insert(key.to_vec().into(), value.to_vec().into()),
+            None => changes.pairs.remove(key),
+        };
         Ok(())
     }
 
-    fn commit(&self, (contents, _): (Contents, u64)) -> Result<(), StoreError> {
-        *self.contents.lock() = contents;
+    fn commit(&self, changes: Changes) -> Result<(), StoreError> {
+        *self.contents.lock() = (changes.total, changes.pairs);
         Ok(())
     }
 

@@ -451,7 +451,9 @@ impl Target {
         // out of space as well.
         let needed_bytes =
             info.approximate_bytes.saturating_add(info.log_end.0.saturating_sub(info.log_start.0));
-        if let Some(free) = staging.available_bytes().filter(|free| *free < needed_bytes) {
+        if let Some(free) = staging.available_bytes()
+            && free < needed_bytes
+        {
             let reason = format!(
                 "the new replica needs about {needed_bytes} bytes, but its disk has room for \
                  {free}; free some space"

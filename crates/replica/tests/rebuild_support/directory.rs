@@ -17,7 +17,7 @@ pub fn open_store(path: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
 }
 
 /// Runs a rebuild in one process, until `ends` returns true or the replica is ready.
-pub fn live(
+pub fn run_until(
     dir: &Path,
     wire: &mut Wire,
     primary: &mut Primary,

@@ -135,7 +135,9 @@ impl Primary {
         self.log.set_commit(self.log.durable());
         for block in &sealed {
             apply(&*self.store, block);
-            self.files.iter().for_each(|files| apply(files, block));
+            if let Some(files) = &self.files {
+                apply(files, block);
+            }
         }
         self.blocks.append(&mut sealed);
     }
@@ -143,7 +145,9 @@ impl Primary {
     /// Also stores the state on disk in this directory, for backups as files.
     pub fn with_files(mut self, dir: &Path) -> Self {
         let files = FileStore::open(dir).unwrap();
-        self.blocks.iter().for_each(|block| apply(&files, block));
+        for block in &self.blocks {
+            apply(&files, block);
+        }
         self.files = Some(files);
         self
     }
@@ -248,15 +252,15 @@ pub struct Directory {
 
 impl Default for Directory {
     fn default() -> Self {
-        let mortal = || KillableDisk {
+        let killable = || KillableDisk {
             disk: MemoryDisk::new(),
             fuse: Fuse::of(i64::MAX),
             refused: Vec::new(),
         };
 
         Self {
-            home: mortal(),
-            made: mortal(),
+            home: killable(),
+            made: killable(),
             aside: MemoryDisk::new(),
             store: None,
             made_store: None,
@@ -274,7 +278,7 @@ fn files(disk: &mut MemoryDisk) -> Vec<FileId> {
     found
 }
 
-fn replica(from: &mut MemoryDisk, to: &mut MemoryDisk, file: FileId) {
+fn move_file(from: &mut MemoryDisk, to: &mut MemoryDisk, file: FileId) {
     let len = from.blocking().len(file).unwrap().unwrap();
     let bytes = from.blocking().read(file, 0, u32::try_from(len).unwrap()).unwrap();
     let mut to = to.blocking();
@@ -388,7 +392,7 @@ impl Staging for Directory {
     }
 
     fn create_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
-        let killed = |fault: DiskError| StoreError::Other { cause: fault.to_string() };
+        let killed = |error: DiskError| StoreError::Other { cause: error.to_string() };
         self.home.fuse.consume().map_err(killed)?;
         let store = Arc::new(PairStore::default());
         self.made_store = Some(Arc::clone(&store));
@@ -421,13 +425,13 @@ impl Staging for Directory {
             && !old.iter().any(|file| !new.contains(file) && matches!(file, FileId::Control(_)));
         if nothing_placed && !new.is_empty() && !old.is_empty() && self.control_is_old() {
             for file in old {
-                replica(&mut home, &mut self.aside, file);
+                move_file(&mut home, &mut self.aside, file);
             }
             return Ok(true);
         }
 
         let Some(file) = new.first().copied() else { return Ok(false) };
-        replica(&mut made, &mut home, file);
+        move_file(&mut made, &mut home, file);
         Ok(true)
     }
 
@@ -466,8 +470,8 @@ impl Wire {
     }
 
     pub fn carry(&mut self, primary: &mut Primary, request: TransferRequest) -> Bytes {
-        let ask = TransferRequest::decode(&request.encode().unwrap()).unwrap();
-        let name = match &ask {
+        let decoded = TransferRequest::decode(&request.encode().unwrap()).unwrap();
+        let name = match &decoded {
             TransferRequest::OpenBackup(params) if params.form == StateForm::Pairs => "open",
             TransferRequest::OpenBackup(_) => "open files",
             TransferRequest::ListRanges { .. } => "list",
@@ -476,7 +480,7 @@ impl Wire {
         };
         *self.asked.entry(name).or_default() += 1;
 
-        let answer = body(&self.source.answer(self.now, CONNECTION, primary, &ask));
+        let answer = body(&self.source.answer(self.now, CONNECTION, primary, &decoded));
         self.moved_bytes += answer.len() as u64;
         answer
     }
@@ -553,7 +557,7 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
     assert_eq!((found.durable_floor, control.commit.lsn), (found.end, found.end));
     let end = found.end;
     let mut log = Log::new(found, LogOptions::default(), OpId(0));
-    let mut none = Vec::new();
+    let mut sealed = Vec::new();
     let mut out = Vec::new();
     for block in primary.blocks.iter().filter(|block| block.end() > at) {
         if block.lsn() >= end {
@@ -561,13 +565,13 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
         }
 
         apply(&*store, block);
-        log.poll(Micros(0), &mut none, &mut out);
+        log.poll(Micros(0), &mut sealed, &mut out);
         while !out.is_empty() {
             for (op, io) in std::mem::take(&mut out) {
                 let result = disk.blocking().run(io);
                 assert!(log.complete(Micros(0), op, &result, &mut out));
             }
-            log.poll(Micros(0), &mut none, &mut out);
+            log.poll(Micros(0), &mut sealed, &mut out);
         }
     }
     assert_eq!((log.durable(), log.hash()), (primary.log.durable(), primary.log.hash()));

@@ -177,7 +177,7 @@ impl Model for CatalogModel {
             ),
             Property::always("each epoch has one coordinator", |_: &Self, world: &World| {
                 let acting =
-                    |at: usize| world.nodes[at].acting().map(|one| one.config.epoch.number);
+                    |at: usize| world.nodes[at].acting().map(|acting| acting.config.epoch.number);
                 !world.epoch_used_twice && (acting(0).is_none() || acting(0) != acting(1))
             }),
             Property::always("(epoch, version) identifies one value", |_: &Self, world: &World| {

@@ -72,9 +72,9 @@ impl<T> PartialEq for Sent<T> {
 
 impl<T> Eq for Sent<T> {}
 
-fn insert<T>(set: &mut Vec<Sent<T>>, one: Sent<T>) {
-    if let Err(at) = set.binary_search_by_key(&one.hash, |sent| sent.hash) {
-        set.insert(at, one);
+fn insert<T>(set: &mut Vec<Sent<T>>, message: Sent<T>) {
+    if let Err(index) = set.binary_search_by_key(&message.hash, |sent| sent.hash) {
+        set.insert(index, message);
     }
 }
 
@@ -141,6 +141,10 @@ pub(crate) struct World {
 
 fn place(voter: VoterId) -> usize {
     usize::try_from(voter.0).expect("a small id")
+}
+
+fn node_of(instance: InstanceId) -> usize {
+    NODES.iter().position(|node| *node == instance).expect("a node of the model")
 }
 
 fn list() -> VoterList {
@@ -212,14 +216,14 @@ impl World {
         world.restart(0, rules);
 
         while world.nodes[0].acting().is_none() {
-            for at in 0..world.requests.len() {
-                world.deliver_request(at, rules);
+            for index in 0..world.requests.len() {
+                world.deliver_request(index, rules);
             }
             world.deliver_all_replies();
         }
 
-        for at in 0..world.requests.len() {
-            world.deliver_request(at, rules);
+        for index in 0..world.requests.len() {
+            world.deliver_request(index, rules);
         }
 
         world.deliver_all_replies();
@@ -243,8 +247,11 @@ impl World {
     pub(crate) fn one_voter_holds_a_shrink(rules: Rules) -> Self {
         let mut world = Self::new(Rules::all());
         world.propose(0, false);
-        let first =
-            world.requests.iter().position(|ask| ask.body.voter == VoterId(0)).expect("a request");
+        let first = world
+            .requests
+            .iter()
+            .position(|request| request.body.voter == VoterId(0))
+            .expect("a request");
         world.deliver_request(first, Rules::all());
         world.crash(0);
         world.requests.clear();
@@ -273,8 +280,8 @@ impl World {
         world.proposals = 0;
         world.deliver_all_requests(rules);
 
-        for ask in late {
-            insert(&mut world.requests, ask);
+        for request in late {
+            insert(&mut world.requests, request);
         }
         world
     }
@@ -285,10 +292,12 @@ impl World {
     pub(crate) fn a_voter_was_replaced(rules: Rules) -> Self {
         let mut world = Self::new(rules);
         let deliver_to_new_voters = |world: &mut Self| {
-            while let Some(at) = world.requests.iter().position(|ask| ask.body.voter.0 >= 2) {
-                let ask = world.requests.remove(at);
-                let voter = &mut world.voters[place(ask.body.voter)];
-                let (next, reply) = voter.step(&ask.body, rules);
+            while let Some(index) =
+                world.requests.iter().position(|request| request.body.voter.0 >= 2)
+            {
+                let request = world.requests.remove(index);
+                let voter = &mut world.voters[place(request.body.voter)];
+                let (next, reply) = voter.step(&request.body, rules);
                 if let Some(next) = next {
                     *voter = Arc::new(next);
                 }
@@ -308,13 +317,13 @@ impl World {
     #[cfg(feature = "seeded-bugs")]
     fn deliver_all_requests(&mut self, rules: Rules) {
         while !self.requests.is_empty() {
-            let ask = self.requests.remove(0);
-            let voter = &mut self.voters[place(ask.body.voter)];
-            let (next, reply) = voter.step(&ask.body, rules);
+            let request = self.requests.remove(0);
+            let voter = &mut self.voters[place(request.body.voter)];
+            let (next, reply) = voter.step(&request.body, rules);
             if let Some(next) = next {
                 *voter = Arc::new(next);
             }
-            self.step_client(usize::from(ask.body.from != NODES[0]), Input::Reply(reply));
+            self.step_client(node_of(request.body.from), Input::Reply(reply));
         }
     }
 
@@ -324,41 +333,41 @@ impl World {
     }
 
     /// A voter handles a request. Its new state is durable, and its reply in flight.
-    pub(crate) fn deliver_request(&mut self, at: usize, rules: Rules) {
-        let ask = Arc::clone(&self.requests[at].body);
-        let voter = &mut self.voters[place(ask.voter)];
-        let (next, reply) = voter.step(&ask, rules);
+    pub(crate) fn deliver_request(&mut self, index: usize, rules: Rules) {
+        let request = Arc::clone(&self.requests[index].body);
+        let voter = &mut self.voters[place(request.voter)];
+        let (next, reply) = voter.step(&request, rules);
         if let Some(next) = next {
             *voter = Arc::new(next);
         }
 
-        let node = usize::from(ask.from != NODES[0]);
+        let node = node_of(request.from);
         if self.awaits(node, reply.op) {
             insert(&mut self.replies, Sent::new((node, reply)));
         }
     }
 
     /// Returns whether the request would change the voter, or its reply still matters.
-    pub(crate) fn has_effect(&self, at: usize, rules: Rules) -> bool {
-        let ask = &self.requests[at].body;
-        let (next, reply) = self.voters[place(ask.voter)].step(ask, rules);
-        next.is_some() || self.awaits(usize::from(ask.from != NODES[0]), reply.op)
+    pub(crate) fn has_effect(&self, index: usize, rules: Rules) -> bool {
+        let request = &self.requests[index].body;
+        let (next, reply) = self.voters[place(request.voter)].step(request, rules);
+        next.is_some() || self.awaits(node_of(request.from), reply.op)
     }
 
     /// A voter handles a request, and its reply arrives at once.
-    pub(crate) fn exchange(&mut self, at: usize, rules: Rules) {
+    pub(crate) fn exchange(&mut self, index: usize, rules: Rules) {
         let before = self.replies.clone();
-        self.deliver_request(at, rules);
+        self.deliver_request(index, rules);
         let fresh = self.replies.iter().position(|reply| !before.contains(reply));
-        if let Some(at) = fresh {
-            let (node, reply) = (*self.replies.remove(at).body).clone();
+        if let Some(index) = fresh {
+            let (node, reply) = (*self.replies.remove(index).body).clone();
             self.step_client(node, Input::Reply(reply));
             self.prune();
         }
     }
 
-    pub(crate) fn deliver_reply(&mut self, at: usize) {
-        let (node, reply) = (*self.replies[at].body).clone();
+    pub(crate) fn deliver_reply(&mut self, index: usize) {
+        let (node, reply) = (*self.replies[index].body).clone();
         self.step_client(node, Input::Reply(reply));
         self.prune();
     }
@@ -370,30 +379,30 @@ impl World {
     /// Removes messages without effect; `duplicate_late_and_foreign_replies_are_ignored` tests
     /// that.
     fn prune(&mut self) {
-        let mut says = std::mem::take(&mut self.replies);
-        says.retain(|reply| self.awaits(reply.body.0, reply.body.1.op));
-        self.replies = says;
+        let mut replies = std::mem::take(&mut self.replies);
+        replies.retain(|reply| self.awaits(reply.body.0, reply.body.1.op));
+        self.replies = replies;
 
-        let mut asks = std::mem::take(&mut self.requests);
-        asks.retain(|ask| {
-            ask.body.request != PaxosRequest::Read
-                || self.awaits(usize::from(ask.body.from != NODES[0]), ask.body.op)
+        let mut requests = std::mem::take(&mut self.requests);
+        requests.retain(|request| {
+            request.body.request != PaxosRequest::Read
+                || self.awaits(node_of(request.body.from), request.body.op)
         });
-        self.requests = asks;
+        self.requests = requests;
     }
 
     /// Steps a quorum client. Returns whether anything happened.
-    fn step_client(&mut self, node: usize, event: Input) -> bool {
+    fn step_client(&mut self, node: usize, input: Input) -> bool {
         let Some(before) = self.nodes[node].client.clone() else { return false };
         let mut quorum_client = QuorumClient::clone(&before);
         let mut out = Vec::new();
-        quorum_client.step(NOW, event, &mut out);
+        quorum_client.step(NOW, input, &mut out);
 
         let changed = quorum_client != *before || !out.is_empty();
         self.nodes[node].client = Some(Arc::new(quorum_client));
-        for out in out {
-            match out {
-                Action::Send(ask) => insert(&mut self.requests, Sent::new(ask)),
+        for action in out {
+            match action {
+                Action::Send(request) => insert(&mut self.requests, Sent::new(request)),
                 Action::Recorded { config, .. } => self.on_recorded(node, config),
                 _ => {}
             }
@@ -402,9 +411,9 @@ impl World {
     }
 
     /// The replica learns of a recorded configuration.
-    fn on_recorded(&mut self, at: usize, config: ShardConfig) {
-        let me = NODES[at];
-        let node = &mut self.nodes[at];
+    fn on_recorded(&mut self, index: usize, config: ShardConfig) {
+        let me = NODES[index];
+        let node = &mut self.nodes[index];
         if config.epoch.number < node.epoch
             || (config.version <= node.version && node.phase != Phase::Waiting)
         {
@@ -413,95 +422,95 @@ impl World {
 
         node.epoch = config.epoch.number;
         node.version = config.version;
-        let mine = config.primary == me;
+        let is_primary = config.primary == me;
         let acts = Acting { config: Arc::new(config.clone()), acked: 0, waits: false };
 
         match &mut node.phase {
-            Phase::Waiting if mine => self.elect(at, &config),
-            Phase::Electing(nonce) if mine && config.epoch.nonce != *nonce => {
-                self.elect(at, &config);
+            Phase::Waiting if is_primary => self.elect(index, &config),
+            Phase::Electing(nonce) if is_primary && config.epoch.nonce != *nonce => {
+                self.elect(index, &config);
             }
-            Phase::Acting(acting) if mine && acting.config.epoch == config.epoch => {
+            Phase::Acting(acting) if is_primary && acting.config.epoch == config.epoch => {
                 acting.config = Arc::new(config);
                 acting.waits = false;
             }
-            _ if mine => {
+            _ if is_primary => {
                 let nonce = config.epoch.nonce;
                 let known = *self.epoch_nonces.entry(config.epoch.number).or_insert(nonce);
                 self.epoch_used_twice |= known != nonce;
-                self.nodes[at].phase = Phase::Acting(acts);
+                self.nodes[index].phase = Phase::Acting(acts);
             }
             _ => node.phase = Phase::Following,
         }
     }
 
-    fn elect(&mut self, at: usize, config: &ShardConfig) {
+    fn elect(&mut self, index: usize, config: &ShardConfig) {
         let nonce = self.draw();
         let epoch = Epoch { number: config.epoch.number + 1, nonce };
         let new = ShardConfig { version: config.version.next(), epoch, ..config.clone() };
-        self.nodes[at].phase = Phase::Electing(nonce);
-        let by = Initiator::Instance(NODES[at]);
-        self.step_client(at, Input::Swap { seen: config.version, new, by });
+        self.nodes[index].phase = Phase::Electing(nonce);
+        let by = Initiator::Instance(NODES[index]);
+        self.step_client(index, Input::Swap { seen: config.version, new, by });
     }
 
-    pub(crate) fn crash(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
+    pub(crate) fn crash(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
         node.client = None;
         node.phase = Phase::Waiting;
         self.crashes += 1;
         self.prune();
     }
 
-    pub(crate) fn restart(&mut self, at: usize, rules: Rules) {
+    pub(crate) fn restart(&mut self, index: usize, rules: Rules) {
         let seed = self.draw() << 72;
         let takeover_millis = self.takes_over.then_some(0);
         let options =
             QuorumOptions { back_off_millis: 0, takeover_millis, ..QuorumOptions::default() };
         let quorum_client =
-            QuorumClient::new(CLUSTER, NODES[at], &list(), options, rules, seed, NOW);
-        self.nodes[at].client = Some(Arc::new(quorum_client));
-        self.nodes[at].phase = Phase::Waiting;
-        if self.epoch_nonces.is_empty() || at == 0 || self.crashes > 0 {
-            self.read(at);
+            QuorumClient::new(CLUSTER, NODES[index], &list(), options, rules, seed, NOW);
+        self.nodes[index].client = Some(Arc::new(quorum_client));
+        self.nodes[index].phase = Phase::Waiting;
+        if self.epoch_nonces.is_empty() || index == 0 || self.crashes > 0 {
+            self.read(index);
         }
     }
 
-    pub(crate) fn read(&mut self, at: usize) -> bool {
-        self.step_client(at, Input::Read)
+    pub(crate) fn read(&mut self, index: usize) -> bool {
+        self.step_client(index, Input::Read)
     }
 
     /// A preempted candidate tries again.
-    pub(crate) fn tick(&mut self, at: usize) -> bool {
-        let changed = self.step_client(at, Input::Tick);
+    pub(crate) fn tick(&mut self, index: usize) -> bool {
+        let changed = self.step_client(index, Input::Tick);
         self.prune();
         changed
     }
 
-    pub(crate) fn activate(&mut self, at: usize) {
+    pub(crate) fn activate(&mut self, index: usize) {
         self.activations += 1;
-        self.step_client(at, Input::Activate { op: 0, force: false });
+        self.step_client(index, Input::Activate { op: 0, force: false });
         self.prune();
     }
 
     /// The replica misses its primary for a moment, and asks the voters whether they hear it.
-    pub(crate) fn suspect(&mut self, at: usize) {
+    pub(crate) fn suspect(&mut self, index: usize) {
         self.takeovers += 1;
-        self.step_client(at, Input::PrimarySilence(Some(0)));
-        self.step_client(at, Input::PrimarySilence(None));
+        self.step_client(index, Input::PrimarySilence(Some(0)));
+        self.step_client(index, Input::PrimarySilence(None));
         self.prune();
     }
 
-    pub(crate) fn write(&mut self, at: usize) {
-        self.nodes[at].log |= 1 << self.written;
+    pub(crate) fn write(&mut self, index: usize) {
+        self.nodes[index].log |= 1 << self.written;
         self.written += 1;
     }
 
     /// The other replica takes over the acting one's log. Returns whether it did.
-    pub(crate) fn replicate(&mut self, at: usize) -> bool {
-        let log = self.nodes[at].log;
-        let Some(acting) = self.nodes[at].acting() else { return false };
+    pub(crate) fn replicate(&mut self, index: usize) -> bool {
+        let log = self.nodes[index].log;
+        let Some(acting) = self.nodes[index].acting() else { return false };
         let epoch = acting.config.epoch.number;
-        let other = &mut self.nodes[1 - at];
+        let other = &mut self.nodes[1 - index];
         if other.client.is_none() || other.epoch > epoch {
             return false;
         }
@@ -511,34 +520,34 @@ impl World {
         if matches!(other.phase, Phase::Acting(_) | Phase::Electing(_)) {
             other.phase = Phase::Following;
         }
-        if let Phase::Acting(acting) = &mut self.nodes[at].phase {
+        if let Phase::Acting(acting) = &mut self.nodes[index].phase {
             acting.acked = log;
         }
         true
     }
 
     /// S1: writes on every in-sync replica are acknowledged.
-    pub(crate) fn commit(&mut self, at: usize) {
-        let node = &self.nodes[at];
+    pub(crate) fn commit(&mut self, index: usize) {
+        let node = &self.nodes[index];
         let Some(acting) = node.acting() else { return };
-        let waits = acting.waits || acting.config.is_in_sync(NODES[1 - at]);
+        let waits = acting.waits || acting.config.is_in_sync(NODES[1 - index]);
         let held = if waits { node.log & acting.acked } else { node.log };
         let epoch = acting.config.epoch.number;
 
         for write in 0..self.written {
-            let at = &mut self.acknowledged[usize::from(write)];
-            if held & (1 << write) != 0 && (*at == 0 || *at > epoch) {
-                *at = epoch;
+            let first_epoch = &mut self.acknowledged[usize::from(write)];
+            if held & (1 << write) != 0 && (*first_epoch == 0 || *first_epoch > epoch) {
+                *first_epoch = epoch;
             }
         }
     }
 
     /// S2, S4: proposes whether the other replica is in sync. Returns whether that makes sense.
-    pub(crate) fn propose(&mut self, at: usize, in_sync: bool) -> bool {
-        let log = self.nodes[at].log;
-        let Phase::Acting(acting) = &mut self.nodes[at].phase else { return false };
+    pub(crate) fn propose(&mut self, index: usize, in_sync: bool) -> bool {
+        let log = self.nodes[index].log;
+        let Phase::Acting(acting) = &mut self.nodes[index].phase else { return false };
         let config = Arc::clone(&acting.config);
-        let other = NODES[1 - at];
+        let other = NODES[1 - index];
 
         if in_sync && !config.is_in_sync(other) {
             if acting.acked != log {
@@ -553,23 +562,23 @@ impl World {
         }
 
         self.proposals += 1;
-        let by = Initiator::Instance(NODES[at]);
-        self.step_client(at, Input::Swap { seen: config.version, new, by });
+        let by = Initiator::Instance(NODES[index]);
+        self.step_client(index, Input::Swap { seen: config.version, new, by });
         self.prune();
         true
     }
 
-    pub(crate) fn change_voters(&mut self, at: usize, change: Change) -> bool {
+    pub(crate) fn change_voters(&mut self, index: usize, change: Change) -> bool {
         self.voter_changes += 1;
         let remove = (change != Change::Add).then_some(VoterId(0));
         let add = (change != Change::Remove).then_some((VoterId(3), Vec::new()));
         let change = VoterChange { remove, add };
-        let changed = self.step_client(at, Input::ChangeVoters(change));
+        let changed = self.step_client(index, Input::ChangeVoters(change));
         self.prune();
         changed
     }
 
-    pub(crate) fn is_up(&self, at: usize) -> bool {
-        self.nodes[at].client.is_some()
+    pub(crate) fn is_up(&self, index: usize) -> bool {
+        self.nodes[index].client.is_some()
     }
 }

@@ -582,7 +582,7 @@ impl QuorumClient {
         out.push(Action::Event(Event::Preempted { by }));
         match self.goal {
             Goal::Activate { op, nonce, attempts_left: 0 | 1, .. } => {
-                // Candidates that preempt each other see both nonces, so they agree on who gives way.
+                // After a tie both candidates know both nonces, so they agree on who gives way.
                 if op == TAKEOVER_OP && nonce < by.nonce {
                     self.give_way();
                 }
@@ -717,11 +717,9 @@ impl QuorumClient {
     /// that no majority is there to record. The latter is Raft's CheckQuorum: without it, the nodes
     /// that still hear this primary would keep a majority from replacing it.
     fn consider_step_down(&mut self, out: &mut Vec<Action>) {
-        let (Some(succession), Some(takeover), Some(position)) =
-            (&mut self.succession, self.options.takeover_millis, self.proposer.position())
-        else {
-            return;
-        };
+        let Some(succession) = &mut self.succession else { return };
+        let Some(takeover) = self.options.takeover_millis else { return };
+        let Some(position) = self.proposer.position() else { return };
 
         let takeover = u64::from(takeover) * 1_000;
         let held_epoch = self.proposer.recorded().map(|config| config.epoch);
