@@ -14,7 +14,6 @@ mod linearizable;
 mod lost_segments;
 mod marked_truncations;
 mod pair;
-mod parallel_apply;
 mod read_levels;
 mod rebuild;
 mod rebuild_by_files;

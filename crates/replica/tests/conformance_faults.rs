@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, StoreFactory, TestStore};
 use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::{
-    KeyRange, Pair, PairStore, Partition, Snapshot, StateStore, StoreError,
-};
+use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
@@ -18,7 +16,6 @@ use outrigger_wal::format::{Record, RecordFlag};
 const FAULTS: &[(Fault, &str)] = &[
     (Fault::SwapsNeighbours, "later_records_win_over_earlier_ones"),
     (Fault::ShowsHalfABatch, "readers_see_whole_batches_and_never_go_back"),
-    (Fault::MixesThreads, "several_threads_leave_and_show_what_one_does"),
     (Fault::AppliesAgain, "what_is_applied_is_not_applied_again"),
     (Fault::TakesAnyRun, "a_run_that_breaks_the_contract_is_refused_whole"),
     (Fault::IgnoresAdvance, "advancing_moves_the_applied_lsn_and_nothing_else"),
@@ -39,7 +36,6 @@ enum Fault {
     None,
     SwapsNeighbours,
     ShowsHalfABatch,
-    MixesThreads,
     AppliesAgain,
     TakesAnyRun,
     IgnoresAdvance,
@@ -101,10 +97,6 @@ impl BrokenStore {
 }
 
 impl StateStore for BrokenStore {
-    fn partition(&self, record: &Record) -> Partition {
-        self.inner.partition(record)
-    }
-
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         let mut run = self.garble(run);
         let applied = self.inner.apply(&run);
@@ -119,15 +111,6 @@ impl StateStore for BrokenStore {
             Err(error) if error.is_invalid_run() && self.fault == Fault::TakesAnyRun => Ok(()),
             applied => applied,
         }
-    }
-
-    fn apply_parallel(&self, run: &[Record], workers: usize) -> Result<(), StoreError> {
-        let mut run = run.to_vec();
-        if workers > 1 && self.fault == Fault::MixesThreads {
-            let bodies: Vec<_> = run.iter().rev().map(|record| record.body.clone()).collect();
-            run.iter_mut().zip(bodies).for_each(|(record, body)| record.body = body);
-        }
-        self.apply(&run)
     }
 
     fn applied(&self) -> Lsn {

@@ -17,9 +17,7 @@ use outrigger_replica::core::{Event, Role};
 use outrigger_replica::runtime::{
     CommitOutcome, ConfigStore, Replica, ReplicaError, ReplicaOptions,
 };
-use outrigger_replica::store::{
-    KeyRange, Pair, PairStore, Partition, Snapshot, StateStore, StoreError,
-};
+use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError};
 use outrigger_wal::format::Record;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -59,10 +57,6 @@ impl GatedStore {
 }
 
 impl StateStore for GatedStore {
-    fn partition(&self, record: &Record) -> Partition {
-        self.inner.partition(record)
-    }
-
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         if self.only_for.get().is_some_and(|thread| *thread != current().id()) {
             return self.inner.apply(run);

@@ -143,10 +143,7 @@ const CASES: [Case; 13] = [
         measure: checkpoints::measure,
     },
     Case { names: &["replay into nothing, 100 B"], measure: replay::into_null_store },
-    Case {
-        names: &["replay into the store, 200 B, 1 worker", "replay into the store, 2 workers"],
-        measure: replay::into_lsm_store,
-    },
+    Case { names: &["replay into the store, 200 B"], measure: replay::into_lsm_store },
     Case {
         names: &["base backup, rows of 200 B", "base backup, transport alone"],
         measure: backup::measure,

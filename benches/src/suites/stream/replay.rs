@@ -93,8 +93,8 @@ impl ReplayLog {
     }
 
     /// Applies the whole log. Returns records per second.
-    fn replay(&self, store: &dyn StateStore, workers: usize) -> Result<f64, Error> {
-        let mut replay = Replay::new(workers);
+    fn replay(&self, store: &dyn StateStore) -> Result<f64, Error> {
+        let mut replay = Replay::new();
         let began = Instant::now();
         for blocks in &self.batches {
             let applied = replay.apply(store, blocks);
@@ -110,35 +110,29 @@ pub(super) fn into_null_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     let log = ReplayLog::new((0..PLAIN_RECORDS).map(|_| Ok(record.clone())))?;
     let turns = (0..pair.rounds).map(|_| {
         pair.interrupts.check()?;
-        log.replay(&NullStore::default(), 1)
+        log.replay(&NullStore::default())
     });
     let ours = median(turns.collect::<Result<_, Error>>()?);
     Ok(vec![Row { ours, ..Row::default() }.with_aim("records/s", Aim::AtLeast(10e6))])
 }
 
-/// Measures rows with one worker compared with the bare tree, and with two workers compared with
-/// one.
+/// Measures the default store against its bare tree.
 pub(super) fn into_lsm_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     let value = value();
     let log = ReplayLog::new((0..ROWS).map(|n| row(n, &value)))?;
     let dir = pair.home().join("replay");
-    let ours = |workers| {
+    let ours = || {
         pair.interrupts.check()?;
         with_dir(&dir, || {
             let store = LsmStore::open(&dir, LsmOptions::default());
             let store = store.map_err(|error| error_at(&dir, error))?;
-            log.replay(&store, workers)
+            log.replay(&store)
         })
     };
     let bare = || with_dir(&dir, || fill_bare_tree(&dir, &value));
-    let mut one = compare(pair.rounds, || ours(1), bare)?;
-    one.raw_method = Some("the bare tree, flushed in the background".to_owned());
-    let mut two = compare(pair.rounds, || ours(2), || ours(1))?;
-    two.raw_method = Some("one worker".to_owned());
-    Ok(vec![
-        one.with_aim("rows/s", Aim::RatioAtLeast(0.7)),
-        two.with_aim("rows/s", Aim::RatioAtLeast(1.4)),
-    ])
+    let mut row = compare(pair.rounds, ours, bare)?;
+    row.raw_method = Some("the bare tree, flushed in the background".to_owned());
+    Ok(vec![row.with_aim("rows/s", Aim::RatioAtLeast(0.7))])
 }
 
 /// Runs `work` with a directory that exists only meanwhile.

@@ -128,7 +128,7 @@ impl Replica {
     }
 
     fn push(&mut self, (epoch, block): (Epoch, Block)) {
-        assert!(Replay::new(1).apply(&self.store, std::slice::from_ref(&block)).is_ok());
+        assert!(Replay::new().apply(&self.store, std::slice::from_ref(&block)).is_ok());
         self.blocks.push((epoch, block));
     }
 

@@ -30,9 +30,7 @@ use compactor::Compactor;
 use flusher::Flusher;
 use meta::{META_KEY, Meta};
 use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::{
-    KeyRange, Pair, Snapshot, StateStore, StoreError, parallel_apply, run,
-};
+use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError, run};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::plain::free_bytes;
 use outrigger_wal::format::Record;
@@ -100,8 +98,7 @@ struct Writer {
 }
 
 /// Number of changes that are inserted together, sorted by key. The position of the next key is
-/// then mostly in the processor's cache already. The number is also large enough for the cost of
-/// starting several threads.
+/// then mostly in the processor's cache already.
 const INSERT_BATCH_CHANGES: usize = 4096;
 
 /// Changes that are inserted together may take up to this fraction of the memtable: one eighth. The
@@ -199,11 +196,7 @@ impl Shared {
     }
 
     /// Applies whole batches until the memtable is full or the run ends.
-    fn apply_until_full(
-        &self,
-        run: &[Record],
-        workers: usize,
-    ) -> Result<ApplyProgress, StoreError> {
+    fn apply_until_full(&self, run: &[Record]) -> Result<ApplyProgress, StoreError> {
         let writer = &mut *self.writer.lock();
         self.check_not_failed()?;
         let mut applied = self.tree.visible();
@@ -224,7 +217,7 @@ impl Shared {
                 decided = batch.last().map(|last| last.end);
                 taken = batch.iter().fold(taken, |sum, record| sum + record.body.len() as u64);
             }
-            let bytes = match writer.insert_changes(&self.tree, workers) {
+            let bytes = match writer.insert_changes(&self.tree) {
                 Ok(bytes) => bytes,
                 Err(error) => break Err(self.set_failed(error)),
             };
@@ -245,42 +238,18 @@ impl Shared {
     }
 }
 
-/// Inserts the change of a row into the tree, and returns the size of the memtable in bytes. `key`
-/// is a reusable buffer for the key.
-fn insert(tree: &Tree, key: &mut Vec<u8>, change: &Change) -> Result<u64, StoreError> {
-    key.clear();
-    key.push(ROW_PREFIX);
-    key.extend_from_slice(&change.key);
-    tree.insert(key, change.value.as_deref(), seqno(change.lsn))
-}
-
 impl Writer {
     /// Moves the decided changes into the tree, and returns the size of the memtable in bytes.
-    fn insert_changes(&mut self, tree: &Tree, workers: usize) -> Result<u64, StoreError> {
+    fn insert_changes(&mut self, tree: &Tree) -> Result<u64, StoreError> {
         self.changes.sort_unstable_by(|one, other| one.key.cmp(&other.key));
-        if workers > 1 && self.changes.len() >= parallel_apply::MIN_PARALLEL_RECORDS {
-            return self.insert_parallel(tree, workers);
-        }
         let mut bytes = 0;
         for change in self.changes.drain(..) {
-            bytes = insert(tree, &mut self.key, &change)?;
+            self.key.clear();
+            self.key.push(ROW_PREFIX);
+            self.key.extend_from_slice(&change.key);
+            bytes = tree.insert(&self.key, change.value.as_deref(), seqno(change.lsn))?;
         }
         Ok(bytes)
-    }
-
-    /// Does the same with several threads, each for a range of keys. The order of insertion does
-    /// not matter, because the position of an entry depends only on its key and number.
-    fn insert_parallel(&mut self, tree: &Tree, workers: usize) -> Result<u64, StoreError> {
-        let parts: Vec<_> = self.changes.chunks(self.changes.len().div_ceil(workers)).collect();
-        let bytes = AtomicU64::new(0);
-        parallel_apply::run_parallel(&parts, |part| {
-            let mut key = Vec::new();
-            let grown = part.iter().try_fold(0, |_, change| insert(tree, &mut key, change))?;
-            bytes.fetch_max(grown, Ordering::Relaxed);
-            Ok::<_, StoreError>(())
-        })?;
-        self.changes.clear();
-        Ok(bytes.into_inner())
     }
 
     /// Adds to the memtable what makes it a checkpoint, and seals it.
@@ -340,14 +309,9 @@ impl Writer {
 
 impl StateStore for LsmStore {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
-        self.apply_parallel(run, 1)
-    }
-
-    // One thread decides in LSN order which writes take effect. Any thread may then insert them.
-    fn apply_parallel(&self, run: &[Record], workers: usize) -> Result<(), StoreError> {
         self.flusher.check_space()?;
         loop {
-            match self.shared.apply_until_full(run, workers)? {
+            match self.shared.apply_until_full(run)? {
                 ApplyProgress::Complete => return Ok(()),
                 ApplyProgress::MemtableFull => self.flusher.seal(&self.shared)?,
             };
@@ -506,9 +470,9 @@ mod tests {
     fn applying_stops_when_the_memtable_is_full() {
         let dir = tempfile::tempdir().unwrap();
         let (store, run) = (store(dir.path(), 64 << 10), rows(100));
-        for workers in [1, 2] {
+        for _ in 0..2 {
             let before = store.count().unwrap();
-            let applied = store.shared.apply_until_full(&run, workers).unwrap();
+            let applied = store.shared.apply_until_full(&run).unwrap();
             assert!(matches!(applied, ApplyProgress::MemtableFull));
             let taken = store.count().unwrap() - before;
             assert!((7..=9).contains(&taken), "{taken} rows of 8 KiB in one of 64 KiB");

@@ -13,7 +13,6 @@ use crate::store::{KeyRange, StoreError};
 pub(super) const CHECKS: &[(&str, Run)] = &[
     ("later_records_win_over_earlier_ones", order),
     ("readers_see_whole_batches_and_never_go_back", atomicity),
-    ("several_threads_leave_and_show_what_one_does", parallel_apply),
     ("what_is_applied_is_not_applied_again", idempotence),
     ("a_run_that_breaks_the_contract_is_refused_whole", invalid_runs),
     ("advancing_moves_the_applied_lsn_and_nothing_else", advance),
@@ -41,24 +40,10 @@ fn order(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
 
 fn atomicity(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 200);
-    apply_beside_a_reader(factory, &log, 3, |store, run| store.state.apply(run))
-}
-
-fn parallel_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
-    let log = TestLog::of_lone_records(factory, 1500);
-    apply_beside_a_reader(factory, &log, 740, |store, run| store.state.apply_parallel(run, 3))
-}
-
-fn apply_beside_a_reader(
-    factory: &mut dyn StoreFactory,
-    log: &TestLog,
-    batches_per_run: usize,
-    apply: fn(&TestStore, &[Record]) -> Result<(), StoreError>,
-) -> Result<(), Failure> {
     let (expected, store, done) = (log.hashes(factory)?, factory.create()?, AtomicBool::new(false));
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| read_until(&store, &expected, &done));
-        let applied = log.runs(batches_per_run).try_for_each(|run| apply(&store, run));
+        let applied = log.runs(3).try_for_each(|run| store.state.apply(run));
         done.store(true, Ordering::Release);
         let read = reader.join().map_err(|_| Failure("the reader panicked".to_owned()))?;
         applied?;

@@ -57,18 +57,6 @@ impl TestLog {
         log
     }
 
-    /// Creates long sequences of single records that write a few keys, with a batch now and then.
-    pub(super) fn of_lone_records(factory: &dyn StoreFactory, records: u64) -> Self {
-        let mut log = Self::new();
-        for n in 1..=records {
-            log.push_record(factory.body(n % 7, n));
-            if n % 700 == 0 {
-                log.push_batch([3, 8, 1].map(|key| factory.body(key, n)));
-            }
-        }
-        log
-    }
-
     /// Splits the log into runs of `batches` batches each.
     pub(super) fn runs(&self, batches: usize) -> impl Iterator<Item = &[Record]> {
         let mut whole = 0;

@@ -1,8 +1,8 @@
 //! Thread that applies committed blocks to the store.
 //!
-//! The store receives records in LSN order and batches as a whole. It may use up to `workers`
-//! threads per run. If its disk is full, the thread waits for free space. Any other error or a
-//! panic of the store ends the replica. `checkpoint_thread` writes the checkpoints.
+//! The store receives records in LSN order and batches as a whole. If its disk is full, the thread
+//! waits for free space. Any other error or a panic of the store fails the replica.
+//! `checkpoint_thread` writes the checkpoints.
 //!
 //! While the thread sleeps, it leaves its [`Worker`] in the queue. A writer with a [`Claim`] may
 //! borrow it to apply a few blocks itself, which saves two thread switches. There is only one
@@ -105,7 +105,6 @@ impl Applier {
     /// store.
     pub(super) fn start(
         store: Arc<dyn StateStore>,
-        workers: usize,
         checkpoint_bytes: u64,
         home: Arc<OnceLock<Weak<Shared>>>,
         lock: Arc<DirLock>,
@@ -119,7 +118,7 @@ impl Applier {
                 let worker = Worker {
                     store: Arc::clone(&store),
                     shared: Arc::clone(&home),
-                    replay: Replay::new(workers),
+                    replay: Replay::new(),
                     checkpointer,
                     checkpoint_bytes,
                     last_checkpoint: store.checkpointed(),

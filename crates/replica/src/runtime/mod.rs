@@ -85,9 +85,6 @@ pub struct ReplicaOptions {
     pub net: TransportConfig,
     /// Minimum number of disk threads. Default 3.
     pub disk_threads: usize,
-    /// Threads that apply records, if the store supports more than one. Default: one per four
-    /// cores, at most 8.
-    pub apply_workers: usize,
     /// Constraints for the write method of the log. The fastest method that meets them is measured
     /// when the log is first opened. That takes about 20 ms, and the result is stored in the log's
     /// directory. It also determines how many writes are in flight.
@@ -126,7 +123,6 @@ impl ReplicaOptions {
             core,
             net: TransportConfig { send_window_bytes, ..TransportConfig::default() },
             disk_threads: 3,
-            apply_workers: apply_workers(),
             disk: MethodConstraints::default(),
             checkpoint_bytes: 64 << 20,
             tick_millis: 100,
@@ -136,12 +132,6 @@ impl ReplicaOptions {
             metrics: ReplicaMetrics::default(),
         }
     }
-}
-
-/// The other cores are for commits and for other instances.
-fn apply_workers() -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (cores / 4).clamp(1, 8)
 }
 
 /// Status of a replica.

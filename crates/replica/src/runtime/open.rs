@@ -207,7 +207,6 @@ pub(super) fn open(
     let (lock, shared_cell) = (Arc::new(lock), Arc::new(OnceLock::new()));
     let applier = Applier::start(
         store,
-        options.apply_workers,
         options.checkpoint_bytes,
         Arc::clone(&shared_cell),
         Arc::clone(&lock),

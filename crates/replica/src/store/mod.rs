@@ -8,7 +8,6 @@ mod export;
 pub mod files;
 #[cfg(feature = "testing")]
 mod pairs;
-pub mod parallel_apply;
 mod replay;
 pub mod run;
 
@@ -23,16 +22,6 @@ use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
 use files::StoreFiles;
-
-/// How a record must be ordered relative to others.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Partition {
-    /// Records with the same number are applied in LSN order. Records with different numbers may be
-    /// applied in any order.
-    Key(u64),
-    /// All earlier records are applied before this one, and all later records after it.
-    Barrier,
-}
 
 /// A state that is a deterministic function of the log.
 ///
@@ -55,15 +44,6 @@ pub enum Partition {
 ///   ([`StoreError::is_invalid_run`]), a full disk ([`StoreError::DiskFull`]) and a checkpoint that
 ///   cannot be read back ([`StoreError::UnreadableSnapshot`]) are exceptions.
 pub trait StateStore: Send + Sync {
-    /// Returns how this record must be ordered if it stands alone. A batch of several records is
-    /// always a barrier.
-    ///
-    /// The default makes every record a barrier, so that [`apply`](Self::apply) gets all of them in
-    /// order. A store that returns keys must also implement [`apply_subset`](Self::apply_subset).
-    fn partition(&self, _record: &Record) -> Partition {
-        Partition::Barrier
-    }
-
     /// Applies records in LSN order. The caller leaves out void records and never splits a batch.
     /// Readers see the whole run when this returns.
     ///
@@ -71,26 +51,6 @@ pub trait StateStore: Send + Sync {
     /// Fails if the run breaks the contract (then nothing is applied), if a record cannot be
     /// decoded, or if the store's disk fails.
     fn apply(&self, run: &[Record]) -> Result<(), StoreError>;
-
-    /// Applies records like [`apply`](Self::apply), with up to `workers` threads if the run is long
-    /// enough. All records of one [`partition`](Self::partition) are applied by the same thread, in
-    /// LSN order.
-    ///
-    /// # Errors
-    /// As `apply`.
-    fn apply_parallel(&self, run: &[Record], workers: usize) -> Result<(), StoreError> {
-        parallel_apply::apply(self, run, workers)
-    }
-
-    /// Applies the records of some partitions in LSN order, while other threads apply those of
-    /// other partitions. Readers, snapshots and checkpoints must not see these records before
-    /// [`advance`](Self::advance) is called with a position after them.
-    ///
-    /// # Errors
-    /// As `apply`. The default always fails, and the caller then gives every run to `apply`.
-    fn apply_subset(&self, _part: &[&Record]) -> Result<(), StoreError> {
-        Err(StoreError::Unsupported { what: "apply a subset of a run" })
-    }
 
     /// Returns the end of the last applied record, or a later position that was passed to
     /// [`advance`](Self::advance).

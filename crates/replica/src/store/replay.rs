@@ -18,21 +18,19 @@ const RUN_RECORDS: usize = 4096;
 /// use outrigger_replica::store::{PairStore, Replay, StateStore};
 ///
 /// let store = PairStore::default();
-/// Replay::new(1).apply(&store, &[])?;
+/// Replay::new().apply(&store, &[])?;
 /// assert_eq!(store.applied().0, 0);
 /// # Ok::<(), outrigger_replica::store::StoreError>(())
 /// ```
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Replay {
-    workers: usize,
     records: Vec<Record>,
 }
 
 impl Replay {
-    /// Creates a replay that uses up to `workers` threads, if the store supports that.
     #[must_use]
-    pub const fn new(workers: usize) -> Self {
-        Self { workers, records: Vec::new() }
+    pub const fn new() -> Self {
+        Self { records: Vec::new() }
     }
 
     /// Applies the records of consecutive blocks. When this returns, readers see all of them, and
@@ -67,7 +65,7 @@ impl Replay {
         let (Some(first), Some(last)) = (self.records.first(), self.records.last()) else {
             return Ok(());
         };
-        panic::catch(|| store.apply_parallel(&self.records, self.workers)).map_err(|text| {
+        panic::catch(|| store.apply(&self.records)).map_err(|text| {
             let (from, to) = (first.lsn, last.end);
             StoreError::other(format_args!(
                 "the store panicked at a record from LSN {from} to {to}: {text}; every replica \

@@ -58,7 +58,7 @@ impl Replica {
     }
 
     fn push(&self, epoch: Epoch, block: Block) {
-        assert!(Replay::new(1).apply(&self.store, std::slice::from_ref(&block)).is_ok());
+        assert!(Replay::new().apply(&self.store, std::slice::from_ref(&block)).is_ok());
         self.log.lock().blocks.push((epoch, block));
     }
 
