@@ -26,7 +26,6 @@ mod listener;
 mod outbox;
 mod path_failover;
 mod resolver;
-mod staggered_dial;
 mod tcp;
 pub mod tls;
 
@@ -71,9 +70,7 @@ pub struct TransportConfig {
     /// Time for connecting, in milliseconds. Default 3,000.
     pub connect_millis: u64,
     /// For a [`Dialer`] with several addresses: when a silent connection fails over to another
-    /// address that answers. If set, the next address is also dialled when one has not answered for
-    /// 200 ms. Default `None`: addresses are dialled one after the other, and a silent connection
-    /// ends after `idle_millis`.
+    /// address that answers. Default `None`: a silent connection is closed after `idle_millis`.
     pub path_failover: Option<PathOptions>,
     /// Options of TCP sockets.
     pub tcp: TcpOptions,
