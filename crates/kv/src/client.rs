@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcError, Service};
+use outrigger_net::transport::Backoff;
 use outrigger_net::transport::tls::Tls;
 use outrigger_replica::runtime::{ReadToken, SyncLevel};
 use outrigger_wal::format::record_frame_bytes;
@@ -46,27 +47,13 @@ use crate::store::{ClientId, Write};
 /// Maximum distance between the oldest undecided write and the newest. The store remembers this
 /// many writes per client.
 pub const MAX_OPEN_WRITES: u64 = 64;
-/// Delay before the client looks for the primary again: the first one, and the longest.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(2);
-const MAX_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Delays before the client looks for the primary again. They grow slowly, because the last one
+/// adds to the time that a failover takes.
+const RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(2), Duration::from_millis(20)).with_growth_percent(25);
 
 /// After this long without an answer, the client checks whether another replica serves.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
-
-/// Delays between retries. Each is a quarter longer than the one before.
-#[derive(Debug)]
-struct Backoff(Duration);
-
-impl Backoff {
-    const fn new() -> Self {
-        Self(MIN_RETRY_DELAY)
-    }
-
-    async fn wait(&mut self) {
-        sleep(self.0).await;
-        self.0 = MAX_RETRY_DELAY.min(self.0 + self.0 / 4);
-    }
-}
 
 /// Servers and time limit of a [`Client`].
 #[derive(Clone, Debug)]
@@ -304,11 +291,11 @@ impl Client {
     pub async fn read(&self, request: &Request) -> Result<Answer, ClientError> {
         let deadline = Instant::now() + self.shared.request_timeout;
         let body = request.encode().map_err(|error| ClientError::Refused(error.to_string()))?;
-        let mut backoff = Backoff::new();
+        let mut backoff = RETRY_BACKOFF;
         loop {
             match self.shared.request(body.clone(), deadline).await {
                 Ok(Answer::Failed { text }) => return Err(ClientError::Refused(text)),
-                Ok(Answer::NotPrimary { .. } | Answer::Busy) => backoff.wait().await,
+                Ok(Answer::NotPrimary { .. } | Answer::Busy) => sleep(backoff.next_delay()).await,
                 Ok(Answer::Moved { .. }) => return Err(ClientError::Refused(moved_message())),
                 Ok(answer) => return Ok(answer),
                 Err(RequestError::Failed(text)) => return Err(ClientError::Unavailable(text)),
@@ -388,7 +375,7 @@ impl PendingWrite {
                 self.shared.wait_response(&connection, response, self.deadline).await
             }
         };
-        let mut backoff = Backoff::new();
+        let mut backoff = RETRY_BACKOFF;
         loop {
             // A write that the primary may never have received is settled like one in doubt.
             match answer {
@@ -408,7 +395,7 @@ impl PendingWrite {
                 // Not appended: send the same number again under the newer map.
                 Ok(Answer::Moved { map_version }) => {
                     if map_version <= self.map_version {
-                        backoff.wait().await;
+                        sleep(backoff.next_delay()).await;
                     }
                     self.shared.connector.observe_map_version(map_version);
                     answer = self.resend().await;
@@ -416,7 +403,7 @@ impl PendingWrite {
                 }
                 // Not appended: send the same number again to the next primary.
                 Ok(Answer::NotPrimary { .. } | Answer::Busy) => {
-                    backoff.wait().await;
+                    sleep(backoff.next_delay()).await;
                     answer = self.resend().await;
                     continue;
                 }
@@ -453,7 +440,7 @@ impl PendingWrite {
         let outcome = encode(Request::WriteStatus { client, sequence, map_version, key: key() })?;
         let settle = encode(Request::Settle { client, sequence, map_version, key: key() })?;
         let mut body = &outcome;
-        let mut backoff = Backoff::new();
+        let mut backoff = RETRY_BACKOFF;
         loop {
             match self.shared.request(body.clone(), self.deadline).await {
                 Ok(Answer::Committed(position)) => return Ok(Some(position)),
@@ -464,7 +451,7 @@ impl PendingWrite {
                     return Err(ClientError::InDoubt(text.to_owned()));
                 }
                 Ok(Answer::Failed { text }) => return Err(ClientError::InDoubt(text)),
-                Ok(_) => backoff.wait().await,
+                Ok(_) => sleep(backoff.next_delay()).await,
                 Err(RequestError::Disconnected) => body = &outcome,
                 Err(RequestError::Failed(text)) => return Err(ClientError::InDoubt(text)),
             }
@@ -608,7 +595,7 @@ impl Shared {
     /// Returns the connection to the primary; connects if there is none.
     async fn connection(&self, deadline: Instant) -> Result<Arc<RpcConnection>, RequestError> {
         let mut last_error = "no connection to the primary yet".to_owned();
-        let mut backoff = Backoff::new();
+        let mut backoff = RETRY_BACKOFF;
         loop {
             if let Some(connection) = self.current_connection() {
                 return Ok(connection);
@@ -625,10 +612,11 @@ impl Shared {
                 Ok(Err(RpcError(cause))) => last_error = cause,
                 Err(_) => return Err(self.timed_out(&last_error)),
             }
-            if Instant::now() + backoff.0 >= deadline {
+            let delay = backoff.next_delay();
+            if Instant::now() + delay >= deadline {
                 return Err(self.timed_out(&last_error));
             }
-            backoff.wait().await;
+            sleep(delay).await;
         }
     }
 

@@ -11,7 +11,9 @@
 //! method.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use outrigger_net::transport::Backoff;
 use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use crate::agent::ExitCause;
@@ -21,6 +23,8 @@ use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
 /// [`MAX_PAUSE_MICROS`].
 const RETRY_MICROS: u64 = 500_000;
 const MAX_PAUSE_MICROS: u64 = 60_000_000;
+const RESTART_BACKOFF: Backoff =
+    Backoff::new(Duration::from_micros(RETRY_MICROS), Duration::from_micros(MAX_PAUSE_MICROS));
 /// After this many failed full rebuilds a replica stays excluded until an administrator readmits
 /// it.
 pub(super) const MAX_FULL_REBUILDS: u32 = 3;
@@ -90,14 +94,14 @@ impl RecoverySchedule {
         let by_error = cause == ExitCause::Failed;
         if attempts.failures == 0 || attempts.run < run {
             // A new failure: the next attempt follows after a pause that grows.
-            let pause = RETRY_MICROS.saturating_mul(1 << attempts.failures.min(7));
+            let pause = RESTART_BACKOFF.delay_micros(attempts.failures);
             let full = wanted == DesiredState::Rebuild(Rebuild::Full) && by_error;
             let first = attempts.failures == 0;
             *attempts = Attempts {
                 run,
                 failures: attempts.failures.saturating_add(1),
                 full_failures: attempts.full_failures.saturating_add(u32::from(full)),
-                retry_at: if first { now } else { now.plus(pause.min(MAX_PAUSE_MICROS)) },
+                retry_at: if first { now } else { now.plus(pause) },
             };
         }
         if now < attempts.retry_at {

@@ -7,8 +7,9 @@
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use outrigger_net::transport::Backoff;
 use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 use parking_lot::{Condvar, Mutex};
@@ -23,7 +24,7 @@ const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A failed flush leaves files behind until the store is reopened. So there is no attempt without
 /// enough space. Attempts become rare where the free space is not known, as under a quota.
 const MIN_FREE_BYTES: u64 = 4 << 20;
-const MAX_POLLS: u32 = 64;
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(64);
 
 #[derive(Default)]
 struct State {
@@ -49,9 +50,9 @@ struct Signal {
 }
 
 impl Signal {
-    /// Reports the full disk to everybody who waits, and sleeps for some polls. Returns `false` if
+    /// Reports the full disk to everybody who waits, and sleeps for `delay`. Returns `false` if
     /// the store is being dropped.
-    fn wait_for_space(&self, error: StoreError, mut polls: u32) -> bool {
+    fn wait_for_space(&self, error: StoreError, delay: Duration) -> bool {
         let mut state = self.state.lock();
         if state.disk_full.is_none() {
             tracing::error!(%error, "the store's disk is full; committed records are not applied \
@@ -59,9 +60,10 @@ impl Signal {
         }
         state.disk_full = Some(error);
         self.changed.notify_all();
-        while !state.stop && polls > 0 {
-            if self.changed.wait_for(&mut state, FULL_DISK_POLL_INTERVAL).timed_out() {
-                polls = polls.saturating_sub(1);
+        let until = Instant::now() + delay;
+        while !state.stop {
+            if self.changed.wait_until(&mut state, until).timed_out() {
+                break;
             }
         }
         !state.stop
@@ -157,18 +159,19 @@ fn run(shared: &Shared, compactor: &Compactor, signal: &Signal) {
             return;
         };
         drop(state);
-        let (needed, mut polls) =
-            (bytes.saturating_add(bytes / 4).saturating_add(MIN_FREE_BYTES), 1);
+        let needed = bytes.saturating_add(bytes / 4).saturating_add(MIN_FREE_BYTES);
+        let mut backoff = Backoff::new(FULL_DISK_POLL_INTERVAL, MAX_RETRY_DELAY);
         let flushed = loop {
             let error = match shared.check_free_space(needed).and_then(|()| shared.flush(at)) {
                 Err(error @ StoreError::DiskFull { .. }) => error,
                 flushed => break flushed,
             };
-            let wait = if shared.check_free_space(needed).is_err() { 1 } else { polls };
-            if !signal.wait_for_space(error, wait) {
+            if shared.check_free_space(needed).is_err() {
+                backoff.reset();
+            }
+            if !signal.wait_for_space(error, backoff.next_delay()) {
                 return;
             }
-            polls = wait.saturating_mul(2).min(MAX_POLLS);
         };
         match flushed {
             Ok(()) => {

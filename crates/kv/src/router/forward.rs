@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::{RpcConnection, RpcError, Service};
+use outrigger_net::transport::Backoff;
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -29,7 +30,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(20);
 pub(super) struct RouteWait {
     routes: RouteReceiver,
     deadline: Instant,
-    retry_delay: Duration,
+    backoff: Backoff,
     /// Reason for waiting, as text for the client.
     pub(super) reason: String,
 }
@@ -37,7 +38,8 @@ pub(super) struct RouteWait {
 impl RouteWait {
     pub(super) fn new(router: &Router, deadline: Instant) -> Self {
         let reason = "no shard owns the row yet".to_owned();
-        Self { routes: router.routes.clone(), deadline, retry_delay: MIN_RETRY_DELAY, reason }
+        let backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY).with_growth_percent(25);
+        Self { routes: router.routes.clone(), deadline, backoff, reason }
     }
 
     pub(super) fn current_routes(&mut self) -> Routes {
@@ -47,10 +49,9 @@ impl RouteWait {
     /// Waits for routes newer than those last returned, but no longer than the retry
     /// delay. Returns `false` when the deadline has passed.
     pub(super) async fn wait(&mut self) -> bool {
-        let until = self.deadline.min(Instant::now() + self.retry_delay);
-        self.retry_delay = MAX_RETRY_DELAY.min(self.retry_delay + self.retry_delay / 4);
+        let until = self.deadline.min(Instant::now() + self.backoff.next_delay());
         match timeout_at(until, self.routes.changed()).await {
-            Ok(true) => self.retry_delay = MIN_RETRY_DELAY,
+            Ok(true) => self.backoff.reset(),
             Ok(false) => sleep(MAX_RETRY_DELAY).await,
             Err(_) => {}
         }

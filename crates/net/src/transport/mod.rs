@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-pub use backoff::backoff_micros;
+pub use backoff::{Backoff, backoff_micros};
 pub use connection::{Connection, Reader, Writer};
 pub use connection_task::{Side, run};
 pub use dial::{Dialer, dial};

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use outrigger_net::transport::Backoff;
 use outrigger_node::Error;
 use outrigger_node::ownership::{self, Removal};
 use outrigger_wal::ClusterId;
@@ -31,6 +32,7 @@ use crate::daemon::exit_report::{self, ExitReport};
 /// Pause before an instance that has exited is started again: the first one, and the longest.
 const MIN_START_PAUSE: Duration = Duration::from_secs(1);
 const MAX_START_PAUSE: Duration = Duration::from_secs(60);
+const START_BACKOFF: Backoff = Backoff::new(MIN_START_PAUSE, MAX_START_PAUSE);
 /// How often a stopping agent checks whether its instances have exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -56,7 +58,7 @@ pub(super) struct ChildProcesses {
 /// The starts of an instance that exits by itself.
 struct Starts {
     last: Instant,
-    pause: Duration,
+    backoff: Backoff,
     /// When the next one is due.
     due: Option<Instant>,
 }
@@ -65,10 +67,9 @@ impl Starts {
     /// Plans the next start, and doubles the pause after it.
     fn plan(&mut self, now: Instant) {
         if now.duration_since(self.last) > MAX_START_PAUSE {
-            self.pause = MIN_START_PAUSE;
+            self.backoff.reset();
         }
-        self.due = Some(now + self.pause);
-        self.pause = MAX_START_PAUSE.min(self.pause * 2);
+        self.due = Some(now + self.backoff.next_delay());
     }
 }
 
@@ -184,7 +185,7 @@ impl ChildProcesses {
     /// Plans the next start of an instance that has exited. The pause doubles while it exits soon.
     pub(super) fn start_later(&mut self, dbid: Dbid) {
         let now = Instant::now();
-        let first = Starts { last: now, pause: MIN_START_PAUSE, due: None };
+        let first = Starts { last: now, backoff: START_BACKOFF, due: None };
         self.starts.entry(dbid).or_insert(first).plan(now);
     }
 
@@ -596,7 +597,7 @@ mod tests {
 
     #[test]
     fn the_pause_before_a_start_doubles_until_the_instance_has_run_for_a_while() {
-        let mut starts = Starts { last: Instant::now(), pause: MIN_START_PAUSE, due: None };
+        let mut starts = Starts { last: Instant::now(), backoff: START_BACKOFF, due: None };
         let pauses = [0, 0, 5, 0, 0, 0, 0, 0, 61, 0].map(|ran_seconds| {
             let ended = starts.last + Duration::from_secs(ran_seconds);
             starts.plan(ended);

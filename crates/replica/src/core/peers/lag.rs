@@ -4,14 +4,16 @@
 //! compared with the other replicas and not with a deadline, because a disk or a network that is
 //! slow for all of them is no reason to remove one. None of this matters for safety.
 
+use std::time::Duration;
+
+use outrigger_net::transport::Backoff;
 use outrigger_wal::{Lsn, Micros};
 
 /// Each delay is forgiven up to this fraction of the limit, and so is this fraction of the time in
 /// which the mirror keeps up. Under load some mirror is always a little behind the others.
 const TOLERANCE_DIVISOR: u64 = 10;
-const FIRST_REJOIN_DELAY_MICROS: u64 = 250_000;
 /// With the default limit, a mirror that never recovers costs about one percent of the time.
-const MAX_REJOIN_DELAY_MICROS: u64 = 8_000_000;
+const REJOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 /// After this time without a removal, the next one counts as the first.
 const FORGET_MICROS: u64 = 30_000_000;
 
@@ -22,7 +24,7 @@ pub(super) struct Lag {
     since: Micros,
     /// Earlier delays that are not forgiven yet, in microseconds.
     debt: u64,
-    rejoin_delay: u64,
+    recent_removals: u32,
     rejoin_at: Micros,
 }
 
@@ -53,9 +55,12 @@ impl Lag {
 
     /// Keeps the mirror out for twice as long as the last time.
     pub(super) fn defer_rejoin(&mut self, now: Micros) {
-        let last = if now.since(self.rejoin_at) < FORGET_MICROS { self.rejoin_delay } else { 0 };
-        self.rejoin_delay = (2 * last).clamp(FIRST_REJOIN_DELAY_MICROS, MAX_REJOIN_DELAY_MICROS);
-        self.rejoin_at = now.plus(self.rejoin_delay);
+        if now.since(self.rejoin_at) >= FORGET_MICROS {
+            self.recent_removals = 0;
+        }
+
+        self.rejoin_at = now.plus(REJOIN_BACKOFF.delay_micros(self.recent_removals));
+        self.recent_removals = self.recent_removals.saturating_add(1);
     }
 
     pub(super) fn may_rejoin(&self, now: Micros) -> bool {
@@ -93,8 +98,9 @@ mod tests {
     fn the_delay_of_a_rejoin_doubles_up_to_a_limit_and_is_forgotten() {
         let mut lag = Lag::default();
         let delays = [0, 0, 0, 0, 0, 0, 0, FORGET_MICROS].map(|in_sync_for| {
-            lag.defer_rejoin(lag.rejoin_at.plus(in_sync_for));
-            lag.rejoin_delay / 1_000
+            let now = lag.rejoin_at.plus(in_sync_for);
+            lag.defer_rejoin(now);
+            lag.rejoin_at.since(now) / 1_000
         });
         assert_eq!(delays, [250, 500, 1_000, 2_000, 4_000, 8_000, 8_000, 250]);
     }
