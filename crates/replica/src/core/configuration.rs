@@ -142,7 +142,7 @@ impl ReplicaCore {
             .max(self.control.epoch.number)
             .max(self.log.epoch().number)
             .saturating_add(1);
-        let epoch = Epoch { number, nonce: self.random.next_u128() };
+        let epoch = Epoch { number, nonce: self.random.u128(..) };
         let new = ShardConfig { version: config.version.next(), epoch, ..config.clone() };
         if !self.rules.enforces(Rule::S5Epoch) {
             self.control.epoch = epoch;

@@ -19,7 +19,7 @@ impl ReplicaCore {
     /// Sends `Hello` on a new connection.
     pub(super) fn on_connected(&mut self, link: LinkId, out: &mut Vec<Action>) {
         self.on_spare_connected(link, out);
-        let session = SessionId(self.random.next_u64());
+        let session = SessionId(self.random.u64(..));
         let (window, config) = (self.options.window_bytes, self.config.as_deref());
         let peers = self.phase.peers_mut();
         let peer =
@@ -63,7 +63,7 @@ impl ReplicaCore {
             return;
         }
         self.reads.forget_link(link);
-        let roll = self.random.next_u64();
+        let roll = self.random.u64(..);
         let (config, end) = (self.config.as_deref(), self.log.end());
         let may_forget_join = !self.rules.enforces(Rule::S4Abandon);
         let peer = self

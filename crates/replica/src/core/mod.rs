@@ -22,7 +22,7 @@
 //! - `slots`: log retained for others; `levels`: the other sync levels; `read_index`: linearizable
 //!   reads
 //! - `durable_floor`: what this replica is known to hold durably
-//! - `links`, `op_ids`, `random`: ids and random numbers; `output`: actions and messages of a step
+//! - `links`, `op_ids`: ids; `output`: actions and messages of a step
 //!
 //! What involves several parts is a method of [`ReplicaCore`]:
 //!
@@ -67,7 +67,6 @@ mod phase;
 mod primary_stream;
 mod promotion;
 mod queries;
-mod random;
 mod read_index;
 mod replication;
 mod slots;
@@ -112,7 +111,6 @@ use op_ids::{OpIds, first_log_op};
 use output::Output;
 use phase::Phase;
 use primary_stream::PrimaryMarks;
-use random::Random;
 use slots::Slots;
 use switchover::Requesters;
 
@@ -125,7 +123,7 @@ const MAX_HELLO_EPOCHS: usize = 256;
 pub struct ReplicaCore {
     options: CoreOptions,
     rules: Rules,
-    random: Random,
+    random: fastrand::Rng,
     now: Micros,
     /// Before this time no replica leaves the in-sync set after a restart. All replicas may have
     /// been started together.
@@ -220,7 +218,7 @@ impl ReplicaCore {
         control.truncation = None;
         Self {
             rules,
-            random: Random::new(seed, 0),
+            random: fastrand::Rng::with_seed(seed),
             now,
             startup_grace_until: now.plus(options.startup_grace_millis.saturating_mul(1000)),
             wall_micros: 0,

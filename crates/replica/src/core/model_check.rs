@@ -11,13 +11,13 @@ use std::hash::{Hash, Hasher};
 
 use outrigger_net::message::SessionId;
 use outrigger_wal::Micros;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ReplicaCore;
 use super::event::LinkId;
 use super::peers::Peers;
 use super::phase::{Phase, TailCollection};
 use super::primary_stream::PrimaryStream;
-use super::random::Random;
 use super::switchover::Switchover;
 
 /// Timer that a model can let expire.
@@ -47,16 +47,20 @@ impl ReplicaCore {
         duplicate
     }
 
-    /// Sets the state of the random number generator. [`ReplicaCore::random_after`] tells the next
-    /// number.
-    pub const fn set_random_state(&mut self, seed: u64, draws: u64) {
-        self.random = Random::new(seed, draws);
+    /// Restarts the random numbers. Each pair of `seed` and `stream` gives a sequence of its own.
+    pub fn set_random_state(&mut self, seed: u64, stream: u64) {
+        self.random = Self::generator(seed, stream);
     }
 
     /// Returns the first number drawn after [`ReplicaCore::set_random_state`] with these arguments.
+    /// A session id would be its upper half.
     #[must_use]
-    pub fn random_after(seed: u64, draws: u64) -> u128 {
-        Random::new(seed, draws).next_u128()
+    pub fn random_after(seed: u64, stream: u64) -> u128 {
+        Self::generator(seed, stream).u128(..)
+    }
+
+    fn generator(seed: u64, stream: u64) -> fastrand::Rng {
+        fastrand::Rng::with_seed(xxh3_64_with_seed(&stream.to_le_bytes(), seed))
     }
 
     /// Forgets closed connections. No message may arrive on them any more.
