@@ -204,6 +204,7 @@ impl<'a> FieldReader<'a> {
         if count.checked_mul(item_bytes).is_none_or(|need| need > self.rest.len()) {
             return Err(CodecError::Short);
         }
+
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
             items.push(take(self)?);
@@ -259,7 +260,9 @@ impl<'a> FieldReader<'a> {
                 })
             })?,
             replicas: self.list(REPLICAS, MAX_REPLICAS, REPLICA_BYTES, |take| {
-                let (instance, in_sync, bits) = (take.instance()?, take.flag()?, take.u8()?);
+                let instance = take.instance()?;
+                let in_sync = take.flag()?;
+                let bits = take.u8()?;
                 let kind = match bits >> 1 {
                     0 => ReplicaKind::Full,
                     1 => ReplicaKind::Incomplete,
@@ -271,7 +274,9 @@ impl<'a> FieldReader<'a> {
                         });
                     }
                 };
-                let (durable, addresses) = (take.durable_mark()?, take.addresses()?);
+
+                let durable = take.durable_mark()?;
+                let addresses = take.addresses()?;
                 let excluded = bits & 1 == 1;
                 Ok(ReplicaInfo { instance, addresses, in_sync, excluded, kind, durable })
             })?,
@@ -436,6 +441,7 @@ impl FieldWriter {
         self.u64(config.version.0);
         self.epoch(config.epoch);
         self.u128(config.primary.0);
+
         let copies = match config.min_in_sync.copies {
             Copies::Majority => MAJORITY,
             Copies::MajorityUnlessPair => MAJORITY_UNLESS_PAIR,

@@ -40,6 +40,7 @@ impl LogLimit {
         if lines.admit(Instant::now()) {
             return true;
         }
+
         if !lines.is_report_due {
             let shared = Arc::clone(&self.0);
             let report_later = move || {
@@ -47,10 +48,12 @@ impl LogLimit {
                 let suppressed = lock(&shared).take_suppressed();
                 report(suppressed);
             };
+
             // Without a thread, the count waits for the next line that is suppressed.
             let thread = std::thread::Builder::new().name("log-limit".to_owned());
             lines.is_report_due = thread.spawn(report_later).is_ok();
         }
+
         false
     }
 }
@@ -70,7 +73,8 @@ struct Lines {
 impl Lines {
     fn admit(&mut self, now: Instant) -> bool {
         if self.period_start.is_none_or(|start| now.duration_since(start) >= PERIOD) {
-            (self.period_start, self.written) = (Some(now), 0);
+            self.period_start = Some(now);
+            self.written = 0;
         }
         let has_room = self.written < MAX_LINES;
         *if has_room { &mut self.written } else { &mut self.suppressed } += 1;
@@ -89,7 +93,8 @@ mod tests {
 
     #[test]
     fn repeated_lines_are_counted_and_not_written() {
-        let (start, mut lines) = (Instant::now(), Lines::default());
+        let start = Instant::now();
+        let mut lines = Lines::default();
         assert!((0..MAX_LINES).all(|_| lines.admit(start)));
         assert!((0..7).all(|_| !lines.admit(start)));
         assert!(lines.admit(start + PERIOD));

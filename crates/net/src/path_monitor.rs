@@ -115,6 +115,7 @@ impl PathMonitor {
         let (Some((_, last)), Some(deadline)) = (self.probed, self.probe_deadline(options)) else {
             return PathAction::Probe;
         };
+
         let retry = match self.alternatives {
             Alternatives::Untested(at) if now >= deadline.max(at) => {
                 return PathAction::TryAlternative;
@@ -122,6 +123,7 @@ impl PathMonitor {
             Alternatives::Untested(at) => Some(deadline.max(at)),
             Alternatives::None | Alternatives::Connecting => None,
         };
+
         let probe = last.plus(quiet);
         if now >= probe {
             return PathAction::Probe;
@@ -193,6 +195,7 @@ mod tests {
         path.on_alternative_started();
         assert!(!path.on_alternative_finished(at(350), false, &OPTIONS));
         assert_eq!(path.next_action(at(360), &OPTIONS), wait(400));
+
         path.on_probe_sent(at(600));
         assert_eq!(path.next_action(at(649), &OPTIONS), wait(650));
         assert_eq!(path.next_action(at(650), &OPTIONS), PathAction::TryAlternative);
@@ -205,6 +208,7 @@ mod tests {
         path.on_received(at(305));
         assert!(!path.on_alternative_finished(at(306), true, &OPTIONS));
         assert_eq!(path.next_action(at(306), &OPTIONS), wait(405));
+
         path.on_probe_sent(at(405));
         assert_eq!(
             path.next_action(at(605), &OPTIONS),

@@ -77,6 +77,7 @@ impl PeerIdentity {
             Some(_) => return Err(format!("{name} is not signed by a host")),
             None => None,
         };
+
         match (kind, issuing_host) {
             ("host", Some(host)) if host == value => Ok(Self::Host(value.to_owned())),
             ("host", Some(host)) => Err(format!("{name} is signed by another host: {host}")),
@@ -126,6 +127,7 @@ impl PeerIdentity {
         if self.group() == peer.group() || is_for_all(self) || is_for_all(peer) {
             return Ok(());
         }
+
         Err(format!(
             "it is {peer}, and this is {self}; their certificates are for different groups"
         ))
@@ -154,6 +156,7 @@ impl PeerIdentity {
             // The receiver of any other first message refuses it.
             _ => true,
         };
+
         match message {
             _ if fits => Ok(()),
             Message::Hello { role, from, .. } => {
@@ -219,12 +222,15 @@ mod tests {
     const ID: InstanceId = InstanceId(0xA1);
 
     fn hello(role: Role, from: InstanceId) -> Message {
-        let (to, log, history) = (InstanceId::default(), LogId::default(), History::default());
+        let to = InstanceId::default();
+        let log = LogId::default();
+        let history = History::default();
         Message::Hello { role, from, to, log, capabilities: Capabilities::CURRENT, history }
     }
 
     fn welcome(from: InstanceId) -> Message {
-        let (abilities, history) = (Capabilities::CURRENT, History::default());
+        let abilities = Capabilities::CURRENT;
+        let history = History::default();
         Message::Welcome { from, protocol: 1, capabilities: abilities, history }
     }
 
@@ -238,10 +244,12 @@ mod tests {
             ("outrigger:operator:ann", None, PeerIdentity::Operator("ann".into())),
             ("outrigger:client:app-1.eu", None, PeerIdentity::Client("app-1.eu".into())),
         ];
+
         for (name, issuer, identity) in good {
             assert_eq!(identity.uri(), name);
             assert_eq!(PeerIdentity::from_uri(name, issuer), Ok(identity));
         }
+
         let bad = [
             ("outrigger:host:h1", Some("outrigger:host:h2")),
             ("outrigger:host:h1", None),
@@ -265,7 +273,8 @@ mod tests {
 
     #[test]
     fn a_greeting_must_match_the_certificate() {
-        let (nobody, other) = (InstanceId::default(), InstanceId(0xB2));
+        let nobody = InstanceId::default();
+        let other = InstanceId(0xB2);
         let instance = PeerIdentity::Instance { id: ID, host: "h1".into() };
         let host = PeerIdentity::Host("h1".into());
         let people = [PeerIdentity::Operator("ann".into()), PeerIdentity::Client("app".into())];

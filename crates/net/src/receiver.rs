@@ -115,10 +115,12 @@ impl Receiver {
         {
             return None;
         }
+
         // Progress of the applied LSN alone waits for the next durable progress, or for `force`.
         if !force && self.last_ack.1 == durable {
             return None;
         }
+
         self.last_ack = (received, durable, applied);
         Some(Message::Ack { received, durable, hash, applied })
     }

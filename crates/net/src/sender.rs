@@ -220,6 +220,7 @@ impl Sender {
                 };
             }
         };
+
         self.stage = Stage::Starting;
         self.next = at;
         WelcomeOutcome::Start(at)
@@ -238,8 +239,10 @@ impl Sender {
         if self.stage != Stage::Starting || at != self.next {
             return Err(AckError::BeyondSent { durable: at, sent: self.next });
         }
+
         self.stage = Stage::Streaming;
         self.stream_start = at;
+
         // The replica has compared the running hash before it answered, so its log up to here
         // equals the primary's.
         self.received = at;
@@ -285,6 +288,7 @@ impl Sender {
             self.shipped_bytes = self.shipped_bytes.saturating_add(stored);
             self.next = block.end();
         }
+
         self.on_sent(now, commit);
         Message::Data { start, commit, retain_from, lens }
     }
@@ -309,13 +313,16 @@ impl Sender {
         if !matches!(self.stage, Stage::Streaming) {
             return None;
         }
+
         if commit > self.sent_commit && self.commit_due_since.is_none() {
             self.commit_due_since = Some(now);
         }
+
         let owed = self.commit_due_since.is_some_and(|since| now.since(since) >= delay_micros);
         if !owed && now.since(self.last_sent_at) < quiet_micros {
             return None;
         }
+
         self.on_sent(now, commit);
         Some(Message::Commit { commit, retain_from })
     }
@@ -348,10 +355,12 @@ impl Sender {
                     sent: self.next,
                 });
             }
+
             if durable < self.durable {
                 return Err(AckError::MovedBack { durable, before: self.durable });
             }
         }
+
         let mut matched = durable == self.durable;
         while let Some((end, ours, stored)) = self.unacked.front().copied() {
             if end > durable {
@@ -361,9 +370,11 @@ impl Sender {
             self.unacked_bytes = self.unacked_bytes.saturating_sub(stored);
             self.unacked.pop_front();
         }
+
         if checked && !matched {
             return Err(AckError::HashMismatch { durable });
         }
+
         self.durable = self.durable.max(durable);
         self.received = self.received.max(received);
         self.applied = self.applied.max(applied);

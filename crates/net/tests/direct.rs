@@ -38,18 +38,23 @@ fn numbered(thread: u64, n: u64) -> Message {
 async fn frames_of_concurrent_threads_arrive_whole_and_in_order() {
     const THREADS: u64 = 4;
     const FRAMES: u64 = 400;
+
     let (dialled, accepted) = sockets().await;
-    let (mut dialler, mut acceptor) =
-        (spawn(dialled, Side::Dialled), spawn(accepted, Side::Accepted));
+    let mut dialler = spawn(dialled, Side::Dialled);
+    let mut acceptor = spawn(accepted, Side::Accepted);
     let (outbox, _accepted) = shake_hands(&mut dialler, &mut acceptor).await;
     let (data, body) = samples::data(Lsn(0), &samples::blocks(Lsn(0), &[10, 60_000]));
+
     for thread in 0..THREADS {
-        let (outbox, data, body) = (outbox.clone(), head(&data), body.clone());
+        let outbox = outbox.clone();
+        let data = head(&data);
+        let body = body.clone();
         std::thread::spawn(move || {
             for n in 0..FRAMES {
                 while outbox.try_send(head(&numbered(thread, n)), Vec::new()).is_err() {
                     std::thread::yield_now();
                 }
+
                 if n % 5 == 0 {
                     while outbox.try_send(data.clone(), body.clone()).is_err() {
                         std::thread::yield_now();
@@ -58,7 +63,9 @@ async fn frames_of_concurrent_threads_arrive_whole_and_in_order() {
             }
         });
     }
-    let (mut next, mut large) = (BTreeMap::<u64, u64>::new(), 0);
+
+    let mut next = BTreeMap::<u64, u64>::new();
+    let mut large = 0;
     while large < THREADS * FRAMES / 5 || next.values().sum::<u64>() < THREADS * FRAMES {
         let (frame, _) = acceptor.frame().await;
         if let Message::Commit { commit, retain_from } = frame.message {
@@ -80,9 +87,11 @@ async fn a_partly_written_frame_is_finished_first() {
     let mut events = spawn(accepted, Side::Accepted);
     let mut raw = dialled.into_std().unwrap();
     raw.set_nonblocking(false).unwrap();
+
     let outbox = events.connected().await;
     outbox.open(outrigger_net::frame::Limits::REQUESTS);
     let body = |n: u64| vec![Bytes::from(vec![u8::try_from(n % 251).unwrap(); 3_333])];
+
     let mut sent = 0;
     // The window is larger than the buffers of the loopback sockets, so the last frames wait in the
     // queue.
@@ -90,6 +99,7 @@ async fn a_partly_written_frame_is_finished_first() {
         sent += 1;
     }
     assert!(outbox.queued_bytes() > 0, "the sockets took everything");
+
     let reader = tokio::task::spawn_blocking(move || {
         let frame_bytes = head(&numbered(0, 0)).len() + 3_333;
         for n in 0..sent {
@@ -106,10 +116,11 @@ async fn a_partly_written_frame_is_finished_first() {
 #[tokio::test]
 async fn a_connection_closes_although_its_outbox_is_still_held() {
     let (dialled, accepted) = sockets().await;
-    let (mut dialler, mut acceptor) =
-        (spawn(dialled, Side::Dialled), spawn(accepted, Side::Accepted));
+    let mut dialler = spawn(dialled, Side::Dialled);
+    let mut acceptor = spawn(accepted, Side::Accepted);
     let (kept, also_kept): (Outbox, Outbox) = shake_hands(&mut dialler, &mut acceptor).await;
     kept.close();
+
     let (_, error) = acceptor.closed().await;
     assert!(error.is_none(), "{error:?}");
     drop(dialler.closed().await);

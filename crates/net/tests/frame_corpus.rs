@@ -50,6 +50,7 @@ fn the_table_of_messages_has_each_kind_once_under_its_name() {
             Some((cells.next()?.parse().ok()?, cells.next()?))
         })
         .collect();
+
     let mut kinds: Vec<(u8, String)> = samples::all()
         .iter()
         .map(|(_, message, body)| {

@@ -56,7 +56,8 @@ fn large_responses_are_encoded_and_decoded_without_copying() {
         let apart = after.iter().any(|piece| piece.as_ptr() == body.as_ptr());
         assert_eq!(apart, len >= 16 * 1024, "{len}");
 
-        let (mut buffer, read) = (wire.clone(), wire.len());
+        let mut buffer = wire.clone();
+        let read = wire.len();
         let from = buffer.as_ptr() as usize;
         let frame = open().decode(&mut buffer).unwrap().unwrap();
         assert_eq!(frame.message, message, "{len}");
@@ -84,14 +85,18 @@ fn frames_split_anywhere_are_resumed() {
     for (_, message, body) in samples::all() {
         stream.extend_from_slice(&on_wire(&message, &body));
     }
+
     for piece in [1, 7, 31, 33, 1000] {
-        let (mut decoder, mut buffer, mut got) = (open(), BytesMut::new(), Vec::new());
+        let mut decoder = open();
+        let mut buffer = BytesMut::new();
+        let mut got = Vec::new();
         for part in stream.chunks(piece) {
             buffer.extend_from_slice(part);
             while let Some(frame) = decoder.decode(&mut buffer).unwrap() {
                 got.push(frame.message);
             }
         }
+
         let sent: Vec<_> = samples::all().into_iter().map(|(_, message, _)| message).collect();
         assert_eq!(got, sent, "in pieces of {piece}");
     }
@@ -114,12 +119,15 @@ fn nothing_is_reserved_for_a_length_above_its_cap() {
         let mut wire = on_wire(&Message::Keepalive, &[]);
         wire[6] = 8;
         wire[at..at + 4].copy_from_slice(&u32::MAX.to_le_bytes());
+
         let mut buffer = BytesMut::with_capacity(64);
         buffer.extend_from_slice(&wire[..HEAD_BYTES]);
         assert!(matches!(open().decode(&mut buffer), Err(Error::HeadChecksum)), "{what}");
+
         reseal(&mut wire);
         let mut buffer = BytesMut::with_capacity(64);
         buffer.extend_from_slice(&wire[..HEAD_BYTES]);
+
         let error = open().decode(&mut buffer).unwrap_err();
         assert!(matches!(error, Error::TooLong { len: 0xFFFF_FFFF, .. }), "{what}: {error}");
         assert_eq!(buffer.capacity(), 64, "{what}");
@@ -152,6 +160,7 @@ fn only_greetings_are_accepted_before_the_handshake() {
             message,
             Message::Hello { .. } | Message::Welcome { .. } | Message::Refuse { .. }
         );
+
         match decoded {
             Ok(frame) => assert!(greets && frame.is_some(), "{name}"),
             Err(error) => {
@@ -183,6 +192,7 @@ fn greetings_of_a_newer_peer_may_be_longer_and_other_messages_may_not() {
         wire.push(0xEE);
         let meta_len = u32::try_from(wire.len() - HEAD_BYTES).unwrap();
         wire[8..12].copy_from_slice(&meta_len.to_le_bytes());
+
         let crc = crc32fast::hash(&wire[HEAD_BYTES..]);
         wire[16..20].copy_from_slice(&crc.to_le_bytes());
         reseal(&mut wire);
@@ -251,6 +261,7 @@ fn blocks_are_split_without_copying() {
     let (message, body) = data(Lsn(8192), &sent);
     let frame = decode_one(&on_wire(&message, &body)).unwrap().unwrap();
     let Message::Data { start, lens, .. } = &frame.message else { panic!("no Data") };
+
     let got = split_blocks(*start, lens, frame.body.clone(), LOG).unwrap();
     let within = frame.body.as_ptr_range();
     for (got, sent) in got.iter().zip(&sent) {

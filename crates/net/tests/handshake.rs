@@ -44,6 +44,7 @@ fn judge(
         capabilities: capabilities(),
     };
     change(&mut greeting);
+
     let Greeting { envelope, role, from, to, log, capabilities } = greeting;
     let hello = Message::Hello { role, from, to, log, capabilities, history: History::default() };
     check_hello(local, &envelope, &hello).map_err(|(reason, text)| {
@@ -84,7 +85,10 @@ fn a_message_for_another_instance_is_refused() {
     assert_eq!(refused(|g| g.to = InstanceId(9)), RefusalReason::WrongInstance);
     assert_eq!(refused(|g| g.to = InstanceId(0)), RefusalReason::WrongInstance);
     let client = |g: &mut Greeting| {
-        (g.role, g.from, g.to, g.log) = (Role::Client, InstanceId(0), InstanceId(0), LogId(0));
+        g.role = Role::Client;
+        g.from = InstanceId(0);
+        g.to = InstanceId(0);
+        g.log = LogId(0);
     };
     assert!(judge(&identity(REPLICA), client).is_ok(), "a client may address any instance");
 }
@@ -120,9 +124,11 @@ fn protocols_need_one_in_common_and_the_highest_is_taken() {
 fn a_required_feature_must_be_known_to_both_and_an_optional_one_need_not() {
     assert_eq!(refused(|g| g.capabilities.required_features = 9), RefusalReason::UnknownFeature);
     let poor = |g: &mut Greeting| {
-        (g.capabilities.required_features, g.capabilities.optional_features) = (0, 6);
+        g.capabilities.required_features = 0;
+        g.capabilities.optional_features = 6;
     };
     assert_eq!(refused(poor), RefusalReason::UnknownFeature, "required by this side");
+
     let rich = judge(&identity(REPLICA), |g| g.capabilities.optional_features = 0xF0).unwrap();
     assert_eq!(rich.features, 1);
 }
@@ -131,7 +137,9 @@ fn a_required_feature_must_be_known_to_both_and_an_optional_one_need_not() {
 fn block_formats_need_one_in_common_where_blocks_will_flow() {
     assert_eq!(refused(|g| g.capabilities.block_formats = (2, 3)), RefusalReason::NoCommonFormat);
     let client = |g: &mut Greeting| {
-        (g.role, g.log, g.capabilities.block_formats) = (Role::Client, LogId(0), (0, 0));
+        g.role = Role::Client;
+        g.log = LogId(0);
+        g.capabilities.block_formats = (0, 0);
     };
     assert_eq!(judge(&identity(REPLICA), client).unwrap().block_format, 0);
 }
@@ -154,6 +162,7 @@ fn answer(change: impl FnOnce(&mut Envelope, &mut Message)) -> Result<Negotiated
         capabilities: capabilities(),
         history: History::default(),
     };
+
     let mut answered = envelope();
     change(&mut answered, &mut welcome);
     check_welcome(&identity(PRIMARY), &envelope(), &samples::hello(1), &answered, &welcome)
@@ -167,6 +176,7 @@ fn a_welcome_is_checked_like_a_hello() {
     assert_eq!(answer(|e, _| e.cluster = ClusterId(1)), Err(RefusalReason::WrongCluster));
     assert_eq!(answer(|e, _| e.shard = ShardId(1)), Err(RefusalReason::WrongShard));
     assert_eq!(answer(|e, _| e.session = SessionId(1)), Err(RefusalReason::UnexpectedMessage));
+
     let set = |id| {
         move |_: &mut Envelope, m: &mut Message| {
             if let Message::Welcome { from, .. } = m {

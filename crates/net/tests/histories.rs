@@ -101,16 +101,20 @@ fn no_truncation_below_the_commit_lsn_or_either_start() {
     let mut primary = history(&[(1, 7, 1), (2, 8, 5)], 10);
     let mut replica = history(&[(1, 7, 1)], 9);
     replica.commit = lsn(6);
+
     let reason = RebuildReason::BelowCommit { divergence: lsn(5), commit: lsn(6) };
     assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
     assert!(reason.is_alarm() && reason.to_string().contains("ALARM"));
+
     replica.commit = lsn(5);
     replica.start = lsn(6);
     let reason = RebuildReason::BeforeReplicaStart { divergence: lsn(5), start: lsn(6) };
     assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
+
     replica.start = lsn(5);
     primary.start = lsn(5);
     assert_eq!(compare(&primary, &replica), Verdict::Truncate { to: lsn(5) });
+
     primary.start = lsn(6);
     let reason = RebuildReason::Recycled { divergence: lsn(5), start: lsn(6) };
     assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
@@ -120,16 +124,20 @@ fn no_truncation_below_the_commit_lsn_or_either_start() {
 /// writes. Neither may overwrite the other, and both report the first block that differs.
 #[test]
 fn two_promoted_logs_report_where_they_diverge() {
-    let (one, other) = (Epoch { number: 2, nonce: 8 }, Epoch { number: 2, nonce: 9 });
+    let one = Epoch { number: 2, nonce: 8 };
+    let other = Epoch { number: 2, nonce: 9 };
     let mut primary = history(&[(1, 7, 1), (2, 8, 5)], 10);
     let mut replica = history(&[(1, 7, 1), (2, 9, 5)], 12);
-    (primary.commit, replica.commit) = (lsn(9), lsn(12));
+    primary.commit = lsn(9);
+    replica.commit = lsn(12);
+
     let reason = RebuildReason::BelowCommit { divergence: lsn(5), commit: lsn(12) };
     assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
     let divergence =
         Divergence { at: lsn(5), primary_epoch: Some(one), replica_epoch: Some(other) };
     assert_eq!(find_divergence(&primary, &replica), Some(divergence));
     assert!(divergence.to_string().contains(&lsn(5).to_string()), "{divergence}");
+
     // One log has more of the previous epoch, so the first different block is the first one of the
     // other's epoch.
     let replica = history(&[(1, 7, 1), (3, 9, 7)], 12);
@@ -152,6 +160,7 @@ fn equal_ends_need_equal_hashes() {
     let primary = history(&[(1, 7, 1)], 6);
     let mut replica = primary.clone();
     assert_eq!(compare(&primary, &replica), Verdict::Continue { at: lsn(6) });
+
     replica.hash = RunningHash(1);
     assert_eq!(
         compare(&primary, &replica),
@@ -174,6 +183,7 @@ fn malformed_epoch_tables_are_rejected() {
     let primary = history(&[(1, 7, 1)], 6);
     let mut reversed = history(&[], 6);
     reversed.start = lsn(7);
+
     for replica in [
         history(&[(2, 7, 1), (1, 8, 2)], 6),
         history(&[(1, 7, 2), (2, 8, 2)], 6),
@@ -209,6 +219,7 @@ impl Log {
             }
             Block::Plain(_) => None,
         };
+
         let hash = self.blocks.iter().fold(0_u128, |hash, block| {
             let value = match block {
                 Block::Plain(value) => u128::from(*value),
@@ -216,6 +227,7 @@ impl Log {
             };
             hash.wrapping_mul(1_000_003).wrapping_add(value + 1)
         });
+
         History {
             epochs: self.blocks.iter().enumerate().filter_map(begin).collect(),
             start: lsn(self.start as u64),
@@ -302,6 +314,7 @@ fn build_logs(ops: &[Op]) -> Vec<Log> {
             Op::Append { .. } => {}
         }
     }
+
     logs
 }
 
@@ -310,7 +323,9 @@ fn expected_verdict(primary: &Log, replica: &Log) -> Verdict {
     let common = primary.blocks.iter().zip(&replica.blocks).take_while(|(a, b)| a == b).count();
     let shares_epoch =
         primary.blocks[..common].iter().any(|block| matches!(block, Block::Begin(_)));
-    let (start, end) = (replica.start, replica.blocks.len());
+    let start = replica.start;
+    let end = replica.blocks.len();
+
     let divergence = if shares_epoch {
         common
     } else if replica.last_number() == 0 && start == 0 {
@@ -318,6 +333,7 @@ fn expected_verdict(primary: &Log, replica: &Log) -> Verdict {
     } else {
         return needs_base_backup(RebuildReason::NoCommonEpoch);
     };
+
     let at = lsn(divergence as u64);
     if divergence < replica.commit {
         needs_base_backup(RebuildReason::BelowCommit {

@@ -52,6 +52,7 @@ async fn peers_that_send_no_frames_are_dropped_at_once_and_counted() {
     let (listener, mut events) = listen(&TransportConfig::default()).await;
     let mut flipped = head(&samples::hello(1)).to_vec();
     flipped[60] ^= 1;
+
     let hostile = [
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".to_vec(),
         b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec(),
@@ -65,6 +66,7 @@ async fn peers_that_send_no_frames_are_dropped_at_once_and_counted() {
         head(&Message::Commit { commit: Lsn(1), retain_from: Lsn(0) }).to_vec(),
         flipped,
     ];
+
     let count = hostile.len() as u64;
     for bytes in hostile {
         let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
@@ -75,6 +77,7 @@ async fn peers_that_send_no_frames_are_dropped_at_once_and_counted() {
         assert_eq!(id, outbox.id());
         assert!(error.is_some_and(|error| error.is_protocol_violation()));
     }
+
     let seen = listener.counters();
     assert_eq!((seen.accepted, seen.protocol_violations, seen.closed), (count, count, count));
     assert_eq!((seen.opened, seen.timed_out, seen.evicted, seen.over_limit), (0, 0, 0, 0));
@@ -129,6 +132,7 @@ async fn silent_peers_cannot_shut_out_greeting_ones() {
     for _ in 0..20 {
         silent.push(TcpStream::connect(listener.local_addr()).await.unwrap());
     }
+
     let mut evicted = 0;
     let mut connected = 0;
     while evicted < 16 || connected < 20 {
@@ -141,10 +145,13 @@ async fn silent_peers_cannot_shut_out_greeting_ones() {
             other => panic!("{other:?}"),
         }
     }
+
     let (_dialer, mut dialler) = dial_one(listener.local_addr(), &settings);
     let dialled = dialler.connected().await;
     send(&dialled, &samples::hello(1));
-    let (mut accepted, mut evicted) = (None, false);
+
+    let mut accepted = None;
+    let mut evicted = false;
     let accepted = loop {
         match acceptor.next().await {
             PeerEvent::Connected { outbox, .. } => accepted = Some(outbox),
@@ -156,6 +163,7 @@ async fn silent_peers_cannot_shut_out_greeting_ones() {
             other => panic!("{other:?}"),
         }
     };
+
     assert!(evicted, "another one was evicted");
     open(&accepted);
     assert_eq!(listener.counters().evicted, 17);
@@ -168,12 +176,14 @@ async fn a_greeted_peer_is_not_evicted_by_unidentified_connections() {
     let (listener, mut acceptor) = listen(&settings).await;
     let (_dialer, mut dialler) = dial_one(listener.local_addr(), &settings);
     send(&dialler.connected().await, &samples::hello(1));
+
     let accepted = acceptor.connected().await;
     let _greeting = acceptor.frame().await;
     let mut silent = Vec::new();
     for _ in 0..20 {
         silent.push(TcpStream::connect(listener.local_addr()).await.unwrap());
     }
+
     let mut evicted = 0;
     while evicted < 16 {
         match acceptor.next().await {
@@ -186,6 +196,7 @@ async fn a_greeted_peer_is_not_evicted_by_unidentified_connections() {
             other => panic!("{other:?}"),
         }
     }
+
     send(&accepted, &welcome());
     open(&accepted);
     assert_eq!(dialler.frame().await.0.message, welcome());
@@ -199,12 +210,14 @@ async fn a_burst_of_unidentified_connections_leaves_slots_for_greeting_peers() {
         reserved_connections: 0,
         ..TransportConfig::default()
     };
+
     let (listener, mut acceptor) = listen(&settings).await;
     // This thread also runs the listener, so the listener finds all of them at once.
     let connect = |_| std::net::TcpStream::connect(listener.local_addr()).unwrap();
     let burst: Vec<_> = (0..40).map(connect).collect();
     let (_dialer, mut dialler) = dial_one(listener.local_addr(), &settings);
     send(&dialler.connected().await, &samples::hello(1));
+
     loop {
         match acceptor.next().await {
             PeerEvent::Frame { frame, .. } => {
@@ -216,6 +229,7 @@ async fn a_burst_of_unidentified_connections_leaves_slots_for_greeting_peers() {
             other => panic!("{other:?}"),
         }
     }
+
     let seen = listener.counters();
     assert_eq!((seen.accepted, seen.over_limit), (burst.len() as u64 + 1, 0));
 }
@@ -227,7 +241,8 @@ async fn clients_cannot_use_reserved_connections() {
     let (listener, mut acceptor) = listen(&settings).await;
     let mut hello = samples::hello(1);
     if let Message::Hello { role, from, .. } = &mut hello {
-        (*role, *from) = (Role::Client, InstanceId::default());
+        *role = Role::Client;
+        *from = InstanceId::default();
     }
     let mut clients = Vec::new();
     for _ in 0..2 {
@@ -336,6 +351,7 @@ async fn failed_dials_back_off_to_one_second() {
     // No other test listens on this address, so none can take the port while it is free.
     let free = std::net::TcpListener::bind("127.0.13.6:0").unwrap().local_addr().unwrap();
     let (_dialer, mut events) = dial_one(free, &TransportConfig::default());
+
     let mut at = Instant::now();
     for attempt in 0..12_u32 {
         let event = events.next().await;
@@ -355,6 +371,7 @@ async fn a_refusing_peer_is_dialled_with_backoff() {
     let (listener, mut acceptor) = listen(&settings).await;
     let (_dialer, mut dialler) = dial_one(listener.local_addr(), &settings);
     let began = Instant::now();
+
     for _ in 0..10 {
         let outbox = dialler.connected().await;
         let refuser = acceptor.connected().await;
@@ -362,6 +379,7 @@ async fn a_refusing_peer_is_dialled_with_backoff() {
         drop(acceptor.closed().await);
         assert_eq!(dialler.closed().await.0, outbox.id());
     }
+
     // 10 + 20 + ... + 640 + 1000 + 1000 ms, and at least half of it.
     assert!(began.elapsed() >= Duration::from_millis(1600), "{:?}", began.elapsed());
 }

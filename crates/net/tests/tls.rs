@@ -42,7 +42,9 @@ fn dial_listener(listener: &Listener, settings: &TransportConfig) -> (Dialer, Ev
 }
 
 fn hello(role: Role, from: InstanceId) -> Message {
-    let (to, log, history) = (InstanceId::default(), LogId(1), History::default());
+    let to = InstanceId::default();
+    let log = LogId(1);
+    let history = History::default();
     Message::Hello { role, from, to, log, capabilities: Capabilities::CURRENT, history }
 }
 
@@ -64,7 +66,8 @@ struct Pair {
 
 fn pair() -> Pair {
     let authority = CertificateAuthority::new();
-    let (h1, h2) = (authority.host("h1", 10), authority.host("h2", 20));
+    let h1 = authority.host("h1", 10);
+    let h2 = authority.host("h2", 20);
     let a = settings(authority.sign(params_for(&instance(A), 11), Some(&h1)));
     let b = settings(authority.sign(params_for(&instance(B), 21), Some(&h2)));
     Pair { authority, a, b }
@@ -77,6 +80,7 @@ async fn both_sides_are_authenticated_and_blocks_arrive_whole() {
     let (_dialer, mut dialler) = dial_listener(&listener, &a);
     let dialled = dialler.connected().await;
     assert_eq!(dialled.peer_identity(), Some(&PeerIdentity::Instance { id: B, host: "h2".into() }));
+
     send(&dialled, &hello(Role::Primary, A));
     let accepted = acceptor.connected().await;
     assert_eq!(
@@ -84,9 +88,11 @@ async fn both_sides_are_authenticated_and_blocks_arrive_whole() {
         Some(&PeerIdentity::Instance { id: A, host: "h1".into() })
     );
     assert_eq!(acceptor.frame().await.0.message, hello(Role::Primary, A));
+
     send(&accepted, &welcome(B));
     open(&accepted);
     assert_eq!(dialler.frame().await.0.message, welcome(B));
+
     open(&dialled);
     let (data, body) = samples::data(Lsn(0), &samples::blocks(Lsn(0), &[10, 200_000, 0]));
     for n in 0..20 {
@@ -99,6 +105,7 @@ async fn both_sides_are_authenticated_and_blocks_arrive_whole() {
             "block {n} has changed"
         );
     }
+
     dialled.close();
     assert!(acceptor.closed().await.1.is_none(), "an orderly close");
 }
@@ -129,7 +136,8 @@ async fn a_greeting_for_another_instance_is_rejected() {
 #[tokio::test]
 async fn invalid_certificates_are_refused_before_any_event() {
     let Pair { mut authority, .. } = pair();
-    let (h1, h3) = (authority.host("h1", 10), authority.host("h3", 30));
+    let h1 = authority.host("h1", 10);
+    let h3 = authority.host("h3", 30);
     let revoked_host = authority.host("h4", 40);
     authority.revoked_serials = vec![40, 50];
     let b = settings(authority.sign(params_for(&instance(B), 21), Some(&authority.host("h2", 20))));
@@ -200,12 +208,14 @@ async fn a_chain_may_end_with_the_root_which_then_counts_as_no_host() {
 /// Returns a client that shows any credentials, and resumes sessions if a server lets it.
 fn bare_client(shown: Option<Credentials>) -> tokio_rustls::TlsConnector {
     use rustls::ClientConfig;
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAnyServer(provider)));
+
     let client = match shown {
         Some(Credentials { chain, key, .. }) => client.with_client_auth_cert(chain, key).unwrap(),
         None => client.with_no_client_auth(),
@@ -392,15 +402,18 @@ async fn an_endless_handshake_is_cut_off_at_the_read_limit() {
     let (here, mut there) = tokio::io::duplex(512);
     let tls = b.tls.unwrap();
     let accepting = tokio::spawn(async move { tls.accept(here).await.map(|_| ()) });
+
     // Records of a ClientHello with a stated length of 60,000 bytes.
     let mut record = vec![0x16, 3, 1, 0x10, 0, 1, 0, 0xEA, 0x60];
     record.resize(5 + 0x1000, 7);
+
     let mut sent = 0;
     while there.write_all(&record).await.is_ok() {
         sent += record.len();
         record[5..9].fill(7);
         assert!(sent < 64 * 1024);
     }
+
     assert!(sent <= 20 * 1024, "{sent}");
     let error = accepting.await.unwrap().unwrap_err();
     assert!(matches!(error, Error::TlsHandshake { .. }), "{error}");
@@ -414,6 +427,7 @@ async fn the_greeting_deadline_includes_the_tls_handshake() {
     let stream = TcpStream::connect(listener.local_addr()).await.unwrap();
     let (mut proved, _) = a.tls.unwrap().connect(stream).await.unwrap();
     let _accepted = acceptor.connected().await;
+
     tokio::time::pause();
     let began = Instant::now();
     drop(silent.read_to_end(&mut Vec::new()).await);
@@ -453,13 +467,16 @@ async fn no_session_is_resumed() {
 async fn older_versions_of_tls_are_refused() {
     const ALERT: u8 = 21;
     const PROTOCOL_VERSION: u8 = 70;
+
     let (listener, _acceptor) = listen(&pair().b).await;
+
     // A ClientHello of TLS 1.2 that offers ECDHE, ECDSA and AES-128-GCM (RFC 5246, 7.4.1.2).
     let extensions = [0, 13, 0, 4, 0, 2, 4, 3, 0, 10, 0, 4, 0, 2, 0, 23, 0, 11, 0, 2, 1, 0];
     let head = [22, 3, 1, 0, 69, 1, 0, 0, 65, 3, 3];
     let hello = [&head[..], &[7; 32], &[0, 0, 2, 0xC0, 0x2B, 1, 0, 0, 22], &extensions].concat();
     let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
     stream.write_all(&hello).await.unwrap();
+
     let mut answer = [0; 7];
     stream.read_exact(&mut answer).await.unwrap();
     assert_eq!((answer[0], answer[6]), (ALERT, PROTOCOL_VERSION));

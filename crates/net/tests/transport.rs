@@ -68,6 +68,7 @@ async fn frames_arrive_in_order_with_their_blocks() {
         send(&dialled, &commit(n));
         dialled.try_send(head(&data), body.clone()).unwrap();
     }
+
     for n in 0..3 {
         assert_eq!(acceptor.frame().await.0.message, commit(n));
         let (frame, _) = acceptor.frame().await;
@@ -87,16 +88,19 @@ async fn large_blocks_arrive_in_pages_of_their_own() {
         let blocks = samples::blocks(Lsn(0), sizes);
         let (data, body) = samples::data(Lsn(0), &blocks);
         dialled.try_send(head(&data), body.clone()).unwrap();
+
         let (frame, _) = acceptor.frame().await;
         let Message::Data { start, lens, .. } = &frame.message else { panic!("no Data") };
         let got = split_blocks(*start, lens, frame.body.clone(), samples::LOG).unwrap();
         assert_eq!(got.len(), sizes.len());
+
         for (got, sent) in got.iter().zip(&blocks) {
             assert_eq!((got.stored(), got.hash_after()), (sent.stored(), sent.hash_after()));
             let pages = got.pages().expect("it is page-aligned");
             assert!(pages.as_ptr().addr().is_multiple_of(4096) && pages.len().is_multiple_of(4096));
         }
     }
+
     let blocks = samples::blocks(Lsn(0), &[10; 400]);
     let (data, body) = samples::data(Lsn(0), &blocks);
     dialled.try_send(head(&data), body.clone()).unwrap();
@@ -111,15 +115,18 @@ async fn progress_keepalives_are_sent_while_a_large_frame_arrives() {
     let blocks = samples::blocks(Lsn(0), &[400_000]);
     let (data, body) = samples::data(Lsn(0), &blocks);
     let frame = [head(&data), body.concat().into()].concat();
+
     let mut receipt = vec![0; head(&Message::Keepalive).len()];
     for part in frame.chunks(50_000).take(7) {
         raw.write_all(part).await.unwrap();
         tokio::time::sleep(Duration::from_millis(60)).await;
     }
+
     for _ in 0..5 {
         raw.read_exact(&mut receipt).await.unwrap();
         assert_eq!(receipt, head(&Message::Keepalive));
     }
+
     assert!(events.try_next().is_none(), "the frame is incomplete");
     raw.write_all(&frame[350_000..]).await.unwrap();
     assert_eq!(events.frame().await.0.message, data);
@@ -154,6 +161,7 @@ async fn a_frame_larger_than_the_window_is_sent_alone() {
     let large = || vec![Bytes::from(vec![7; 5000])];
     outbox.try_send(head(&commit(1)), large()).unwrap();
     assert_eq!(outbox.try_send(head(&commit(2)), large()), Err(OutboxFull));
+
     raw.read_exact(&mut vec![0; 5108]).await.unwrap();
     assert!(matches!(events.next().await, PeerEvent::Writable { .. }));
     outbox.try_send(head(&commit(2)), large()).unwrap();
@@ -173,6 +181,7 @@ async fn frames_queued_before_close_are_sent() {
     let (_, mut dialler) = spawn(here, Side::Dialled, &TransportConfig::default());
     let (_, mut acceptor) = spawn(there, Side::Accepted, &TransportConfig::default());
     send(&dialler.connected().await, &samples::hello(1));
+
     let accepted = acceptor.connected().await;
     let _hello = acceptor.frame().await;
     let refuse =
@@ -231,11 +240,13 @@ async fn nothing_is_read_between_the_greeting_and_its_answer() {
     let (here, mut raw) = duplex(64);
     let (_, mut events) = spawn(here, Side::Accepted, &TransportConfig::default());
     let mut stream = head(&samples::hello(1)).to_vec();
+
     // The first read may go beyond the greeting, and there is no second one.
     stream.resize(stream.len() + 64 * 1024, 0xAA);
     let flood = tokio::spawn(async move { raw.write_all(&stream).await });
     let outbox = events.connected().await;
     let _hello = events.frame().await;
+
     tokio::time::advance(Duration::from_secs(20)).await;
     assert!(!flood.is_finished());
     outbox.close();
@@ -247,21 +258,25 @@ async fn an_unidentified_peer_uses_less_than_64_kib() {
     let longest = samples::on_wire(&samples::hello(256), &[]);
     let mut filled = longest.clone();
     filled[8..12].copy_from_slice(&(32 * 1024_u32 - 32).to_le_bytes());
+
     let crc = crc32fast::hash(&filled[..28]);
     filled[28..32].copy_from_slice(&crc.to_le_bytes());
     filled.resize(32 * 1024 - 1, 0);
+
     let mut flood = longest.clone();
     flood.resize(1024 * 1024, 0xAA);
     for stream in [longest, filled, flood, vec![0x16; 1024 * 1024], vec![0x8A]] {
         let (here, mut raw) = duplex(1024 * 1024);
         raw.write_all(&stream).await.unwrap();
         let wait = Duration::from_secs(5);
+
         let mut connection = Connection::new(here, wait, wait);
         match timeout(wait, connection.reader.next()).await {
             Ok(Ok(frame)) => assert!(frame.is_some()),
             Ok(Err(error)) => assert!(matches!(error, Error::NotAFrame { .. }), "{error}"),
             Err(_deadline) => {}
         }
+
         // Including the decoded greeting: 256 epochs of 64 bytes, and a little more.
         assert!(connection.reader.buffer_bytes() + 20 * 1024 < 64 * 1024);
     }
@@ -298,6 +313,7 @@ async fn single_bytes_do_not_extend_the_handshake_deadline() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     });
+
     let _outbox = events.connected().await;
     assert!(matches!(events.closed().await.1, Some(Error::TimedOut { millis: 5000, .. })));
     assert_eq!(began.elapsed().as_secs(), 5);
@@ -340,14 +356,17 @@ async fn unreleased_frames_pause_reading() {
     for _ in 0..10 {
         raw.write_all(&head(&request)).await.unwrap();
     }
+
     let mut held = Vec::new();
     for _ in 0..3 {
         held.push(events.frame().await);
     }
+
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
     assert!(events.try_next().is_none(), "3 times 1000 bytes fill the window");
+
     for _ in 3..10 {
         held.remove(0);
         held.push(events.frame().await);
@@ -364,14 +383,17 @@ async fn an_outbox_with_a_permit_pauses_reading_until_its_last_clone_is_dropped(
     for _ in 0..2 {
         raw.write_all(&head(&request)).await.unwrap();
     }
+
     let (_, held) = events.frame().await;
     let holding = outbox.with_permit(held);
     let last = holding.clone();
     drop(holding);
+
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
     assert!(events.try_next().is_none(), "the first message fills the window");
+
     drop(last);
     assert_eq!(events.frame().await.0.message, request);
 }
@@ -459,6 +481,7 @@ async fn one_write_carries_all_that_is_queued_up_to_256_kib() {
         }
     }) as outrigger_net::transport::OnEvent;
     run(io.clone(), "script".into(), Side::Dialled, &TransportConfig::default(), &on_event).await;
+
     let writes = io.writes.lock().unwrap().clone();
     let sizes: Vec<_> = writes.iter().map(|(_, bytes)| *bytes).collect();
     assert_eq!(writes[0], (10, 1160));

@@ -42,6 +42,7 @@ pub fn commit_status(epochs: &[EpochEntry], commit: Lsn, epoch: Epoch, end: Lsn)
         Some(at) => epochs.get(at.saturating_add(1)),
         None => epochs.iter().find(|entry| entry.epoch.number >= epoch.number),
     };
+
     // A later epoch is final once its first byte is committed.
     let committed_successor = next.filter(|next| commit > next.start);
     match at {

@@ -219,24 +219,29 @@ impl ControlFile {
         body.durable_mark(self.durable);
         body.durable_mark(self.commit);
         body.flag(self.in_sync);
+
         let hash = self.truncation.and_then(|truncation| truncation.hash);
         body.u8(u8::from(self.truncation.is_some()) | u8::from(hash.is_some()) << 1);
         body.u64(self.truncation.map_or(0, |truncation| truncation.to.0));
         body.u128(hash.unwrap_or_default().0);
         body.u64(self.retain_from.0);
         body.length(SLOT_COUNT, usize::MAX, self.slots.len());
+
         for (instance, lsn) in &self.slots {
             body.u128(instance.0);
             body.u64(lsn.0);
         }
+
         let skip = self.epochs.len().saturating_sub(MAX_EPOCHS);
         let retained = self.epochs.get(skip..).unwrap_or_default();
         body.length(EPOCH_COUNT, MAX_EPOCHS, retained.len());
         retained.iter().for_each(|entry| body.epoch_entry(entry));
+
         // The configuration comes last, and is left out if there is none.
         if let Some(Ok(config)) = self.config.as_ref().map(encode_config) {
             body.bytes(CONFIG, usize::MAX, &config);
         }
+
         // No length exceeds its limit.
         FORMAT.encode(generation, &body.finish().unwrap_or_default())
     }
@@ -264,15 +269,19 @@ impl ControlFile {
             in_sync: take.flag()?,
             ..Self::default()
         };
+
         let flags = take.u8()?;
-        let (to, hash) = (take.lsn()?, take.hash()?);
+        let to = take.lsn()?;
+        let hash = take.hash()?;
         let truncation = Truncation { to, hash: (flags & 2 != 0).then_some(hash) };
         control.truncation = (flags & 1 != 0).then_some(truncation);
         control.retain_from = take.lsn()?;
+
         let count = take.length(SLOT_COUNT, usize::MAX)?;
         control.slots = take.items(count, 24, |take| Ok((take.instance()?, take.lsn()?)))?;
         let count = take.length(EPOCH_COUNT, usize::MAX)?;
         control.epochs = take.items(count, 48, FieldReader::epoch_entry)?;
+
         if take.expect_end().is_err() {
             let config = take.bytes(CONFIG, usize::MAX)?;
             take.expect_end()?;
@@ -299,6 +308,7 @@ impl ControlFile {
     pub fn open(disk: &mut BlockingDisk<'_>) -> Result<(u64, Self), ControlError> {
         let NewestSlot { generation, control, slot, present } = Self::newest_slot(disk)?;
         let bytes = control.encode(generation);
+
         // ORDER: the slot that was read is rewritten first, with the same bytes. A crash cannot
         // tear bytes there that are durable already. If they are not durable, the other slot still
         // has the older contents, which counted until now. The other slot follows only when this
@@ -307,6 +317,7 @@ impl ControlFile {
         if slot == SLOTS[1] {
             order.reverse();
         }
+
         for (file, present) in order {
             if present {
                 disk.run(slot_write(file, bytes.clone()))?;
@@ -346,6 +357,7 @@ impl ControlFile {
             };
             *fault = Some(error);
         }
+
         if let Some(newest) = newest {
             if let Some(error) = faults.iter().flatten().next() {
                 tracing::warn!(%error, "one slot of the control file is unreadable; using the \
@@ -353,6 +365,7 @@ impl ControlFile {
             }
             return Ok(NewestSlot { present, ..newest });
         }
+
         match faults {
             [Some(ControlError::Missing), Some(ControlError::Missing)] => {
                 Err(ControlError::Missing)

@@ -34,6 +34,7 @@ pub fn recover_log(
         corruption_policy: rules.recovery_test_switch(),
         ..control.recover_options(checkpointed)
     };
+
     let read = recover(disk, &options(control));
     match read {
         Err(error) if control.truncation.is_some() && is_truncation_refused(&error) => {

@@ -150,6 +150,7 @@ impl Rules {
         {
             self.off != Some(rule)
         }
+
         #[cfg(not(feature = "seeded-bugs"))]
         {
             let _: Rule = rule;

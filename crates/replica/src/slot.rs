@@ -50,11 +50,13 @@ impl SlotFormat {
         if slot.len() < HEAD_BYTES {
             return Err(SlotError::Corrupt("too short"));
         }
+
         let mut body = slot.clone();
         let checked = slot.slice(..CHECKED_BYTES);
         if body.split_to(self.magic.len()) != self.magic.as_slice() {
             return Err(SlotError::Corrupt("another kind of file"));
         }
+
         let version = body.get_u16_le();
         let length = usize::try_from(body.get_u32_le()).unwrap_or(usize::MAX);
         let generation = body.get_u64_le();
@@ -62,6 +64,7 @@ impl SlotFormat {
         if body.len() < length {
             return Err(SlotError::Corrupt("truncated"));
         }
+
         body.truncate(length);
         if checksum(&checked, &body) != sum {
             return Err(SlotError::Corrupt("checksum"));

@@ -29,6 +29,7 @@ fn config_event(number: u64, primary: InstanceId) -> Input {
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
+
     let config = ShardConfig {
         version: ConfigVersion(number),
         epoch: epoch(number),
@@ -69,7 +70,8 @@ const fn envelope(link: LinkId, number: u64) -> Envelope {
 /// The primary starts the stream at the end of the log. Returns whether the replica is ready.
 fn start_stream(world: &mut World, link: u64, number: u64, in_sync: bool) -> bool {
     let link = LinkId(link);
-    let (from, hash) = (world.member.log().end(), world.member.log().hash());
+    let from = world.member.log().end();
+    let hash = world.member.log().hash();
     world.hear(link, envelope(link, number), Message::Start { from, hash, in_sync });
     let ready = |out: &Action| matches!(out, Action::Send { link: on, message: Message::Ready { .. }, .. } if *on == link);
     world.actions.iter().any(ready)
@@ -108,12 +110,14 @@ fn a_restarted_mirror_refuses_the_previous_primary() {
     assert!(matches!(hello_from_peer(&mut world, 1, 4), Message::Welcome { .. }));
     world.give(config_event(5, PEER));
     assert!(matches!(hello_from_peer(&mut world, 2, 5), Message::Welcome { .. }));
+
     let mut world = world.restarted();
     let refused = hello_from_peer(&mut world, 1, 4);
     assert!(
         matches!(refused, Message::Refuse { reason: RefusalReason::StaleEpoch, .. }),
         "{refused:?}"
     );
+
     // It learns the reason: a primary ends its epoch when a replica has accepted a higher one.
     let told =
         |out: &Action| matches!(out, Action::Send { envelope, .. } if envelope.epoch == epoch(5));
@@ -132,6 +136,7 @@ fn newly_accepted_state_is_durable_before_the_answer() {
     assert_eq!(world.slots_written, before + 2, "both slots");
     assert!(start_stream(&mut world, 1, 6, false));
     assert_eq!(world.slots_written, before + 4, "both slots");
+
     let world = world.restarted();
     assert_eq!(world.member.control().epoch, epoch(6));
     assert!(!world.member.control().in_sync);
@@ -146,12 +151,15 @@ fn a_promotion_waits_for_one_write_of_each_control_slot() {
     let before = world.slots_written;
     world.give(config_event(5, ME));
     assert_eq!(world.member.role(), Role::Primary);
+
     let became_primary = |out: &Action| matches!(out, Action::Event(event) if format!("{event:?}").contains("BecamePrimary"));
     assert!(world.actions.iter().any(became_primary));
+
     // The second write is for the epoch itself, and runs together with the first block.
     assert_eq!(world.slots_written, before + 4);
     let mut world = world.restarted();
     world.give(config_event(5, ME));
+
     let asked = world.actions.iter().find_map(|out| match out {
         Action::SwapConfig { new, .. } => Some(new.epoch),
         _ => None,
@@ -165,11 +173,15 @@ fn replica_with_marked_truncation() -> (World, Lsn) {
     let mut world = World::started();
     world.give(config_event(4, PEER));
     world.give(config_event(5, ME));
-    let (begin, hash) = (world.member.log().end(), world.member.log().hash());
+
+    let begin = world.member.log().end();
+    let hash = world.member.log().hash();
     assert!(world.member.appender().append_batch(&[&[7; 9_000]]).is_ok());
+
     world.give(Input::Tick);
     let end = world.member.log().end();
     assert!(end > begin && matches!(hello_from_peer(&mut world, 1, 8), Message::Welcome { .. }));
+
     world.delays_slots = true;
     let start = Message::Start { from: begin, hash, in_sync: true };
     world.hear(LinkId(1), envelope(LinkId(1), 8), start);
@@ -198,6 +210,7 @@ fn a_truncation_mark_is_cleared_before_the_log_end_is_reported() {
     let count_before = world.actions.len();
     world.hear(LinkId(2), envelope(LinkId(2), 8), world::hello());
     assert_eq!(world.actions.len(), count_before, "{:?}", world.actions.last());
+
     world.release();
     assert!(matches!(last_answer(&world, LinkId(2)), Message::Welcome { .. }));
     assert_eq!(world.restarted().member.log().end(), end);
@@ -208,18 +221,22 @@ fn a_forced_catalog_with_another_configuration_under_the_same_version_is_not_fol
     let mut world = World::started();
     world.give(config_event(2, PEER));
     let Input::Config { config, .. } = config_event(2, PEER) else { unreachable!() };
+
     let promotion = ShardConfig { epoch: epoch(3), ..config.clone() };
     let mut removal = config.clone();
     removal.replicas[0].in_sync = false;
+
     let by_its_primary =
         Envelope { version: config.version, coordinator_epoch: 5, ..envelope(LinkId(2), 3) };
     world.hear(LinkId(2), by_its_primary, world::hello());
     assert_eq!(world.member.control().coordinator_epoch, 1);
+
     for config in [promotion, removal] {
         world.give(Input::Config { config, coordinator_epoch: 5 });
         assert_eq!(world.member.control().coordinator_epoch, 1);
         world = world.restarted();
     }
+
     world.give(Input::Config { config, coordinator_epoch: 5 });
     assert_eq!(world.member.control().coordinator_epoch, 5);
 }

@@ -37,23 +37,27 @@ fn start_stream(world: &mut World, link: LinkId, end: Lsn) -> Envelope {
     world.give(Input::Connected(link));
     let (envelope, _) = last_sent(world, link, is_hello).unwrap();
     let history = History { hash: world.member.log().hash(), ..world.history(end) };
-    let (protocol, abilities) = (Capabilities::CURRENT.protocols.1, Capabilities::CURRENT);
+    let protocol = Capabilities::CURRENT.protocols.1;
+    let abilities = Capabilities::CURRENT;
     world.hear(
         link,
         envelope,
         Message::Welcome { from: PEER, protocol, capabilities: abilities, history },
     );
+
     let started = last_sent(world, link, |message| matches!(message, Message::Start { .. }));
     let Some((_, Message::Start { from, .. })) = started else {
         panic!("{:?}", world.actions.last());
     };
+
     world.hear(link, envelope, Message::Ready { at: from });
     envelope
 }
 
 /// Acknowledges the whole log of the primary as durable.
 fn ack(world: &World) -> Message {
-    let (end, hash) = (world.member.log().end(), world.member.log().hash());
+    let end = world.member.log().end();
+    let hash = world.member.log().hash();
     Message::Ack { received: end, durable: end, hash, applied: Lsn::ZERO }
 }
 
@@ -63,9 +67,11 @@ fn in_sync_primary() -> (World, LinkId, Envelope) {
     let mut world = World::primary_with_two_paths();
     let (link, beside) = last_dial(&world);
     assert_eq!(beside, None);
+
     let end = world.member.log().end();
     let envelope = start_stream(&mut world, link, end);
     world.hear(link, envelope, ack(&world));
+
     let durable = world.member.log().end();
     world.hear(link, envelope, Message::Joined { durable });
     let asked = world.actions.iter().rev().find_map(|out| match out {
@@ -74,6 +80,7 @@ fn in_sync_primary() -> (World, LinkId, Envelope) {
     });
     world.give(Input::Config { config: asked.unwrap(), coordinator_epoch: 1 });
     assert!(world.member.appender().append_batch(&[b"who has it?"]).is_ok());
+
     world.give(Input::Tick);
     assert!(world.member.commit() < world.member.log().end());
     (world, link, envelope)
@@ -126,9 +133,11 @@ fn a_replica_with_a_hung_disk_keeps_its_connection() {
     for round in 0..300 {
         let asked = world.actions.len();
         world.pass(10_000);
+
         // Blocks keep arriving, so the replica gets messages all the time, but has nothing new to
         // acknowledge.
         assert!(world.member.appender().append_batch(&[b"more"]).is_ok());
+
         world.give(Input::Tick);
         let asks =
             |out: &Action| matches!(out, Action::Send { message: Message::Commit { .. }, .. });
@@ -139,6 +148,7 @@ fn a_replica_with_a_hung_disk_keeps_its_connection() {
         }
         assert_eq!(last_dial(&world).0, link, "round {round}");
     }
+
     assert_eq!(reroutes(&world), 0);
     assert_eq!(world.member.commit(), held);
 }
@@ -154,6 +164,7 @@ fn a_replica_receiving_a_large_block_keeps_its_connection() {
         world.hear(link, envelope, Message::Keepalive);
         assert_eq!(last_dial(&world).0, link, "round {round}");
     }
+
     assert!(!world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == link)));
     let end = world.member.log().end();
     world.hear(link, envelope, ack(&world));
@@ -169,6 +180,7 @@ fn a_connection_that_recovers_before_the_other_answers_is_kept() {
     world.give(Input::Connected(spare));
     assert!(world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == spare)));
     assert_eq!((reroutes(&world), last_sent(&world, spare, is_hello)), (0, None));
+
     // The connection is silent again, so the other address is tried again.
     silence(&mut world, 320);
     assert_eq!(last_dial(&world).1, Some(link));
@@ -181,11 +193,13 @@ fn without_another_address_the_connection_is_kept_until_its_timeout() {
     silence(&mut world, 320);
     let (spare, _) = last_dial(&world);
     world.give(Input::Closed(spare));
+
     let hung_up = |world: &World| {
         world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == link))
     };
     silence(&mut world, 100);
     assert!(!hung_up(&world));
+
     silence(&mut world, 200);
     assert!(hung_up(&world), "half a second of silence still closes the connection");
 }

@@ -29,6 +29,7 @@ fn run(comparison: Comparison, replicas: [&mut Primary; 2], starts: [Lsn; 2]) ->
     let mut comparison = comparison;
     let mut wires = [Wire::new(1), Wire::new(2)];
     (replicas[0].start, replicas[1].start) = starts.into();
+
     for _ in 0..10_000 {
         let asks = match comparison.next() {
             NextAction::Done => {
@@ -41,6 +42,7 @@ fn run(comparison: Comparison, replicas: [&mut Primary; 2], starts: [Lsn; 2]) ->
             NextAction::Wait(_) => continue,
             NextAction::Send(asks) => asks,
         };
+
         let answers = [0, 1].map(|at| {
             let body = wires[at].carry(replicas[at], asks[at].clone()?);
             // Only one of the two has the time to work ahead.
@@ -49,6 +51,7 @@ fn run(comparison: Comparison, replicas: [&mut Primary; 2], starts: [Lsn; 2]) ->
         });
         comparison.handle_responses(answers).unwrap();
     }
+
     panic!("the comparison does not end: {comparison:?}");
 }
 
@@ -73,7 +76,8 @@ fn first_difference(one: &Primary, other: &Primary) -> Lsn {
 fn corrupt_byte(disk: &mut MemoryDisk, block: &Block, byte: u64) {
     // Bytes after the stored ones have no meaning.
     let at = block.lsn().0 + byte.min(block.stored().len() as u64 - 1);
-    let (file, at) = (FileId::Segment(at / SEGMENT), at % SEGMENT);
+    let file = FileId::Segment(at / SEGMENT);
+    let at = at % SEGMENT;
     let old = disk.blocking().read(file, at, 1).unwrap()[0];
     let parts = vec![Bytes::copy_from_slice(&[old ^ 0x10])];
     disk.blocking().run(DiskOp::Write { file, at, parts, dsync: true }).unwrap();
@@ -83,17 +87,21 @@ fn corrupt_byte(disk: &mut MemoryDisk, block: &Block, byte: u64) {
 fn replicas_of_one_log_compare_equal() {
     let mut one = filled();
     let mut other = twin(&mut one, 2);
+
     // Both have the same epoch, like a mirror and its primary.
     let mut one = twin(&mut one, 2);
     let report = compare(&mut one, &mut other);
     assert_eq!(report.difference, None, "{report:?}");
     assert_eq!((report.from, report.to), (Lsn::ZERO, one.log.commit()));
     assert_eq!(report.hash, one.log.hash());
+
     let stored = one.blocks.iter().map(|block| block.stored().len() as u64).sum::<u64>();
     // The first block of the log was created before there was a log to seal it.
     assert!(report.stored_bytes >= stored && report.blocks >= one.blocks.len() as u64);
+
     let state = one.store.hash(&KeyRange::all()).unwrap();
     assert_eq!((report.state_at, report.state_hash), (Some(state.at), Some(state.hash)));
+
     // One log begins later.
     let report = run(Comparison::new(), [&mut one, &mut other], [Lsn::ZERO, Lsn(2 * SEGMENT)]);
     assert_eq!((report.difference, report.from), (None, Lsn(2 * SEGMENT)));
@@ -106,15 +114,18 @@ fn diverged_logs_report_the_first_differing_block() {
     // segments.
     for (epoch, rows) in [(2, 1), (2, 100), (3, 1), (3, 100)] {
         let mut common = filled();
-        let (mut one, mut other) = (twin(&mut common, 2), twin(&mut common, epoch));
+        let mut one = twin(&mut common, 2);
+        let mut other = twin(&mut common, epoch);
         for row in 0..3 {
             one.put(&format!("same-{row}"), b"same");
             other.put(&format!("same-{row}"), b"same");
         }
+
         for row in 0..rows {
             one.put(&format!("one-{row}"), &[1; 30_000]);
             other.put(&format!("other-{row}"), &[2; 40_000]);
         }
+
         let at = first_difference(&one, &other);
         for comparison in [Comparison::new(), Comparison::logs_only()] {
             let report = run(comparison, [&mut one, &mut other], [Lsn::ZERO; 2]);
@@ -123,6 +134,7 @@ fn diverged_logs_report_the_first_differing_block() {
             };
             assert_eq!((found, blocks.map(|block| block.unwrap().from)), (at, [at; 2]));
         }
+
         // If the first different block was recycled, the comparison reports that.
         let after = Lsn((at.0 / SEGMENT + 1) * SEGMENT);
         if one.log.end() > after && other.log.end() > after {
@@ -137,6 +149,7 @@ fn an_unreadable_block_is_reported_with_its_replica() {
     let mut common = filled();
     let mut one = twin(&mut common, 2);
     let count = one.blocks.len();
+
     // The first block of a segment, a header and a payload; in the last segment and in earlier
     // ones.
     let head = one.blocks.iter().position(|block| block.lsn() == Lsn(2 * SEGMENT)).unwrap();
@@ -144,6 +157,7 @@ fn an_unreadable_block_is_reported_with_its_replica() {
         let mut other = twin(&mut common, 2);
         let block = other.blocks[at].clone();
         corrupt_byte(&mut other.disk, &block, byte);
+
         let report = compare(&mut one, &mut other);
         let Some(Difference::Corrupt { replica, at, .. }) = report.difference else {
             panic!("{report:?}")
@@ -155,7 +169,8 @@ fn an_unreadable_block_is_reported_with_its_replica() {
 #[test]
 fn a_differing_row_is_named_when_the_logs_are_equal() {
     let mut common = filled();
-    let (mut one, mut other) = (twin(&mut common, 2), twin(&mut common, 2));
+    let mut one = twin(&mut common, 2);
+    let mut other = twin(&mut common, 2);
     let end = other.store.applied();
     let store = Arc::new(PairStore::default());
     let pairs = other.store.snapshot(&KeyRange::all()).unwrap();
@@ -167,10 +182,12 @@ fn a_differing_row_is_named_when_the_logs_are_equal() {
     });
     store.restore(end, &mut pairs).unwrap();
     other.store = store;
+
     let report = compare(&mut one, &mut other);
     let Some(difference @ Difference::State { .. }) = &report.difference else {
         panic!("{report:?}")
     };
+
     let words = difference.describe(["the primary", "the mirror"]);
     assert!(words.contains("the key \"row-00031\" has a different value on each"), "{words}");
 }

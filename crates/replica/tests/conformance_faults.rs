@@ -92,6 +92,7 @@ impl BrokenStore {
             }
             _ => {}
         }
+
         run
     }
 }
@@ -107,6 +108,7 @@ impl StateStore for BrokenStore {
         if self.fault == Fault::ShowsHalfABatch {
             self.lagging.apply(&run)?;
         }
+
         match applied {
             Err(error) if error.is_invalid_run() && self.fault == Fault::TakesAnyRun => Ok(()),
             applied => applied,
@@ -136,7 +138,8 @@ impl StateStore for BrokenStore {
             Fault::ShowsHalfABatch => self.lagging.snapshot(range),
             Fault::IgnoresRanges => self.inner.snapshot(&KeyRange::all()),
             Fault::ReadsSnapshotsLate => {
-                let (inner, range) = (Arc::clone(&self.inner), range.clone());
+                let inner = Arc::clone(&self.inner);
+                let range = range.clone();
                 let late = std::iter::once_with(move || inner.snapshot(&range));
                 Ok(Snapshot::new(self.inner.applied(), late.flatten().flatten()))
             }
@@ -157,11 +160,13 @@ impl StateStore for BrokenStore {
                 Err(error) => failed = Err(error),
             }
         }
+
         match self.fault {
             Fault::RestoresAllButOne => drop(taken.pop()),
             Fault::KeepsHalfARestore => {}
             _ => failed.clone()?,
         }
+
         self.inner.restore(at, &mut taken.into_iter().map(Ok))?;
         failed
     }
@@ -216,7 +221,8 @@ impl StoreFactory for BrokenFactory {
 
     /// The files contain the state that the store has by now, instead of the exported one.
     fn open_files(&mut self, files: StoreFiles) -> Result<TestStore, StoreError> {
-        let (id, found) = (self.stores.len() as u64, PairStore::default());
+        let id = self.stores.len() as u64;
+        let found = PairStore::default();
         let exporter = &self.stores[&(id - 1)].inner;
         found.restore(files.at(), &mut exporter.snapshot(&KeyRange::all())?)?;
         Ok(self.hand_out(id, found))
@@ -231,6 +237,7 @@ fn every_check_finds_a_store_that_breaks_its_promise() {
         let mut factory = BrokenFactory { fault: *fault, stores: BTreeMap::new() };
         assert!(check.run(&mut factory).is_err(), "{name} misses a store that {fault:?}");
     }
+
     let covered: BTreeSet<_> = FAULTS.iter().map(|(_, name)| *name).collect();
     let all: BTreeSet<_> = checks.iter().map(|check| check.name()).collect();
     assert_eq!(covered, all, "each check needs a store that it must reject");

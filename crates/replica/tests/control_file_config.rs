@@ -17,6 +17,7 @@ fn config() -> ShardConfig {
         kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 2, lsn: Lsn(4096) },
     };
+
     ShardConfig {
         version: ConfigVersion(7),
         epoch: Epoch { number: 3, nonce: 99 },
@@ -37,8 +38,8 @@ fn a_configuration_round_trips_through_the_control_file() {
 #[test]
 fn a_control_file_without_a_configuration_is_read() {
     let control = ControlFile { version: ConfigVersion(8), ..ControlFile::default() };
-    let (without, with) =
-        (control.encode(5), ControlFile { config: Some(config()), ..control.clone() }.encode(5));
+    let without = control.encode(5);
+    let with = ControlFile { config: Some(config()), ..control.clone() }.encode(5);
     assert!(without.len() < with.len(), "a missing configuration takes no space");
     assert_eq!(ControlFile::decode(&without).unwrap(), (5, control));
 }
@@ -49,6 +50,7 @@ fn truncated_and_corrupt_configurations_are_refused() {
     for len in 0..bytes.len() {
         assert!(matches!(ControlFile::decode(&bytes.slice(..len)), Err(ControlError::Corrupt(_))));
     }
+
     for at in 0..bytes.len() {
         let mut flipped = bytes.to_vec();
         flipped[at] ^= 1;

@@ -45,6 +45,7 @@ fn a_proposal_recorded_with_another_nonce_or_a_lower_number_loses() {
         asked.epoch.nonce ^= nonce;
         record_config(&mut world, asked.clone());
         assert_eq!(world.member.role(), Role::Promoting, "{number} {nonce}");
+
         let again = world.actions.iter().rev().find_map(|out| match out {
             Action::SwapConfig { new, .. } => Some(new.epoch),
             _ => None,
@@ -62,6 +63,7 @@ fn an_excluded_replica_is_not_dialled() {
     asked.replicas[1].excluded = true;
     record_config(&mut world, asked);
     assert_eq!(world.member.role(), Role::Primary);
+
     let calls = |world: &World| {
         world
             .actions
@@ -70,13 +72,16 @@ fn an_excluded_replica_is_not_dialled() {
             .count()
     };
     assert_eq!(calls(&world), 0);
+
     let let_in = next_config(&world, |new| new.replicas[1].excluded = false);
     record_config(&mut world, let_in);
     assert_eq!(calls(&world), 1);
+
     // It is excluded again, and then removed: the connection closes, and no other one is tried.
     let out_again = next_config(&world, |new| new.replicas[1].excluded = true);
     record_config(&mut world, out_again);
     assert!(matches!(world.actions.last(), Some(Action::Hangup(_))), "{:?}", world.actions.last());
+
     let removed = next_config(&world, |new| new.replicas.truncate(1));
     record_config(&mut world, removed);
     for _ in 0..10_000 {
@@ -114,6 +119,7 @@ fn calls_of_an_excluded_replica_are_refused_unless_its_configuration_is_newer() 
         let held = next_config(&world, |new| new.replicas[1].excluded = true);
         let version = if newer { held.version.next() } else { held.version };
         record_config(&mut world, held);
+
         let (envelope, message) = hello(&world, version);
         world.hear(LinkId(2), envelope, message);
         let refused = world.actions.iter().any(|out| {
@@ -138,7 +144,8 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
     let mut world = World::started();
     let mut config = world.propose_epoch();
     let end = world.member.log().end();
-    (config.primary, config.version) = (PEER, config.version.next());
+    config.primary = PEER;
+    config.version = config.version.next();
     config.replicas[1].in_sync = true;
     record_config(&mut world, config.clone());
     config.primary = ME;
@@ -146,14 +153,17 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
     config.version = config.version.next();
     config.replicas[0].durable = DurableMark { epoch: 6, lsn: Lsn(1 << 20) };
     record_config(&mut world, config.clone());
+
     let below = |out: &Action| matches!(out, Action::Event(Event::BelowDurableFloor { .. }));
     assert!(world.actions.iter().any(below) && world.member.role() == Role::Mirror);
     config.epoch = Epoch { number: 8, nonce: 8 };
     config.version = config.version.next();
     config.accepted_loss = Some(AcceptedDataLoss { instance: ME, epoch: 8, end });
-    (config.replicas[1].in_sync, config.replicas[1].excluded) = (false, true);
+    config.replicas[1].in_sync = false;
+    config.replicas[1].excluded = true;
     record_config(&mut world, config.clone());
     assert_eq!(world.member.serving_epoch(), Some(config.epoch), "{:?}", world.actions.last());
+
     // The accepted loss does not limit marks of the new epoch, or of another replica.
     assert_eq!(config.accepted_loss_end(ME, 7), Some(end));
     assert_eq!(config.accepted_loss_end(ME, 8), None);

@@ -18,6 +18,7 @@ fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
     });
     let link = link.unwrap();
     world.give(Input::Connected(link));
+
     let envelope = world.actions.iter().rev().find_map(|out| match out {
         Action::Send { envelope, message: Message::Hello { .. }, .. } => Some(*envelope),
         _ => None,
@@ -29,11 +30,13 @@ fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
         history: world.history(world.within()),
     };
     world.hear(link, envelope.unwrap(), welcome);
+
     let refused = |out: &Action| {
         matches!(out, Action::Event(Event::NeedsBaseBackup { risk: RebuildRisk::Unproven, .. }))
     };
     assert!(world.actions.iter().any(refused), "{:?}", world.actions.last());
     assert_eq!(world.member.role(), Role::Primary);
+
     let commit = world.member.commit();
     assert!(world.member.appender().append_batch(&[b"it goes on"]).is_ok());
     world.give(Input::Tick);
@@ -55,15 +58,18 @@ fn a_fetch_from_inside_a_block_is_refused_and_the_replica_keeps_running() {
             version: config.version,
             session: SessionId(5),
         };
+
         for call in 1..3 {
             envelope.session = SessionId(call);
             let link = LinkId(call * 2);
             let hello = world::hello();
             world.hear(link, envelope, hello);
+
             let greeted = |out: &Action| matches!(out, Action::Send { link: at, message: Message::Welcome { .. }, .. } if *at == link);
             assert!(world.actions.iter().any(greeted), "call {call}: {:?}", world.actions.last());
             let from = Lsn(world.within().0 + after);
             world.hear(link, envelope, Message::Fetch { from, to: Lsn(u64::MAX) });
+
             let hung_up = |out: &Action| matches!(out, Action::Hangup(at) if *at == link);
             assert!(world.actions.iter().any(hung_up), "call {call}: {:?}", world.actions.last());
             assert_eq!(world.member.role(), Role::Mirror);

@@ -24,11 +24,14 @@ fn six_segments() -> (MemoryDisk, ControlFile) {
     let mut disk = MemoryDisk::new();
     let made = CreateOptions { log: IDENTITY.log, shard: IDENTITY.shard, segment_bytes: SEGMENT };
     create(&mut disk, &made).unwrap();
+
     let mut control = ControlFile { identity: IDENTITY, ..ControlFile::default() };
     let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();
     let mut log = Log::new(recovered.expect("the log was created"), LogOptions::default(), OpId(0));
     log.begin_epoch(Epoch { number: 1, nonce: 5 }, IDENTITY.instance).unwrap();
-    let (mut sealed, mut out) = (Vec::new(), Vec::new());
+
+    let mut sealed = Vec::new();
+    let mut out = Vec::new();
     while log.durable() < Lsn(5 * SEGMENT + 100_000) {
         assert!(log.appender().append(&[7; 200_000]).is_ok());
         log.poll(Micros(0), &mut sealed, &mut out);
@@ -40,6 +43,7 @@ fn six_segments() -> (MemoryDisk, ControlFile) {
             log.poll(Micros(0), &mut sealed, &mut out);
         }
     }
+
     control.durable = DurableMark { epoch: 1, lsn: log.durable() };
     control.epochs = log.epochs().to_vec();
     (disk, control)
@@ -78,8 +82,10 @@ fn replica_with_unapplied_log() -> (MemoryDisk, ReplicaCore) {
     let (mut disk, mut control) = six_segments();
     control.commit = control.durable;
     control.create(&mut disk.blocking()).unwrap();
+
     let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();
-    let (recovered, options) = (recovered.expect("the log is there"), CoreOptions::default());
+    let recovered = recovered.expect("the log is there");
+    let options = CoreOptions::default();
     let now = Micros(0);
     (disk, ReplicaCore::new(recovered, (2, control), Lsn::ZERO, 7, Rules::all(), options, now))
 }
@@ -109,6 +115,7 @@ fn a_truncated_segment_file_fails_the_replica() {
             if let Some(text) = failed {
                 break text;
             }
+
             for action in asked {
                 let Action::Io(op, io) = action else { continue };
                 reads += u32::from(matches!(io, DiskOp::Read { .. }));

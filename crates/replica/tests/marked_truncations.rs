@@ -25,11 +25,15 @@ fn some_blocks() -> (MemoryDisk, ControlFile, Vec<(Lsn, RunningHash)>) {
     let mut disk = MemoryDisk::new();
     let Identity { log, shard, segment_bytes, .. } = IDENTITY;
     create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+
     let mut control = ControlFile { identity: IDENTITY, ..ControlFile::default() };
     let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();
     let mut log = Log::new(recovered.expect("the log was created"), LogOptions::default(), OpId(0));
     log.begin_epoch(Epoch { number: 1, nonce: 5 }, IDENTITY.instance).unwrap();
-    let (mut bounds, mut sealed, mut out) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut bounds = Vec::new();
+    let mut sealed = Vec::new();
+    let mut out = Vec::new();
     for _ in 0..6 {
         assert!(log.appender().append(&[7; 10_000]).is_ok());
         log.poll(Micros(0), &mut sealed, &mut out);
@@ -41,6 +45,7 @@ fn some_blocks() -> (MemoryDisk, ControlFile, Vec<(Lsn, RunningHash)>) {
         }
         bounds.push((log.durable(), log.durable_hash()));
     }
+
     control.durable = DurableMark { epoch: 1, lsn: log.durable() };
     control.epochs = log.epochs().to_vec();
     (disk, control, bounds)

@@ -61,6 +61,7 @@ fn open(
     if !home.exists() {
         Replica::init(home, identity).expect("made");
     }
+
     let store = Arc::new(PairStore::default());
     let options = ReplicaOptions::new(home, own_address(port));
     let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
@@ -108,22 +109,28 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
         // With a token, on the mirror, immediately.
         let key = format!("token {n}");
         let CommitOutcome::Committed { epoch, end } = put(&a, &key).wait() else { panic!("{n}") };
+
         let token = ReadLevel::Token(ReadToken { epoch, end });
         assert!(block_on(b.readable(token, TIMEOUT)).expect("the write arrives") >= end);
         assert!(b_rows.get(key.as_bytes()).is_some());
+
         // Linearizable, on the primary.
         let key = format!("linearizable {n}");
         assert!(put(&a, &key).wait().is_committed());
+
         block_on(a.readable(ReadLevel::Linearizable, TIMEOUT)).expect("it is the primary");
         assert!(a_rows.get(key.as_bytes()).is_some());
+
         // Applied on all replicas before the answer, so that any read sees it.
         let key = format!("applied {n}");
         assert!(put(&a, &key).wait_level(SyncLevel::Applied).is_committed());
         assert!(b_rows.get(key.as_bytes()).is_some());
+
         // With an LSN, on the mirror.
         let key = format!("lsn {n}");
         let received = put(&a, &key);
         assert!(!matches!(received.wait_level(SyncLevel::Received), CommitOutcome::InDoubt { .. }));
+
         block_on(b.readable(ReadLevel::AtLeast(received.end()), TIMEOUT))
             .expect("the write arrives");
         assert!(b_rows.get(key.as_bytes()).is_some());

@@ -32,10 +32,13 @@ fn follow_peer(world: &mut World, link: LinkId, epoch: Epoch) -> Envelope {
         version: ConfigVersion(1),
         session,
     };
+
     let hello = world::hello();
     world.hear(link, envelope, hello);
-    let (from, hash) = (world.member.log().end(), world.member.log().hash());
+    let from = world.member.log().end();
+    let hash = world.member.log().hash();
     world.hear(link, envelope, Message::Start { from, hash, in_sync: false });
+
     let ready = |out: &Action| matches!(out, Action::Send { link: on, message: Message::Ready { .. }, .. } if *on == link);
     assert!(world.actions.iter().any(ready), "{:?}", world.actions.last());
     envelope
@@ -46,14 +49,17 @@ fn another_history(ahead: u64) -> (Epoch, Message, Bytes) {
     let mut other = World::started_with_tail(8 << 20);
     let mut asked = other.propose_epoch();
     asked.epoch.number += ahead;
+
     let epoch = asked.epoch;
     let start = other.member.log().end();
     other.give(Input::Config { config: asked, coordinator_epoch: 1 });
     assert!(other.member.appender().append_batch(&[&[7; 9_000]]).is_ok());
+
     other.give(Input::Tick);
     let Ok(Fetch::Blocks(blocks)) = other.member.log().fetch(start, 1 << 20) else {
         panic!("the blocks are in memory")
     };
+
     let lens = blocks.iter().map(|b| (b.header().true_len, b.header().stored_len)).collect();
     let mut body = BytesMut::new();
     blocks.iter().for_each(|block| body.extend_from_slice(block.stored()));
@@ -71,10 +77,12 @@ fn a_commit_lsn_counts_only_for_the_blocks_of_its_primary() {
     let envelope = follow_peer(&mut world, LinkId(1), first);
     world.hear(LinkId(1), envelope, Message::Commit { commit: FAR, retain_from: Lsn::ZERO });
     world.give(Input::Closed(LinkId(1)));
+
     let envelope = follow_peer(&mut world, LinkId(2), epoch);
     world.give(Input::Frame { link: LinkId(2), envelope, message: data, body });
     assert!(world.member.log().durable() > before, "{:?}", world.actions.last());
     assert_eq!(world.member.commit(), before);
+
     // The commit LSN of that primary itself counts.
     let durable = world.member.log().durable();
     world.hear(LinkId(2), envelope, Message::Commit { commit: durable, retain_from: Lsn::ZERO });
@@ -90,6 +98,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
     let envelope = follow_peer(&mut world, LinkId(1), Epoch { number: 1, nonce: 1 });
     world.hear(LinkId(1), envelope, Message::Commit { commit: FAR, retain_from: Lsn::ZERO });
     world.give(Input::Closed(LinkId(1)));
+
     let replica = |instance| ReplicaInfo {
         instance,
         addresses: Vec::new(),
@@ -98,6 +107,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
+
     let known = ShardConfig {
         version: ConfigVersion(2),
         epoch: Epoch { number: 8, nonce: 8 },
@@ -108,14 +118,17 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
     };
     world.give(Input::Config { config: known.clone(), coordinator_epoch: 1 });
     assert_eq!(world.member.role(), Role::Primary);
+
     let mut both = ShardConfig { version: known.version.next(), ..known };
     both.replicas[1].in_sync = true;
     world.give(Input::Config { config: both.clone(), coordinator_epoch: 1 });
+
     let committed = world.member.commit();
     assert!(world.member.appender().append_batch(&[&[7; 9_000]]).is_ok());
     world.give(Input::Tick);
     assert!(world.member.log().durable() > committed);
     assert_eq!(world.member.commit(), committed, "the peer does not have it");
+
     world.give(Input::StepDown(SwitchoverRequest {
         to: PEER,
         max_pause_millis: 100,
@@ -123,6 +136,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         version: both.version,
         coordinator_epoch: 1,
     }));
+
     assert_eq!(world.member.role(), Role::Mirror);
     assert_eq!(world.member.commit(), committed);
     let is_step_down =

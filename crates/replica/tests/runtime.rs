@@ -65,6 +65,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
+
     *register.config.lock() = Some(ShardConfig {
         version: ConfigVersion(1),
         epoch: Epoch { number: 1, nonce: 1 },
@@ -73,6 +74,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
         min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     });
+
     register.push();
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 }
@@ -191,6 +193,7 @@ fn a_replica_with_a_corrupt_store_serves_if_no_other_can() {
     let homes = homes(dirs.path());
     let [a, b] = mirrored(&homes, &register);
     assert!(a.append(put("key", "v", 1)).expect("serves").wait().is_committed());
+
     a.close().expect("closes");
     b.mark_store_corrupt("a table is corrupt".to_owned());
     register.change(|config| {
@@ -219,9 +222,11 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
 
     let stop = Arc::new(AtomicBool::new(false));
     let writer = {
-        let (replicas, stop) = ([a.clone(), b.clone()], Arc::clone(&stop));
+        let replicas = [a.clone(), b.clone()];
+        let stop = Arc::clone(&stop);
         std::thread::spawn(move || {
-            let (mut taken, mut sequence) = (Vec::new(), 0);
+            let mut taken = Vec::new();
+            let mut sequence = 0;
             while !stop.load(Ordering::SeqCst) {
                 for replica in &replicas {
                     let key = format!("k{sequence}");
@@ -237,6 +242,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
                     }
                 }
             }
+
             taken
         })
     };
@@ -251,14 +257,17 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
         );
         assert!(to.wait_serving(TIMEOUT), "turn {turn}: {:?}", to.status());
         assert!(to.wait_until(TIMEOUT, both_in_sync), "turn {turn}: {:?}", to.status());
+
         let from = replicas[turn % 2];
         let follows = |status: &Status| {
             status.primary_heard_micros.is_some() && status.serving_epoch.is_none()
         };
         assert!(from.wait_until(TIMEOUT, follows), "turn {turn}: {:?}", from.status());
+
         let known = to.status().config.map(|config| config.version);
         let same = |status: &Status| status.config.as_ref().map(|config| config.version) == known;
         assert!(from.wait_until(TIMEOUT, same), "turn {turn}: {:?}", from.status());
+
         // Ensures that there is load before the next switchover.
         let some = to.status().commit.saturating_add(20 * 4096);
         assert!(to.wait_until(TIMEOUT, |status| status.commit >= some), "{:?}", to.status());
@@ -342,6 +351,7 @@ fn a_replica_is_reached_at_its_second_address_if_the_first_never_answers() {
     let [a, b] = homes(dirs.path()).map(|home| open(&home, "0", &register).0);
     let hole = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     configure_pair(&register, &a, b.local_addr());
+
     let at = hole.local_addr().expect("bound").to_string();
     register.change(|config| {
         let replica = config.replicas.last_mut().expect("the mirror");
@@ -350,10 +360,12 @@ fn a_replica_is_reached_at_its_second_address_if_the_first_never_answers() {
     b.close().expect("closes");
     drop(b);
     assert!(a.wait_until(TIMEOUT, |status| !both_in_sync(status)), "{:?}", a.status());
+
     let port = register.config.lock().as_ref().expect("one").replicas[1].addresses[1].clone();
     let port = port.rsplit(':').next().expect("a port").to_owned();
     let (b, _) = open(&dirs.path().join("b"), &port, &register);
     assert!(a.wait_until(TIMEOUT, both_in_sync), "{:?}", a.status());
+
     a.close().expect("closes");
     b.close().expect("closes");
 }
@@ -367,14 +379,17 @@ fn the_log_of_a_replica_cannot_be_opened_by_itself() {
     let register = Arc::new(Register::default());
     let (a, _) = open(&homes[0], "0", &register);
     configure_pair(&register, &a, "127.0.0.1:1".parse().unwrap());
+
     // The names in the directory change until the replica has prepared its next segment.
     let next_segment = homes[0].join("wal").join(FileId::Segment(1).name());
     assert!(a.wait_until(TIMEOUT, |_| next_segment.exists()), "{:?}", a.status());
+
     let files = || {
         let entries = std::fs::read_dir(homes[0].join("wal")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name());
         names.filter(|name| name != "lock").collect::<std::collections::BTreeSet<_>>()
     };
+
     let refuse = || {
         let options = outrigger_wal::WalOptions { create: true, ..Default::default() };
         let before = files();
@@ -400,11 +415,13 @@ fn a_listener_may_ask_its_replica_and_add_a_listener() {
     let asked = a.clone();
     a.on_event(move |event| {
         if matches!(event, Event::BecamePrimary { .. }) {
-            let (mirrors, tell) = (asked.streams().len(), tell.clone());
+            let mirrors = asked.streams().len();
+            let tell = tell.clone();
             asked.on_event(move |_| tell.send(mirrors).is_ok());
         }
         true
     });
+
     configure_pair(&register, &a, "127.0.0.1:1".parse().unwrap());
     a.report_repaired(&(Lsn(0)..Lsn(1)), 1);
     assert_eq!(told.recv_timeout(TIMEOUT).unwrap(), 1);
@@ -416,17 +433,21 @@ fn a_configuration_store_may_ask_its_replica_and_no_panic_ends_a_thread() {
     let dir = tempfile::tempdir().unwrap();
     let homes = homes(dir.path());
     let register = Arc::new(Register::default());
-    let ((a, _), (b, _)) = (open(&homes[0], "0", &register), open(&homes[1], "0", &register));
-    let (asked, mut is_first) = (a.clone(), true);
+    let (a, _) = open(&homes[0], "0", &register);
+    let (b, _) = open(&homes[1], "0", &register);
+    let asked = a.clone();
+    let mut is_first = true;
     *register.on_proposal.lock() = Some(Box::new(move || {
         assert!(asked.streams().len() <= 1);
         assert!(!std::mem::take(&mut is_first), "a defect of the configuration store");
     }));
+
     let (tell, told) = std::sync::mpsc::channel();
     a.on_event(|_| panic!("a defect of a listener"));
     a.on_event(move |event| !matches!(event, Event::BecamePrimary { .. }) || tell.send(()).is_ok());
     configure_pair(&register, &a, b.local_addr());
     told.recv_timeout(TIMEOUT).unwrap();
+
     let is_pair = |config: &Arc<ShardConfig>| config.in_sync_set().count() == 2;
     assert!(a.wait_until(TIMEOUT, |status| status.config.as_ref().is_some_and(is_pair)));
     register.on_proposal.lock().take();
@@ -442,6 +463,7 @@ async fn a_task_waits_for_a_status_until_the_replica_is_closed() {
     let serving = a.until(|status| status.serving_epoch.is_some());
     let (status, ()) = tokio::join!(biased; serving, async { register.serve_alone(&a) });
     assert_eq!(status.unwrap().role, Role::Primary);
+
     let (never, ()) = tokio::join!(biased; a.until(|_| false), async { a.close().unwrap() });
     assert!(matches!(never, Err(ReplicaError::Down(_))));
 }
@@ -453,14 +475,17 @@ fn an_interrupted_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("a");
     Replica::init(&home, identity(1)).unwrap();
+
     let lose_control =
         || ["control-0", "control-1"].map(|name| std::fs::remove_file(home.join(name)));
     drop(lose_control());
     Replica::init(&home, identity(1)).unwrap();
+
     let register = Arc::new(Register::default());
     let (a, _) = open(&home, "0", &register);
     register.serve_alone(&a);
     assert!(a.wait_serving(TIMEOUT));
+
     a.close().unwrap();
     drop((a, lose_control()));
     assert!(matches!(Replica::init(&home, identity(1)), Err(ReplicaError::Exists { .. })));

@@ -28,6 +28,7 @@ fn primary_with_two_mirrors() -> World {
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     });
+
     let config = ShardConfig { version: config.version.next(), replicas, ..config };
     world.give(Input::Config { config, coordinator_epoch: 1 });
     world
@@ -41,12 +42,14 @@ fn reconnect(world: &mut World, replica: InstanceId) -> (LinkId, Envelope) {
     });
     let link = dialled.unwrap();
     world.give(Input::Connected(link));
+
     let greeted = world.actions.iter().find_map(|out| match out {
         Action::Send { link: on, envelope, message: Message::Hello { .. }, .. } if *on == link => {
             Some(*envelope)
         }
         _ => None,
     });
+
     let envelope = greeted.unwrap();
     let history = History::default();
     let abilities = Capabilities::CURRENT;
@@ -79,11 +82,15 @@ fn replicas_that_need_the_same_blocks_share_one_read() {
     world.delays_reads = true;
     let (first, _) = reconnect(&mut world, PEER);
     assert_eq!(world.held.len(), 1);
+
     let (second, _) = reconnect(&mut world, THIRD);
     assert_eq!(world.held.len(), 1, "the blocks that it needs are already being read");
     world.release();
-    let (one, other) = (sent_blocks(&world, first), sent_blocks(&world, second));
+
+    let one = sent_blocks(&world, first);
+    let other = sent_blocks(&world, second);
     assert!(one.len() > 4, "{} blocks", one.len());
+
     let places = |blocks: &[Bytes]| blocks.iter().map(|block| block.as_ptr()).collect::<Vec<_>>();
     assert_eq!(places(&one), places(&other), "both get the same memory");
 }
@@ -98,6 +105,7 @@ fn a_shared_read_is_repeated_when_its_requester_disconnects() {
     let (second, _) = reconnect(&mut world, THIRD);
     world.give(Input::Closed(first));
     assert_eq!(world.held.len(), 2);
+
     world.release();
     assert!(sent_blocks(&world, first).is_empty());
     assert!(sent_blocks(&world, second).len() > 4);

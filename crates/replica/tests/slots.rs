@@ -60,9 +60,11 @@ fn primary_without_mirror(
         };
         Replica::init(&dir.join(name), identity).expect("made");
     }
+
     let primary = open(&dir.join("a"), 0, &register, slots);
     let (tell, told) = mpsc::channel();
     primary.on_event(move |event| tell.send(event.clone()).is_ok());
+
     let free = std::net::TcpListener::bind(own_address(0)).expect("a port");
     let port = free.local_addr().expect("bound").port();
     let replica = |instance, port: u16| ReplicaInfo {
@@ -73,6 +75,7 @@ fn primary_without_mirror(
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
+
     *register.config.lock() = Some(ShardConfig {
         version: ConfigVersion(1),
         epoch: Epoch { number: 1, nonce: 1 },
@@ -81,6 +84,7 @@ fn primary_without_mirror(
         min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     });
+
     register.push();
     assert!(primary.wait_serving(TIMEOUT), "{:?}", primary.status());
     (primary, told, port, register)
@@ -145,12 +149,15 @@ fn an_absent_mirror_never_fills_the_disk_of_its_primary_and_is_told_to_rebuild()
 fn with_hold_writes_the_primary_waits_until_its_mirror_has_caught_up() {
     let dir = tempfile::tempdir().expect("a directory");
     let at_limit = AtLimit::PauseWrites;
-    let (max_bytes, min_free_bytes) = (4 * SEGMENT, 0);
+    let max_bytes = 4 * SEGMENT;
+    let min_free_bytes = 0;
     let budget = SlotBudget { max_bytes, min_free_bytes, at_limit, ..SlotBudget::default() };
     let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
     let is_held =
         |event| matches!(event, Event::WritesPaused { replica: MIRROR, limit: Limit::Lag });
-    let (mut sequence, mut last) = (0, None);
+
+    let mut sequence = 0;
+    let mut last = None;
     while !told.try_iter().any(is_held) {
         // Held writes are not awaited.
         match try_append(&primary, sequence + 1) {
@@ -159,13 +166,16 @@ fn with_hold_writes_the_primary_waits_until_its_mirror_has_caught_up() {
         }
         assert!(sequence < 10_000, "writes are not held: {:?}", primary.status());
     }
+
     // Held writes fill the memory of the log, and then there is no space for another one.
     let held = try_append(&primary, sequence + 1).or(last).expect("something was written");
     assert!(!held.is_committed(), "{:?}", primary.status());
+
     let mirror = open(&dir.path().join("b"), port, &register, budget);
     let end = held.end();
     assert!(held.wait().is_committed());
     assert!(mirror.wait_until(TIMEOUT, |status| status.durable >= end), "{:?}", mirror.status());
+
     mirror.close().expect("closes");
     primary.close().expect("closes");
 }
@@ -176,9 +186,11 @@ fn with_hold_writes_the_primary_waits_until_its_mirror_has_caught_up() {
 #[test]
 fn a_primary_with_held_writes_serves_after_a_restart() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (max_bytes, at_limit) = (4 * SEGMENT, AtLimit::PauseWrites);
+    let max_bytes = 4 * SEGMENT;
+    let at_limit = AtLimit::PauseWrites;
     let budget = SlotBudget { max_bytes, min_free_bytes: 0, at_limit, ..SlotBudget::default() };
     let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
+
     let mut sequence = 0;
     while !told.try_iter().any(|event| matches!(event, Event::WritesPaused { .. })) {
         match try_append(&primary, sequence + 1) {
@@ -187,12 +199,15 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
         }
         assert!(sequence < 10_000, "writes are not held: {:?}", primary.status());
     }
+
     // The writes before the pause may all commit. This one is held, unless others fill the memory.
     sequence += u64::from(try_append(&primary, sequence + 1).is_some());
     assert!(matches!(primary.close(), Err(ReplicaError::InDoubt { .. })));
+
     drop(primary);
     let primary = open(&dir.path().join("a"), 0, &register, budget);
     assert!(primary.wait_serving(TIMEOUT), "{:?}", primary.status());
+
     let mirror = open(&dir.path().join("b"), port, &register, budget);
     assert!(append(&primary, sequence + 1).wait().is_committed());
     mirror.close().expect("closes");
@@ -208,16 +223,20 @@ fn a_mirror_whose_log_was_retained_can_catch_up() {
     let (first, _, port, register) = primary_without_mirror(dir.path(), budget);
     first.close().expect("closes");
     drop(first);
+
     let primary = open_retaining(&dir.path().join("a"), 0, &register, budget, 1 << 40);
     let (tell, told) = mpsc::channel();
     primary.on_event(move |event| tell.send(event.clone()).is_ok());
     assert!(primary.wait_serving(TIMEOUT), "{:?}", primary.status());
+
     for sequence in 1..=1_000 {
         assert!(append(&primary, sequence).wait().is_committed());
     }
+
     let mirror = open(&dir.path().join("b"), port, &register, budget);
     let end = primary.status().end;
     assert!(mirror.wait_until(TIMEOUT, |status| status.durable >= end), "{:?}", mirror.status());
+
     let drops = told.try_iter().filter(|event| matches!(event, Event::SlotDropped { .. })).count();
     assert_eq!(drops, 1, "only for the time when the mirror was away");
     mirror.close().expect("closes");

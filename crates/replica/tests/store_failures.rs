@@ -61,11 +61,13 @@ impl StateStore for GatedStore {
         if self.only_for.get().is_some_and(|thread| *thread != current().id()) {
             return self.inner.apply(run);
         }
+
         let mut gate = self.gate.lock();
         while *gate == Gate::Shut {
             self.waits.store(true, Ordering::SeqCst);
             self.changed.wait(&mut gate);
         }
+
         assert!(*gate != Gate::PanicInApply, "a defect");
         if *gate == Gate::Broken {
             return Err(StoreError::Other { cause: "its disk is gone".to_owned() });
@@ -74,6 +76,7 @@ impl StateStore for GatedStore {
             self.waits.store(true, Ordering::SeqCst);
             return Err(disk_full());
         }
+
         drop(gate);
         self.inner.apply(run)
     }
@@ -115,7 +118,8 @@ impl StateStore for GatedStore {
 }
 
 fn disk_full() -> StoreError {
-    let (operation, cause) = ("flushing", "no space left on device".to_owned());
+    let operation = "flushing";
+    let cause = "no space left on device".to_owned();
     StoreError::DiskFull { path: "store".into(), operation, cause }
 }
 
@@ -137,6 +141,7 @@ fn open_with(
         segment_bytes: 1 << 20,
     };
     Replica::init(home, identity).expect("made");
+
     let store = Arc::new(GatedStore {
         inner: PairStore::default(),
         gate: Mutex::default(),
@@ -144,6 +149,7 @@ fn open_with(
         waits: AtomicBool::new(false),
         changed: Condvar::new(),
     });
+
     let mut options = ReplicaOptions::new(home, "127.0.0.1:0");
     options.checkpoint_bytes = checkpoint_bytes;
     let state: Arc<dyn StateStore> = store.clone();
@@ -260,18 +266,23 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
 #[test]
 fn a_dropped_replica_locks_its_directory_until_its_store_is_released() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let (home, register) = (dirs.path().join("a"), Arc::new(Register::default()));
+    let home = dirs.path().join("a");
+    let register = Arc::new(Register::default());
     let (a, store) = open(&home, 1, &register);
     register.serve_alone(&a);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
+
     store.set(Gate::Shut);
     assert!(a.append(put(1)).expect("serves").wait().is_committed());
     assert!(a.wait_until(TIMEOUT, |_| store.waits.load(Ordering::SeqCst)));
+
     let pending = a.append(put(2)).expect("serves");
     drop(a);
+
     // It may be committed or not, but the wait ends.
     assert!(!matches!(pending.wait(), CommitOutcome::Accepted { .. }));
     assert!(matches!(Replica::lock(&home), Err(ReplicaError::Locked(_))));
+
     store.set(Gate::Open);
     let began = std::time::Instant::now();
     while Replica::lock(&home).is_err() {
@@ -288,6 +299,7 @@ fn a_closed_replica_has_committed_what_was_appended() {
     let (a, _) = open(&dirs.path().join("a"), 1, &register);
     register.serve_alone(&a);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
+
     for sequence in 1..=20 {
         let pending = a.append(put(sequence)).expect("serves");
         if sequence == 20 {
@@ -305,6 +317,7 @@ fn a_closed_replica_reports_records_in_doubt() {
     let (a, _) = open(&dirs.path().join("a"), 1, &register);
     register.serve_alone(&a);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
+
     let gone = ReplicaInfo {
         instance: InstanceId(2),
         addresses: vec!["127.0.0.1:1".to_owned()],
@@ -313,11 +326,13 @@ fn a_closed_replica_reports_records_in_doubt() {
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
+
     register.silent.store(true, Ordering::SeqCst);
     register.change(|config| config.replicas.push(gone));
     assert!(a.wait_until(TIMEOUT, |status| {
         status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2)
     }));
+
     let pending = a.append(put(1)).expect("serves");
     assert!(matches!(a.close(), Err(ReplicaError::InDoubt { .. })));
     assert!(matches!(pending.wait(), CommitOutcome::InDoubt { .. }));
@@ -331,6 +346,7 @@ fn a_replica_serves_and_tells_why_while_its_checkpoints_cannot_be_read_back() {
     store.set(Gate::UnreadableCheckpoint);
     register.serve_alone(&a);
     assert!(a.wait_serving(TIMEOUT));
+
     let mut sequences = 1..10_000;
     let mut write_until_refused_is = |expected: bool| {
         // Commits do not wait for the checkpoint thread, so the writes must last for `TIMEOUT`.
@@ -343,6 +359,7 @@ fn a_replica_serves_and_tells_why_while_its_checkpoints_cannot_be_read_back() {
     };
     write_until_refused_is(true);
     assert_eq!(store.checkpointed(), Lsn::ZERO);
+
     store.set(Gate::Open);
     write_until_refused_is(false);
     assert!(store.checkpointed() > Lsn::ZERO);
@@ -358,9 +375,12 @@ fn a_panic_of_the_store_takes_the_replica_down() {
         let (a, store) = open_with(&dir.path().join("a"), 1, &register, 1);
         register.serve_alone(&a);
         assert!(a.wait_serving(TIMEOUT));
+
         store.set(gate);
+
         // The first checkpoint may fail before this.
         let end = a.append(put(1)).map(|pending| pending.end());
+
         // A checkpoint that began before the defect is followed by another one only after more log.
         for sequence in (2..10_000).filter(|_| gate == Gate::PanicInCheckpoint) {
             let Ok(pending) = a.append(put(sequence)) else { break };
@@ -368,9 +388,11 @@ fn a_panic_of_the_store_takes_the_replica_down() {
                 break;
             }
         }
+
         assert!(a.wait_until(TIMEOUT, |status| status.failed.is_some()), "{:?}", a.status());
         let cause = a.status().failed.unwrap();
         assert!(cause.contains("a defect"), "{cause}");
+
         if gate == Gate::PanicInApply {
             assert!(cause.contains(&format!("to {}", end.unwrap())), "{cause}");
         }
@@ -381,21 +403,27 @@ fn a_panic_of_the_store_takes_the_replica_down() {
 #[tokio::test]
 async fn a_failure_on_a_writers_thread_counts_as_one_on_the_apply_thread() {
     for gate in [Gate::Full, Gate::Broken, Gate::PanicInApply] {
-        let (dir, register) = (tempfile::tempdir().unwrap(), Arc::new(Register::default()));
+        let dir = tempfile::tempdir().unwrap();
+        let register = Arc::new(Register::default());
         let (a, store) = open(&dir.path().join("a"), 1, &register);
         register.serve_alone(&a);
         assert!(a.wait_serving(TIMEOUT));
+
         store.only_for.set(current().id()).unwrap();
         store.set(gate);
+
         // Now and then the apply thread is awake, and gets to a record first.
-        let (mut written, mut outcome) = (0, Ok(()));
+        let mut written = 0;
+        let mut outcome = Ok(());
         while outcome.is_ok() && !store.waits.load(Ordering::SeqCst) {
             written += 1;
             assert!(written < 1_000, "no failure on the writer's thread has counted");
             let pending = a.append(PairStore::record(written.to_string(), "")).unwrap();
             outcome = tokio::time::timeout(TIMEOUT, pending.applied_inline()).await.unwrap();
         }
-        let (is_retried, applied) = (gate == Gate::Full, store.snapshot(&KeyRange::all()).unwrap());
+
+        let is_retried = gate == Gate::Full;
+        let applied = store.snapshot(&KeyRange::all()).unwrap();
         assert_eq!(applied.count(), written - usize::from(!is_retried));
         assert_eq!((outcome.is_ok(), a.close().is_ok()), (is_retried, is_retried));
         assert_eq!(Arc::strong_count(&store), 1, "the store is still in use");

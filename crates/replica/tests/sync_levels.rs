@@ -36,11 +36,13 @@ fn local_waits_for_no_mirror_and_a_failover_may_lose_it() {
     // The mirror is gone, and A does not know whether it may continue without it.
     pair.cut = true;
     pair.sides[A].config_store_unreachable = true;
+
     let end = pair.append(A);
     let epoch = wait(&mut pair, SyncLevel::Local, end);
     assert!(reached(&pair, SyncLevel::Local) >= end);
     assert!(pair.sides[A].member.commit() < end, "it is not committed");
     assert!(pair.sides[A].member.applied() < end, "an uncommitted write is not applied");
+
     pair.promote_b();
     assert_eq!(status_at_b(&pair, epoch, end), CommitStatus::Lost);
 }
@@ -53,6 +55,7 @@ fn local_waits_for_the_disk_of_the_primary() {
     wait(&mut pair, SyncLevel::Local, end);
     pair.pass(5);
     assert!(reached(&pair, SyncLevel::Local) < end);
+
     pair.resume(A);
     assert!(reached(&pair, SyncLevel::Local) >= end);
 }
@@ -69,6 +72,7 @@ fn received_waits_for_the_mirrors_memory_and_not_for_its_disk() {
                                                          keepalive"
     );
     assert!(pair.sides[A].member.commit() < end, "it is not committed");
+
     // The primary dies. The mirror writes what it has received before it serves.
     pair.cut = true;
     pair.sides[A].config_store_unreachable = true;
@@ -85,6 +89,7 @@ fn received_waits_while_the_mirror_is_down_until_it_has_left_the_set() {
     wait(&mut pair, SyncLevel::Received, end);
     pair.pass(50);
     assert!(reached(&pair, SyncLevel::Received) < end);
+
     pair.until(|pair| pair.config.in_sync_set().count() == 1);
     assert!(reached(&pair, SyncLevel::Received) >= end);
     assert!(reached(&pair, SyncLevel::Durable) >= end);
@@ -97,6 +102,7 @@ fn durable_waits_for_the_mirrors_disk_and_a_failover_keeps_it() {
     let end = pair.append(A);
     pair.pass(5);
     assert!(reached(&pair, SyncLevel::Durable) < end);
+
     pair.resume(B);
     assert!(reached(&pair, SyncLevel::Durable) >= end);
     let epoch = pair.sides[A].member.epoch();
@@ -115,6 +121,7 @@ fn applied_waits_for_the_mirrors_store_and_is_told_when_it_is_there() {
     pair.pass(5);
     assert!(reached(&pair, SyncLevel::Durable) >= end, "it is committed");
     assert!(reached(&pair, SyncLevel::Applied) < end);
+
     // It is reported at once, without the next commit or keepalive.
     pair.resume(B);
     assert!(reached(&pair, SyncLevel::Applied) >= end);
@@ -129,6 +136,7 @@ fn applied_does_not_wait_for_a_mirror_that_has_left_the_set() {
     wait(&mut pair, SyncLevel::Applied, end);
     pair.pass(50);
     assert!(reached(&pair, SyncLevel::Applied) < end);
+
     pair.until(|pair| pair.config.in_sync_set().count() == 1);
     assert!(reached(&pair, SyncLevel::Applied) >= end);
 }

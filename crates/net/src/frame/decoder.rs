@@ -135,6 +135,7 @@ impl FrameDecoder {
         let Some(bytes) = src.first_chunk::<HEAD_BYTES>() else {
             return Ok(None);
         };
+
         let head = Head::decode(bytes)?;
         if head.kind == 0 || head.kind > meta::LAST_KIND {
             return Err(Error::UnknownKind { kind: head.kind });
@@ -145,11 +146,13 @@ impl FrameDecoder {
                 place: "before the handshake",
             });
         }
+
         check_cap("a frame's metadata", head.meta_len, self.limits.meta_bytes)?;
         check_cap("a frame's body", head.body_len, self.limits.body_bytes)?;
         if head.body_len > 0 && head.kind != meta::DATA {
             return Err(Error::BodyLength { expected: 0, found: u64::from(head.body_len) });
         }
+
         src.advance(HEAD_BYTES);
         Ok(Some(head))
     }
@@ -163,6 +166,7 @@ impl FrameDecoder {
         if crc32fast::hash(bytes) != head.meta_crc {
             return Err(Error::MetaChecksum);
         }
+
         let (envelope, message) = if head.kind == meta::RESPONSE && meta_len >= SEPARATE_BODY_BYTES
         {
             // The read buffer contains little else.
@@ -173,10 +177,12 @@ impl FrameDecoder {
             src.advance(meta_len);
             taken
         };
+
         let expected = body_bytes(&message);
         if expected != u64::from(head.body_len) {
             return Err(Error::BodyLength { expected, found: u64::from(head.body_len) });
         }
+
         let len = usize::try_from(head.body_len).unwrap_or(usize::MAX);
         let is_paged = self.defers_bodies && page_aligned_bytes(&message).is_some();
         Ok(Some(State::Body { envelope, message, len, is_paged }))
@@ -220,6 +226,7 @@ impl Decoder for FrameDecoder {
                         self.state = State::Body { envelope, message, len, is_paged };
                         return Ok(None);
                     }
+
                     // An empty slice would keep the read buffer alive for nothing.
                     let body = if len == 0 { Bytes::new() } else { src.split_to(len).freeze() };
                     return Ok(Some(Frame { envelope, message, body }));

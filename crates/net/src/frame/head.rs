@@ -28,10 +28,12 @@ impl Head {
         out[0..4].copy_from_slice(&MAGIC);
         out[4..6].copy_from_slice(&FRAME_VERSION.to_le_bytes());
         out[6] = self.kind;
+
         // Byte 7: flags. None is defined yet, and unknown ones are rejected.
         out[8..12].copy_from_slice(&self.meta_len.to_le_bytes());
         out[12..16].copy_from_slice(&self.body_len.to_le_bytes());
         out[16..20].copy_from_slice(&self.meta_crc.to_le_bytes());
+
         // Bytes 20..28: reserved, zeros.
         let crc = crc32fast::hash(&out[..28]);
         out[28..32].copy_from_slice(&crc.to_le_bytes());
@@ -43,10 +45,12 @@ impl Head {
         if magic != MAGIC {
             return Err(Error::NotAFrame { found: magic.to_vec() });
         }
+
         // The checksum is verified before the version: its position is the same in every version.
         if crc32fast::hash(&bytes[..28]) != le_u32(bytes, 28) {
             return Err(Error::HeadChecksum);
         }
+
         let found = u16::from_le_bytes([bytes[4], bytes[5]]);
         if found != FRAME_VERSION {
             return Err(Error::FrameVersion { found, known: FRAME_VERSION });
@@ -54,6 +58,7 @@ impl Head {
         if bytes[7] != 0 || bytes[20..28] != [0; 8] {
             return Err(Error::UnknownFlags { flags: bytes[7] });
         }
+
         Ok(Self {
             kind: bytes[6],
             meta_len: le_u32(bytes, 8),

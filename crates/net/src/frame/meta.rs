@@ -337,6 +337,7 @@ fn put_data(out: &mut FieldWriter, start: Lsn, commit: Lsn, retain_from: Lsn, le
     out.u64(commit.0);
     out.u64(retain_from.0);
     out.length(BLOCKS, MAX_BLOCKS, lens.len());
+
     for (true_len, stored_len) in lens {
         out.u32(*true_len);
         out.u32(*stored_len);
@@ -378,6 +379,7 @@ fn put_history(out: &mut FieldWriter, history: &History) {
     out.u128(history.hash.0);
     out.u64(history.commit.0);
     out.u64(history.durable_floor.0);
+
     let newest = history.epochs.len().saturating_sub(MAX_EPOCHS);
     let epochs = history.epochs.get(newest..).unwrap_or_default();
     out.list(EPOCHS, MAX_EPOCHS, epochs, FieldWriter::epoch_entry);

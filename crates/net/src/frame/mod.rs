@@ -70,10 +70,12 @@ pub fn encode_response(
     let len = body.iter().map(Bytes::len).fold(0, usize::saturating_add);
     let mut out = start_frame(envelope);
     meta::put_before_body(&mut out, op, len);
+
     let head = finish_frame(out, &body, &Message::Response { op, body: Bytes::new() })?;
     if len >= SEPARATE_BODY_BYTES {
         return Ok((head.freeze(), body));
     }
+
     let mut whole = head;
     body.iter().for_each(|part| whole.extend_from_slice(part));
     Ok((whole.freeze(), Vec::new()))
@@ -97,11 +99,13 @@ fn finish_frame(out: FieldWriter, rest: &[Bytes], message: &Message) -> Result<B
         .ok()
         .filter(|len| *len <= MAX_META_BYTES)
         .ok_or_else(|| too_long("a message", found as u64, MAX_META_BYTES))?;
+
     let body = body_bytes(message);
     let body_len = u32::try_from(body).map_err(|_| too_long("a frame's body", body, u32::MAX))?;
     let mut meta_crc = crc32fast::Hasher::new();
     meta_crc.update(meta);
     rest.iter().for_each(|part| meta_crc.update(part));
+
     let meta_crc = meta_crc.finalize();
     head.copy_from_slice(
         &head::Head { kind: meta::kind(message), meta_len, body_len, meta_crc }.encode(),
@@ -144,6 +148,7 @@ pub fn split_blocks(
     if expected != found && !is_paged {
         return Err(Error::BodyLength { expected, found });
     }
+
     let mut at = start;
     let mut blocks = Vec::with_capacity(lens.len());
     for (true_len, stored_len) in lens {
@@ -158,13 +163,16 @@ pub fn split_blocks(
         } else {
             Block::open(stored, at, log)
         };
+
         let block = block.map_err(|source| Error::Block { at, source })?;
         let header = block.header();
         if (header.true_len, header.stored_len) != (*true_len, *stored_len) {
             return Err(Error::BlockLengths { at });
         }
+
         at = block.end();
         blocks.push(block);
     }
+
     Ok(blocks)
 }

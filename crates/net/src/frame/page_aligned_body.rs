@@ -61,6 +61,7 @@ impl PageAlignedBody {
             if bytes == 0 {
                 return self.missing == 0;
             }
+
             self.buffer.extend_from_slice(read.get(..bytes).unwrap_or_default());
             read.advance(bytes);
             if self.advance(bytes) {
@@ -107,7 +108,8 @@ const _: () = assert!(PAGE as u64 == PAGE_BYTES);
 /// if there is no body, or if it would take more than twice its length.
 pub(crate) fn page_aligned_bytes(message: &Message) -> Option<usize> {
     let Message::Data { lens, .. } = message else { return None };
-    let (mut stored, mut paged) = (0_usize, 0_usize);
+    let mut stored = 0_usize;
+    let mut paged = 0_usize;
     for (_, stored_len) in lens {
         let len = usize::try_from(*stored_len).ok()?;
         stored = stored.checked_add(len)?;
@@ -141,6 +143,7 @@ mod tests {
             let mut paged = PageAlignedBody::new(Envelope::default(), data(&stored), &mut buffers);
             let mut read = BytesMut::from(&wire[..first]);
             assert!(!paged.fill_from(&mut read) && read.is_empty());
+
             let mut rest = &wire[first..];
             loop {
                 let mut target = paged.read_target();
@@ -151,9 +154,11 @@ mod tests {
                     break;
                 }
             }
+
             assert!(rest.is_empty());
             let frame = paged.into_frame(&mut buffers);
             assert!(frame.body.as_ptr().addr().is_multiple_of(PAGE));
+
             let mut body = frame.body;
             for len in stored {
                 let pages: Bytes = body.split_to((len as usize).next_multiple_of(PAGE));

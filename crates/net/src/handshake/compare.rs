@@ -96,6 +96,7 @@ impl RebuildReason {
         let is_older = |(last, first): (&EpochEntry, &EpochEntry)| {
             last.epoch.number < first.epoch.number && replica.commit <= first.start
         };
+
         if self.is_alarm() {
             RebuildRisk::LosesCommits
         } else if *self != Self::NoCommonEpoch || replica.commit == Lsn::ZERO {
@@ -177,7 +178,8 @@ pub fn find_divergence(primary: &History, replica: &History) -> Option<Divergenc
         let entry = history.epochs.iter().rev().find(|entry| entry.start <= at);
         entry.filter(|_| at < history.end).map(|entry| entry.epoch)
     };
-    let (primary, replica) = (epoch_at(primary), epoch_at(replica));
+    let primary = epoch_at(primary);
+    let replica = epoch_at(replica);
     (primary.is_some() && replica.is_some()).then_some(Divergence {
         at,
         primary_epoch: primary,
@@ -197,6 +199,7 @@ pub fn compare(primary: &History, replica: &History) -> Verdict {
     if let Some(reason) = rebuild_reason(primary, replica, divergence) {
         return Verdict::NeedsBaseBackup { reason };
     }
+
     if replica.end == divergence {
         Verdict::Continue { at: divergence }
     } else if primary.end == divergence {
@@ -213,6 +216,7 @@ fn common_prefix_end(primary: &History, replica: &History) -> Option<Lsn> {
             return Some(epoch_end(primary, index).min(epoch_end(replica, at)));
         }
     }
+
     // A replica without any epoch holds nothing, or a part of the log's first segment head.
     // Streaming the whole log is cheaper than a base backup.
     //
@@ -233,6 +237,7 @@ fn rebuild_reason(primary: &History, replica: &History, divergence: Lsn) -> Opti
     if divergence < primary.start {
         return Some(RebuildReason::Recycled { divergence, start: primary.start });
     }
+
     // At LSN 0 nothing was hashed yet, and a replica without a log knows no hash.
     let both_end_here =
         divergence == primary.end && divergence == replica.end && divergence > Lsn::ZERO;

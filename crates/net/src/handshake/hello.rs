@@ -59,6 +59,7 @@ pub fn check_hello(
             "the first message must be a Hello".to_owned(),
         );
     };
+
     check_cluster_and_shard(local, envelope)?;
     let replicates = *role == Role::Primary;
     let meant_for_any = *to == InstanceId::default() && !replicates;
@@ -68,15 +69,18 @@ pub fn check_hello(
             format!("this is instance {}, not {to}; check the addresses of both", local.instance),
         );
     }
+
     if replicates && (*from == local.instance || *from == InstanceId::default()) {
         return refuse(
             RefusalReason::WrongInstance,
             format!("{from} cannot be the primary of instance {}", local.instance),
         );
     }
+
     if replicates || *log != LogId::default() {
         check_log(local, *log)?;
     }
+
     let blocks = if replicates { BlockFlow::Incoming } else { BlockFlow::None };
     negotiate(&local.capabilities, capabilities, blocks)
 }
@@ -113,6 +117,7 @@ pub fn check_welcome(
             "the answer to a Hello must be Welcome or Refuse".to_owned(),
         );
     };
+
     check_cluster_and_shard(local, envelope)?;
     if envelope.session != sent.session {
         return refuse(
@@ -120,12 +125,14 @@ pub fn check_welcome(
             "the answer belongs to another session".to_owned(),
         );
     }
+
     if *dialled != InstanceId::default() && from != dialled {
         return refuse(
             RefusalReason::WrongInstance,
             format!("instance {from} answered where {dialled} was dialled; check the addresses"),
         );
     }
+
     let blocks = if *role == Role::Primary { BlockFlow::Outgoing } else { BlockFlow::None };
     let negotiated = negotiate(&local.capabilities, capabilities, blocks)?;
     if *protocol != negotiated.protocol {
@@ -149,6 +156,7 @@ fn check_cluster_and_shard(local: &LocalIdentity, envelope: &Envelope) -> Result
         };
         return refuse(RefusalReason::WrongCluster, text);
     }
+
     if envelope.shard != local.shard {
         return refuse(
             RefusalReason::WrongShard,
@@ -195,6 +203,7 @@ fn negotiate(
             ),
         );
     };
+
     let my_features = local.required_features | local.optional_features;
     let their_features = remote.required_features | remote.optional_features;
     let unknown =
@@ -205,6 +214,7 @@ fn negotiate(
             format!("one side requires features that the other does not know: {unknown:#x}"),
         );
     }
+
     let features = my_features & their_features;
     if blocks == BlockFlow::None {
         return Ok(Negotiated { protocol, features, block_format: 0, max_block_bytes: 0 });
@@ -219,6 +229,7 @@ fn negotiate(
             ),
         );
     };
+
     let (sent, taken) = match blocks {
         BlockFlow::Outgoing => (local.max_block_bytes, remote.max_block_bytes),
         BlockFlow::Incoming | BlockFlow::None => (remote.max_block_bytes, local.max_block_bytes),

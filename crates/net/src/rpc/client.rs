@@ -56,6 +56,7 @@ impl RpcClient {
                 Naming::Instance => self.connect(target).await?,
                 _ => self.discover(target).await?,
             };
+
             // A server is silent while it syncs its files. That must not be taken for a dead
             // network path, because nobody would repeat the request.
             connection.set_alternatives(Vec::new());
@@ -79,12 +80,15 @@ impl RpcClient {
     pub async fn connect(&self, target: &RpcTarget) -> Result<RpcConnection, RpcError> {
         let was_known = self.id() != ClusterId::default();
         let first = self.discover(target).await?;
-        let (cluster, instance) = (first.cluster(), first.instance());
+        let cluster = first.cluster();
+        let instance = first.instance();
+
         // A process that belongs to no cluster yet has no names.
         let is_nameless = cluster == ClusterId::default() || instance == InstanceId::default();
         if is_nameless || (was_known && instance == target.instance) {
             return Ok(first);
         }
+
         drop(first);
         self.connect_boxed(&RpcTarget { cluster, instance, ..target.clone() }).await
     }
@@ -95,6 +99,7 @@ impl RpcClient {
         let connection = self.connect_boxed(&target).await?;
         let found = connection.cluster();
         self.learn(found);
+
         // Another connection may have learned the id in the meantime.
         if found != ClusterId::default() && found != self.id() {
             return Err(RpcError(format!("cluster {found} answered instead of {}", self.id())));

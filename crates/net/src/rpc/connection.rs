@@ -125,6 +125,7 @@ impl RpcConnection {
             let connected = connect_to_any(&target.addresses, HANDSHAKE_TIMEOUT).await;
             let (stream, address) = connected.map_err(|error| broken(&error))?;
             stream.set_nodelay(true).map_err(|error| broken(&error))?;
+
             let (stream, identity): (Box<dyn Stream>, _) = match tls {
                 Some(tls) => {
                     let authenticated = tls.connect(stream).await;
@@ -133,14 +134,17 @@ impl RpcConnection {
                 }
                 None => (Box::new(stream), None),
             };
+
             let mut connection = Connection::new(stream, idle_timeout, idle_timeout);
             let (envelope, hello) = hello(target)?;
             let head = encode(&envelope, &hello).map_err(|error| broken(&error))?;
             connection.writer.send(head, Vec::new()).await.map_err(|error| broken(&error))?;
+
             let frame = connection.reader.next().await.map_err(|error| broken(&error))?;
             if let (Some(identity), Some(frame)) = (&identity, &frame) {
                 check_identity(target, identity, &frame.message)?;
             }
+
             match frame.map(|frame| (frame.envelope, frame.message)) {
                 Some((peer_envelope, Message::Welcome { from, .. })) => {
                     check_names(target, peer_envelope.cluster, from)?;
@@ -155,11 +159,13 @@ impl RpcConnection {
                 )),
             }
         };
+
         let (mut connection, peer_envelope, instance, session, address) =
             timeout(HANDSHAKE_TIMEOUT, handshake)
                 .await
                 .map_err(|_| RpcError("no handshake within 3 s".to_owned()))??;
         connection.reader.open(Limits::REQUESTS);
+
         let envelope = Envelope { session, ..peer_envelope };
         let (outgoing, queue) = mpsc::unbounded_channel();
         let keepalive = encode(&envelope, &Message::Keepalive).map_err(|error| broken(&error))?;
@@ -171,6 +177,7 @@ impl RpcConnection {
             last_received: connection.reader.last_received(),
             keepalive: keepalive.clone(),
         });
+
         let reader_task =
             tokio::spawn(read_responses(Arc::clone(&shared), connection.reader)).abort_handle();
         let writer_task =
@@ -233,15 +240,19 @@ impl RpcConnection {
         if let Some(reason) = &pending.close_reason {
             return Err(RpcError(reason.clone()));
         }
+
         pending.last_op += 1;
         let op = pending.last_op;
         let head = encode(&self.shared.envelope, &Message::Request { op, service, body })
             .map_err(|error| RpcError(error.to_string()))?;
         let (sender, receiver) = oneshot::channel();
+
         if pending.responses.is_empty() {
             self.shared.request_sent.notify_one();
         }
+
         pending.responses.insert(op, sender);
+
         // Sent under the lock, so that requests go out in the order of their numbers.
         drop(self.shared.outgoing.send(head));
         drop(pending);
@@ -308,6 +319,7 @@ pub fn hello(target: &RpcTarget) -> Result<(Envelope, Message), RpcError> {
         version: ConfigVersion(0),
         session: SessionId(session),
     };
+
     let hello = Message::Hello {
         role: target.role,
         from: InstanceId::default(),

@@ -105,10 +105,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
 /// As [`Encoding::encode`].
 pub fn encode_compressed(value: &impl Serialize) -> Result<Bytes, CodecError> {
     let plain = encode(value)?;
-    let (found, cap) = (plain.len(), MAX_DECOMPRESSED_BYTES);
+    let found = plain.len();
+    let cap = MAX_DECOMPRESSED_BYTES;
     if found < MIN_COMPRESSED_BYTES {
         return Ok(plain);
     }
+
     let compressed = zstd::bulk::compress(&plain, 1).ok().filter(|_| found <= cap);
     let compressed = compressed.ok_or(CodecError::TooLong { what: "a value", found, cap })?;
     Ok([&[COMPRESSED], compressed.as_slice()].concat().into())

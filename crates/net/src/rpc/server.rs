@@ -121,13 +121,15 @@ impl ClientHandle {
         envelope: &Envelope,
         hello: &Message,
     ) -> Option<Self> {
-        let (LocalIdentity { cluster, instance, capabilities, .. }, connection) =
-            (*local, ConnectionHandle::new(outbox.clone()));
+        let LocalIdentity { cluster, instance, capabilities, .. } = *local;
+        let connection = ConnectionHandle::new(outbox.clone());
         let mut checked = *envelope;
+
         // A client that names no cluster learns it from the answer.
         if checked.cluster == ClusterId::default() {
             checked.cluster = cluster;
         }
+
         let protocol = match check_hello(local, &checked, hello) {
             Ok(negotiated) => negotiated.protocol,
             Err((reason, text)) => {
@@ -135,6 +137,7 @@ impl ClientHandle {
                 return None;
             }
         };
+
         let Message::Hello { role, .. } = hello else { return None };
         let answer = answer_envelope(local, envelope);
         let welcome = Message::Welcome {
@@ -159,6 +162,7 @@ impl ClientHandle {
             self.refuse(RefusalReason::Denied, format!("{peer} is not permitted to do this"));
             return false;
         }
+
         if self.naming < service.naming() {
             let text = "the connection does not name the cluster and the instance that it wants";
             self.refuse(RefusalReason::WrongInstance, text.to_owned());

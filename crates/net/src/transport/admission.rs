@@ -104,13 +104,16 @@ impl AdmissionControl {
         if connections.identified_count() >= self.max_identified {
             connections.evict_idle_client();
         }
+
         if connections.identified_count() >= self.max_identified {
             return false;
         }
+
         while connections.unidentified.len() >= self.max_unidentified {
             let Some((_, oldest)) = connections.unidentified.pop_first() else { break };
             oldest.evicted.notify_one();
         }
+
         connections.unidentified.insert(connection.id, Arc::clone(connection));
         true
     }
@@ -131,9 +134,11 @@ impl AdmissionControl {
         if is_full(&connections) {
             connections.evict_idle_client();
         }
+
         if is_full(&connections) {
             return Err(AdmissionError::Full);
         }
+
         match class {
             PeerClass::Client => drop(connections.clients.insert(id, peer)),
             PeerClass::Cluster => drop(connections.cluster.insert(id)),
@@ -202,10 +207,12 @@ mod tests {
             assert_eq!(connect(&all, id, PeerClass::Client), Ok(()));
             tokio::time::advance(Duration::from_secs(1)).await;
         }
+
         assert_eq!(connect(&all, 4, PeerClass::Client), Err(AdmissionError::Full), "all are busy");
         tokio::time::advance(CLIENT_IDLE_AFTER).await;
         all.lock().clients[&ConnectionId(1)].mark_active();
         assert_eq!(connect(&all, 5, PeerClass::Client), Ok(()));
+
         let kept: Vec<u64> = all.lock().clients.keys().map(|id| id.0).collect();
         assert_eq!(kept, [1, 3, 5], "the one that was idle for longest has gone");
     }

@@ -110,15 +110,18 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if let Some(frame) = self.decoder.decode(&mut self.buffer)? {
                 return Ok(Some(frame));
             }
+
             self.body = self.decoder.take_body(&mut self.buffer, &mut self.body_buffers);
             if self.body.is_some() {
                 continue;
             }
+
             // Inside a frame, the decoder has reserved exactly what is missing.
             let ahead = if self.opened { READ_BYTES } else { GREETING_READ_BYTES };
             if self.decoder.is_between_frames() && self.spare() < ahead / 4 {
                 self.buffer.reserve(ahead);
             }
+
             let idle = if self.opened { self.idle } else { Duration::MAX };
             let read = timeout(idle, self.io.read_buf(&mut self.buffer)).await;
             match read.map_err(|_| timed_out("waiting for the peer", idle))? {
@@ -158,6 +161,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 Err(source) => return Err(Error::Io { doing: "reading", source }),
             }
         }
+
         let whole = self.body.take().map(|body| body.into_frame(&mut self.body_buffers));
         whole.ok_or(Error::UnexpectedEnd)
     }
@@ -204,9 +208,11 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
             while pieces.front().is_some_and(Bytes::is_empty) {
                 pieces.pop_front();
             }
+
             if pieces.is_empty() {
                 return self.flush().await;
             }
+
             let sent = self.write_some(pieces).await?;
             advance_pieces(pieces, sent);
         }
@@ -225,6 +231,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
                 break;
             }
         }
+
         let slices = slices.get(..count).unwrap_or_default();
         let written = timeout(self.stall, self.io.write_vectored(slices)).await;
         match written.map_err(|_| timed_out("waiting for the peer to accept data", self.stall))? {

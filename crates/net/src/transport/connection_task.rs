@@ -92,6 +92,7 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
     let Connection { mut reader, mut writer } = Connection::new(io, idle, stall);
     reader.last_received = shared.last_received.clone();
     reader.progress = Some(ProgressNotifier::new(&shared));
+
     let task = Task { side, settings, on_event, shared: &shared, observer };
     let ended = {
         let mut reading = pin!(task.read(&mut reader));
@@ -111,14 +112,17 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
             () = shared.evicted.notified() => Err(Error::Evicted),
         }
     };
+
     if matches!(ended, Ok(ClosedBy::LocalSide)) {
         // After the deadline the connection is closed anyway; the peer will notice.
         timeout(LINGER, reader.drain(LINGER_BYTES)).await.unwrap_or_default();
     }
+
     let opened = shared.limits().is_some();
     if let Err(error) = ended {
         closing.error = Some(error);
     }
+
     observer.on_closed(closing.error.as_ref());
     ConnectionEnd { handshake_done: opened }
 }
@@ -201,6 +205,7 @@ impl<W: ConnectionObserver> Task<'_, W> {
                 let kind = crate::frame::meta::kind(&frame.message);
                 return Err(Error::UnexpectedMessage { kind, place: "after the handshake" });
             }
+
             // The answer shows the side that dialled that the path works, even while it waits for a
             // slow response.
             if self.side == Side::Accepted && matches!(frame.message, Message::Keepalive) {
@@ -221,8 +226,10 @@ impl<W: ConnectionObserver> Task<'_, W> {
         if !matches!(frame.message, Message::Keepalive) {
             self.shared.mark_active();
         }
+
         let cap = self.settings.receive_window_bytes;
         let bytes = u32::try_from(frame.memory_bytes()).unwrap_or(u32::MAX).min(cap);
+
         // The semaphore is never closed, so this cannot fail.
         let permit = Arc::clone(window).acquire_many_owned(bytes).await.ok();
         (self.on_event)(PeerEvent::Frame {
@@ -245,6 +252,7 @@ impl<W: ConnectionObserver> Task<'_, W> {
                     batch.pieces.extend(self.shared.take_keepalive());
                 }
             }
+
             writer.send_pieces(&mut batch.pieces).await?;
             if self.shared.on_written(batch.bytes) {
                 (self.on_event)(PeerEvent::Writable { id: self.shared.id });

@@ -40,9 +40,11 @@ where
         let next = remaining.next();
         let more = next.is_some();
         running.extend(next.map(Box::pin));
+
         if running.is_empty() {
             return Err(last_error);
         }
+
         let any = poll_fn(|context| {
             for at in 0..running.len() {
                 let Some(attempt) = running.get_mut(at) else { continue };
@@ -53,6 +55,7 @@ where
             }
             Poll::Pending
         });
+
         tokio::select! {
             biased;
             result = any => match result {
@@ -96,6 +99,7 @@ pub async fn connect_to_any_with(
     for address in addresses {
         attempts.push(async move { Ok((connect(address, options).await?, address.clone())) });
     }
+
     let none = io::Error::new(io::ErrorKind::AddrNotAvailable, "there is no address to connect to");
     timeout(deadline, first_success(attempts, none)).await.unwrap_or_else(|_| {
         let unresolved = addresses.iter().find_map(|at| Resolver::system().last_known(at).err());
@@ -109,6 +113,7 @@ pub(super) async fn connect(address: &str, options: &TcpOptions) -> io::Result<T
         let text = "the cluster has moved away from this address";
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text));
     }
+
     let mut attempts = Vec::new();
     for to in Resolver::system().resolve(address).await? {
         attempts.push(connect_to(to, options));
@@ -132,6 +137,7 @@ pub(super) mod tests {
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let listener = socket.listen(1).unwrap().into_std().unwrap();
         let at = listener.local_addr().unwrap().to_string();
+
         let mut held = Vec::new();
         while let Ok(Ok(one)) = timeout(Duration::from_millis(50), TcpStream::connect(&at)).await {
             held.push(one);

@@ -85,6 +85,7 @@ impl ConnectionObserver for TrackedConnection {
                     tracing::warn!(remote = %self.remote, ?class, "connection limit reached; \
                     dropping a new connection")
                 );
+
                 let source = io::Error::other(
                     "the connection limit for this kind of peer is \
                                                reached",
@@ -150,6 +151,7 @@ impl Listener {
         for address in addresses {
             sockets.push(Port(listen(address.as_ref(), &settings.tcp).await.map_err(failed)?));
         }
+
         let none = || failed(io::Error::other("there is no address to listen on"));
         let local = sockets.first().ok_or_else(none)?.0.local_addr().map_err(failed)?;
         let counts = Arc::new(Counts::default());
@@ -259,8 +261,10 @@ impl AcceptLoop {
             );
             return;
         }
+
         count(&self.counts.accepted);
-        let (counts, admission) = (Arc::clone(&self.counts), Arc::clone(&self.admission));
+        let counts = Arc::clone(&self.counts);
+        let admission = Arc::clone(&self.admission);
         let connection = TrackedConnection { id: shared.id, remote, counts, admission };
         let settings = self.settings.clone();
         let on_event = Arc::clone(&self.on_event);

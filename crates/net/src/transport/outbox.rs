@@ -98,10 +98,12 @@ impl Outbox {
             state.awaits_writable = true;
             return Err(OutboxFull);
         }
+
         let mut frame = OutgoingFrame { head, body, bytes };
         if state.bytes == 0 && !state.writing && state.send_inline(&mut frame) {
             return Ok(());
         }
+
         state.bytes = state.bytes.saturating_add(frame.bytes);
         state.frames.push_back(frame);
         drop(state);
@@ -243,6 +245,7 @@ impl State {
         if frame.bytes > MAX_INLINE_BYTES || frame.body.len() >= MAX_INLINE_SLICES {
             return false;
         }
+
         let mut slices = [IoSlice::new(&[]); MAX_INLINE_SLICES];
         let pieces = std::iter::once(&frame.head).chain(&frame.body);
         let count =
@@ -250,6 +253,7 @@ impl State {
         let Ok(sent) = socket.write_vectored(slices.get(..count).unwrap_or_default()) else {
             return false;
         };
+
         let left = frame.bytes.saturating_sub(sent as u64);
         if left > 0 {
             let mut pieces: VecDeque<Bytes> = std::mem::take(&mut frame.body).into();
@@ -313,10 +317,12 @@ impl Shared {
             let Some(frame) = state.frames.pop_front() else {
                 break;
             };
+
             batch.bytes = batch.bytes.saturating_add(frame.bytes);
             batch.pieces.push_back(frame.head);
             batch.pieces.extend(frame.body);
         }
+
         state.writing = batch.bytes > 0;
         (batch, state.closing)
     }
@@ -368,6 +374,7 @@ impl Shared {
         let mut state = self.lock();
         state.writing = false;
         state.bytes = state.bytes.saturating_sub(bytes);
+
         let wake = state.awaits_writable && state.bytes <= self.window_bytes / 2;
         if wake {
             state.awaits_writable = false;
@@ -386,6 +393,7 @@ impl Shared {
         state.keepalive = None;
         state.progress_keepalive = None;
         state.bytes = 0;
+
         // The connection closes with its last descriptor.
         state.socket = None;
         drop(state);

@@ -69,6 +69,7 @@ pub async fn wait_for_path_failover(
             latest = last_received.last();
             path.on_received(latest);
         }
+
         match path.next_action(last_received.now(), options) {
             PathAction::Wait(at) => {
                 sleep(Duration::from_micros(at.since(last_received.now()).max(1_000))).await
@@ -84,11 +85,13 @@ pub async fn wait_for_path_failover(
                     latest = last_received.last();
                     path.on_received(latest);
                 }
+
                 if path.on_alternative_finished(last_received.now(), answers, options) {
                     return true;
                 }
             }
         }
     }
+
     false
 }

@@ -105,6 +105,7 @@ impl Resolver {
             };
             tokio::time::timeout(wait, finished).await.ok();
         }
+
         self.cached(address)
     }
 
@@ -132,14 +133,17 @@ impl Resolver {
         if is_numeric(name) {
             return None;
         }
+
         let mut names = self.lock();
         let entry = names.entry(name.to_owned()).or_default();
         if !entry.is_pending && entry.started.is_none_or(|at| at.elapsed() >= max_age) {
-            let (resolver, name) = (Arc::clone(self), name.to_owned());
+            let resolver = Arc::clone(self);
+            let name = name.to_owned();
             let thread = std::thread::Builder::new().name("resolve".to_owned());
             entry.is_pending = thread.spawn(move || resolver.run_look_up(name)).is_ok();
             entry.started = Some(Instant::now());
         }
+
         let max_wait = if entry.addresses.is_empty() { Duration::MAX } else { max_wait };
         let wait = max_wait.checked_sub(entry.started?.elapsed())?;
         entry.is_pending.then_some((name, wait))
@@ -152,6 +156,7 @@ impl Resolver {
         let was_resolved = entry.last_error.is_empty() && !entry.addresses.is_empty();
         entry.is_pending = false;
         entry.last_error = found.as_ref().err().map(ToString::to_string).unwrap_or_default();
+
         let failure = found.map(|addresses| entry.addresses = addresses).err();
         drop(names);
         self.wake_threads.notify_all();
@@ -168,6 +173,7 @@ impl Resolver {
         if is_numeric(name) {
             return Ok((name, port).to_socket_addrs()?.collect());
         }
+
         let mut names = self.lock();
         let entry = names.entry(name.to_owned()).or_default();
         if entry.addresses.is_empty() {

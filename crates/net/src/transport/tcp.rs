@@ -114,7 +114,9 @@ impl TcpOptions {
                                                without it");
             }
         };
+
         let size = |bytes: u32| usize::try_from(bytes).unwrap_or(usize::MAX);
+
         // With fixed buffer sizes, an MPTCP connection stalls for seconds: the kernel must size the
         // buffers of its subflows.
         let (send, receive) = if self.multipath { (0, 0) } else { max_kernel_buffers() };
@@ -125,13 +127,16 @@ impl TcpOptions {
         if (1..=receive).contains(&u64::from(self.receive_buffer_bytes)) {
             note("receive buffer", socket.set_recv_buffer_size(size(self.receive_buffer_bytes)));
         }
+
         if self.unsent_bytes > 0 {
             note("not-sent-low-water", socket.set_tcp_notsent_lowat(self.unsent_bytes));
         }
+
         if !self.user_timeout.is_zero() {
             let timeout = Some(self.user_timeout.max(Duration::from_secs(1)));
             note("user timeout", socket.set_tcp_user_timeout(timeout));
         }
+
         if !self.keepalive.is_zero() {
             let idle = self.keepalive.max(Duration::from_secs(1));
             let between = (idle / PROBES).max(Duration::from_secs(1));
@@ -167,6 +172,7 @@ pub(super) async fn listen(address: &str, options: &TcpOptions) -> io::Result<Tc
     if !options.multipath {
         return TcpListener::bind(address).await;
     }
+
     let mut last_error = no_address();
     for at in lookup_host(address).await? {
         let Some(socket) = multipath(at) else { return TcpListener::bind(address).await };
@@ -197,10 +203,12 @@ mod tests {
         let (stream, _other) = pair(&options, &options).await;
         let before = SockRef::from(&stream).send_buffer_size().unwrap();
         options.apply_to(&stream);
+
         let socket = SockRef::from(&stream);
         assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
         assert_eq!(socket.tcp_notsent_lowat().unwrap(), 70_000);
         assert_eq!(socket.tcp_user_timeout().unwrap(), Some(Duration::from_secs(30)));
+
         // The buffer must never shrink.
         let now = socket.send_buffer_size().unwrap();
         assert!(now == before || now >= 2 << 20, "{before} and then {now}");
@@ -218,8 +226,8 @@ mod tests {
 
     #[tokio::test]
     async fn plain_tcp_and_multipath_peers_interoperate() {
-        let (plain, many) =
-            (TcpOptions::default(), TcpOptions { multipath: true, ..TcpOptions::default() });
+        let plain = TcpOptions::default();
+        let many = TcpOptions { multipath: true, ..TcpOptions::default() };
         for (ours, theirs) in [(&plain, &many), (&many, &plain), (&many, &many)] {
             let (mut here, mut there) = pair(ours, theirs).await;
             ours.apply_to(&here);

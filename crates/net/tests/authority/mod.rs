@@ -41,7 +41,8 @@ pub(crate) fn valid_between(
         let seconds = i64::try_from(now).unwrap() + days * DAY;
         date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds.unsigned_abs())
     };
-    (params.not_before, params.not_after) = (at(from), at(to));
+    params.not_before = at(from);
+    params.not_after = at(to);
     params
 }
 
@@ -91,6 +92,7 @@ impl CertificateAuthority {
             reason_code: None,
             invalidity_date: None,
         };
+
         let params = CertificateRevocationListParams {
             this_update: date_time_ymd(2026, 1, 1),
             next_update: date_time_ymd(2026, 1, 2),

@@ -82,10 +82,12 @@ pub(crate) async fn shake_hands(dialler: &mut Events, acceptor: &mut Events) -> 
     let accepted = acceptor.connected().await;
     let (frame, _) = acceptor.frame().await;
     assert_eq!(frame.message, hello(2));
+
     send(&accepted, &welcome());
     open(&accepted);
     let (frame, _) = dialler.frame().await;
     assert_eq!(frame.message, welcome());
+
     open(&dialled);
     (dialled, accepted)
 }

@@ -44,6 +44,7 @@ pub(crate) fn history(epochs: u64) -> History {
         start: Lsn(n * PAGE_BYTES),
         instance: InstanceId(u128::from(n % 3)),
     };
+
     History {
         epochs: (1..=epochs).map(entry).collect(),
         start: Lsn(4096),
@@ -74,6 +75,7 @@ pub(crate) fn config() -> ShardConfig {
         kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 2, lsn: Lsn(4096 * u64::from(n)) },
     };
+
     ShardConfig {
         version: ConfigVersion(12),
         epoch: Epoch { number: 3, nonce: 5 },
@@ -99,12 +101,14 @@ pub(crate) fn blocks(start: Lsn, sizes: &[usize]) -> Vec<Block> {
         commit: Lsn::ZERO,
         sealed_micros: 0,
     };
+
     let mut blocks = Vec::new();
     for size in sizes {
         let mut open = BlockBuilder::new();
         open.push(&vec![b'r'; *size], RecordFlag::Record);
         let block = open.seal(&seal);
-        (seal.lsn, seal.hash_before) = (block.end(), block.hash_after());
+        seal.lsn = block.end();
+        seal.hash_before = block.hash_after();
         blocks.push(block);
     }
     blocks

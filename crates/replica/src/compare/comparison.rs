@@ -157,6 +157,7 @@ impl Comparison {
         if std::mem::take(&mut self.must_wait) {
             return NextAction::Wait(POLL_MILLIS);
         }
+
         let both = |ask: TransferRequest| [Some(ask.clone()), Some(ask)];
         NextAction::Send(match &self.phase {
             Phase::Summaries => both(TransferRequest::Summary),
@@ -180,7 +181,8 @@ impl Comparison {
                 .map(|session| Some(TransferRequest::ListRanges { session, window: *window })),
             Phase::DifferingRange { sessions, window, digests, parts, .. } => {
                 let ask = |at: usize| {
-                    let (session, part) = (*sessions.get(at)?, parts.get(at)?);
+                    let session = *sessions.get(at)?;
+                    let part = parts.get(at)?;
                     let offset = part.len() as u64;
                     let is_open = digests.get(at)?.bytes > offset;
                     is_open.then_some(TransferRequest::ReadChunk {
@@ -217,6 +219,7 @@ impl Comparison {
                 _ => {}
             }
         }
+
         let nonsense = CompareError::UnexpectedResponse(format!("{answers:?}"));
         match (&mut self.phase, answers) {
             (
@@ -232,7 +235,8 @@ impl Comparison {
                     Some(TransferResponse::BlockDigests { digests: b, .. }),
                 ],
             ) => {
-                let (same, other) = (*same, *other);
+                let same = *same;
+                let other = *other;
                 let probe = self.probe(same, other);
                 let is_same = !a.is_empty() && a.first() == b.first();
                 let (same, other) =
@@ -281,10 +285,12 @@ impl Comparison {
                         Some(_) => return Err(nonsense),
                     }
                 }
+
                 self.compare_pairs();
             }
             _ => return Err(nonsense),
         }
+
         Ok(())
     }
 
@@ -304,6 +310,7 @@ impl Comparison {
         if one.log != other.log || one.segment_bytes != other.segment_bytes {
             return self.finish_with(Difference::DifferentLogs { logs: [one.log, other.log] });
         }
+
         let end =
             |stands: ReplicaSummary| if self.logs_only { stands.durable } else { stands.commit };
         self.report.from = one.start.max(other.start);
@@ -375,15 +382,18 @@ impl Comparison {
         else {
             return Err(CompareError::UnexpectedResponse("something other than blocks".to_owned()));
         };
+
         let Phase::Scan { at: from, depth } = self.phase else { return Ok(()) };
         let mut at = from;
         for (seen, _) in a.iter().zip(&b).take_while(|(a, b)| a == b) {
             self.count_block(seen, depth);
             at = seen.to;
         }
+
         let found = |blocks: &[BlockDigest]| blocks.iter().find(|seen| seen.from >= at).copied();
         let blocks = [found(&a), found(&b)];
         let bads = [a_bad, b_bad].map(|bad| bad.filter(|bad| bad.at == at));
+
         // Corruption hides what the block contained, so it is reported first.
         for (replica, bad) in bads.into_iter().enumerate() {
             if let Some(bad) = bad {
@@ -391,6 +401,7 @@ impl Comparison {
                 return Ok(());
             }
         }
+
         if at >= self.report.to {
             self.finish_scan(depth);
         } else if let [Some(_), Some(_)] = blocks {
@@ -410,6 +421,7 @@ impl Comparison {
             // One response had more blocks than the other.
             self.phase = Phase::Scan { at, depth };
         }
+
         Ok(())
     }
 
@@ -456,9 +468,11 @@ impl Comparison {
                 Some(other) => return Err(CompareError::UnexpectedResponse(format!("{other:?}"))),
             }
         }
+
         if is_past {
             return self.retry_alignment();
         }
+
         match *sessions {
             [Some(one), Some(other)] => {
                 let at = *at;
@@ -474,13 +488,17 @@ impl Comparison {
         let Phase::RangeDigests { at, sessions, window } = &mut self.phase else { return };
         let [one, other] = &listed;
         if one != other {
-            let (at, sessions, window) = (*at, *sessions, *window);
+            let at = *at;
+            let sessions = *sessions;
+            let window = *window;
             let parts = [BytesMut::new(), BytesMut::new()];
             self.phase =
                 Phase::DifferingRange { at, sessions, window, digests: Box::new(listed), parts };
+
             // An empty range has no pairs to request.
             return self.compare_pairs();
         }
+
         *window = window.saturating_add(1);
         self.report.state_bytes = self.report.state_bytes.saturating_add(one.bytes);
         if let [Some(whole), Some(_)] = wholes {
@@ -497,7 +515,10 @@ impl Comparison {
         if (a.len() as u64) < one.bytes || (b.len() as u64) < other.bytes {
             return;
         }
-        let (a, b) = (Bytes::copy_from_slice(a), Bytes::copy_from_slice(b));
+
+        let a = Bytes::copy_from_slice(a);
+        let b = Bytes::copy_from_slice(b);
+
         // The hashes differ, so the pairs differ as well.
         let found = first_difference([(one, &a), (other, &b)]);
         let (key, has) = found.unwrap_or((one.range.from.clone(), [true; 2]));

@@ -73,6 +73,7 @@ impl Difference {
                     [true, false] => format!("exists only on {one}"),
                     _ => format!("exists only on {other}"),
                 };
+
                 format!(
                     "the logs are equal, but the states at LSN {at} differ: the key \"{}\" {what}",
                     key.escape_ascii()

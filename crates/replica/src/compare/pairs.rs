@@ -37,7 +37,8 @@ fn key_of(pair: Option<Pair>, listed: &RangeDigest) -> Option<(Bytes, Option<Byt
 }
 
 fn decoded(encoded: &Bytes) -> Vec<Pair> {
-    let (mut rest, mut pairs) = (encoded.clone(), Vec::new());
+    let mut rest = encoded.clone();
+    let mut pairs = Vec::new();
     while rest.has_remaining() {
         let Some(pair) = take_bytes(&mut rest).zip(take_bytes(&mut rest)) else { break };
         pairs.push(pair);
@@ -62,7 +63,9 @@ mod tests {
                 rows.iter().map(|(key, value)| Ok(((*key).into(), (*value).into()))).collect();
             SnapshotChunker::new(Snapshot::new(Lsn(1), pairs.into_iter()))
         };
-        let (mut a, mut b) = (cutter(one), cutter(other));
+
+        let mut a = cutter(one);
+        let mut b = cutter(other);
         loop {
             let (Some(a), Some(b)) = (a.next_chunk(24).unwrap(), b.next_chunk(24).unwrap()) else {
                 return None;
@@ -86,12 +89,14 @@ mod tests {
                 Some((key.clone(), [true, true])),
                 "{at}"
             );
+
             changed[at].1 = "a value that is much longer than a range may be";
             assert_eq!(
                 first_difference_of(&all, &changed),
                 Some((key.clone(), [true, true])),
                 "{at}"
             );
+
             let mut without = all.to_vec();
             without.remove(at);
             assert_eq!(

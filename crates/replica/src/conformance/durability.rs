@@ -33,26 +33,31 @@ fn crash(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
                                                         afterwards"
             );
         }
+
         let reported = store.state.checkpointed();
         store = factory.crash(store)?;
         let found = store.state.applied();
+
         // It may be newer, because the store may have made another checkpoint on its own.
         ensure!(
             found >= reported,
             "after a crash the applied LSN is {found}, but {reported} was \
                                 reported as durable"
         );
+
         ensure_eq!(store.state.checkpointed(), found, "checkpoint after a crash");
         let hash = hash(&store)?;
         ensure!(
             expected.get(&found) == Some(&hash),
             "after a crash the state at {found} differs from that of the log"
         );
+
         // Replay from the start of the log. The store ignores what it already has.
         let replayed = log.records.iter().take_while(|record| record.end <= run_end(run));
         let replayed: Vec<_> = replayed.cloned().collect();
         store.state.apply(&replayed)?;
     }
+
     ensure_eq!(store.state.applied(), log.end(), "applied LSN after crashes and replays");
     let last = expected.get(&log.end()).copied();
     ensure_eq!(Some(hash(&store)?), last, "hash after crashes and replays");
@@ -77,17 +82,20 @@ fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure
                 }
             }
         });
+
         let mut applied = Ok(());
         for (n, run) in log.runs(3).enumerate() {
             // The last checkpoint is made while more is applied.
             done.fetch_or(n == 60, Ordering::Release);
             applied = applied.and_then(|()| store.state.apply(run));
         }
+
         let reported =
             keeper.join().map_err(|_| Failure("the other thread panicked".to_owned()))?;
         applied?;
         reported
     })?;
+
     let store = factory.crash(store)?;
     let found = store.state.applied();
     ensure!(
@@ -95,6 +103,7 @@ fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure
         "after a crash the applied LSN is {found}, but {reported} was reported as \
                             durable"
     );
+
     let there = expected.get(&found) == Some(&hash(&store)?);
     ensure!(there, "after a crash the state at {found} differs from that of the log");
     Ok(())
@@ -108,9 +117,11 @@ fn clean_reopen(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let store = factory.create()?;
     let store = factory.reopen(store)?;
     ensure_eq!(store.state.applied(), Lsn::ZERO, "applied LSN of an empty store");
+
     let log = TestLog::of_batches(factory, 20);
     store.state.apply(&log.records)?;
-    let (at, before) = (store.state.checkpoint()?, hash(&store)?);
+    let at = store.state.checkpoint()?;
+    let before = hash(&store)?;
     let store = factory.reopen(store)?;
     ensure_eq!(store.state.applied(), at, "applied LSN after reopening");
     ensure_eq!(hash(&store)?, before, "hash after reopening");
@@ -123,6 +134,7 @@ fn restore(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let (first, rest) = log.records.split_at(60);
     let source = factory.create()?;
     source.state.apply(first)?;
+
     let mut snapshot = source.state.snapshot(&KeyRange::all())?;
     let at = snapshot.at();
     let before = hash(&source)?;
@@ -131,14 +143,17 @@ fn restore(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     ensure_eq!(replica.state.applied(), at, "applied LSN after restoring");
     ensure_eq!(replica.state.checkpointed(), at, "checkpoint after restoring");
     ensure_eq!(hash(&replica)?, before, "hash after restoring");
+
     let replica = factory.crash(replica)?;
     ensure_eq!(replica.state.applied(), at, "applied LSN after restoring and a crash");
     ensure_eq!(hash(&replica)?, before, "hash after restoring and a crash");
+
     let again = replica.state.restore(at, &mut source.state.snapshot(&KeyRange::all())?);
     ensure!(again.is_err(), "a store that is not empty accepted a restore");
     for store in [&source, &replica] {
         store.state.apply(rest)?;
     }
+
     ensure_eq!(hash(&replica)?, hash(&source)?, "hash after both applied the rest of the log");
     Ok(())
 }
@@ -147,6 +162,7 @@ fn interrupted_restore(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 20);
     let source = factory.create()?;
     source.state.apply(&log.records)?;
+
     let pairs: Vec<Pair> =
         source.state.snapshot(&KeyRange::all())?.collect::<Result<_, StoreError>>()?;
     let half = pairs.len() / 2;
@@ -156,10 +172,12 @@ fn interrupted_restore(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let mut backwards = pairs.iter().rev().cloned().map(Ok);
     let replica = factory.create()?;
     let empty = hash(&replica)?;
+
     let failed = replica.state.restore(log.end(), &mut { failing });
     ensure!(failed.is_err(), "a restore whose source failed succeeded");
     ensure_eq!(replica.state.applied(), Lsn::ZERO, "applied LSN after a failed restore");
     ensure_eq!(hash(&replica)?, empty, "hash after a failed restore");
+
     let failed = replica.state.restore(log.end(), &mut backwards);
     ensure!(failed.is_err(), "pairs in descending order were restored");
     let replica = factory.crash(replica)?;
@@ -174,12 +192,14 @@ fn store_files(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 60);
     let expected = log.hashes(factory)?;
     let store = factory.create()?;
+
     let mut exported = Vec::new();
     for run in log.runs(10) {
         store.state.apply(run)?;
         // They are opened later, when the store has continued and compacted its files.
         exported.extend(store.state.files()?);
     }
+
     store.state.checkpoint()?;
     for files in exported {
         let at = files.at();
@@ -195,5 +215,6 @@ fn store_files(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
                                                  the log"
         );
     }
+
     Ok(())
 }

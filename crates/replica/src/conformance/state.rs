@@ -29,10 +29,12 @@ fn order(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
         for value in values {
             log.push_record(factory.body(7, value));
         }
+
         store.state.apply(&log.records)?;
         ensure_eq!(store.state.applied(), log.end(), "applied LSN after a run");
         hashes.push(hash(&store)?);
     }
+
     ensure!(hashes[0] != hashes[1], "two records in either order give the same state");
     ensure!(hashes[0] == hashes[2], "an overwritten record is visible");
     Ok(())
@@ -40,7 +42,9 @@ fn order(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
 
 fn atomicity(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 200);
-    let (expected, store, done) = (log.hashes(factory)?, factory.create()?, AtomicBool::new(false));
+    let expected = log.hashes(factory)?;
+    let store = factory.create()?;
+    let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| read_until(&store, &expected, &done));
         let applied = log.runs(3).try_for_each(|run| store.state.apply(run));
@@ -49,6 +53,7 @@ fn atomicity(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
         applied?;
         read
     })?;
+
     ensure_eq!(store.state.applied(), log.end(), "applied LSN");
     ensure_eq!(Some(hash(&store)?), expected.get(&log.end()).copied(), "hash of the whole log");
     Ok(())
@@ -68,15 +73,18 @@ fn read_until(
         let found = store.state.hash(&KeyRange::all())?;
         ensure!(found.at >= applied, "a snapshot at {} before applied {applied}", found.at);
         ensure!(found.at >= last, "a reader went back from {last} to {}", found.at);
+
         let Some(hash) = expected.get(&found.at) else {
             return Err(Failure(format!("a reader saw LSN {}, inside a batch", found.at)));
         };
+
         ensure!(
             *hash == found.hash,
             "a reader at {} saw a state that differs from that of the \
                                       log",
             found.at
         );
+
         last = found.at;
         if stop {
             return Ok(());
@@ -88,14 +96,17 @@ fn idempotence(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 12);
     let store = factory.create()?;
     store.state.apply(&log.records)?;
+
     let once = hash(&store)?;
     store.state.apply(&log.records)?;
     ensure_eq!(hash(&store)?, once, "hash after the whole run came again");
+
     for run in log.runs(1) {
         store.state.apply(run)?;
         ensure_eq!(hash(&store)?, once, "hash after an old batch came again");
         ensure_eq!(store.state.applied(), log.end(), "applied LSN after an old batch came again");
     }
+
     let other = factory.create()?;
     let half = log.runs(6).next().unwrap_or_default();
     other.state.apply(half)?;
@@ -109,20 +120,25 @@ fn invalid_runs(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 4);
     let (first, rest) = log.records.split_at(3);
     store.state.apply(first)?;
+
     let before = hash(&store)?;
     let mut void = rest.to_vec();
     void[4].flag = RecordFlag::Void;
+
     let mut backwards = rest.to_vec();
     backwards.swap(3, 6);
-    let (open, inside) = (&rest[..5], &log.records[1..3]);
+    let open = &rest[..5];
+    let inside = &log.records[1..3];
     let mut half = inside.to_vec();
     half[1].end = rest[0].end;
+
     let runs = [
         ("a void", void.as_slice()),
         ("records out of order", backwards.as_slice()),
         ("an open batch", open),
         ("a batch applied in part", half.as_slice()),
     ];
+
     for (what, run) in runs {
         let refused = store.state.apply(run);
         let about_the_run = refused.as_ref().is_err_and(|error| error.is_invalid_run());
@@ -130,6 +146,7 @@ fn invalid_runs(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
         ensure_eq!(hash(&store)?, before, "hash after a refused run with {what}");
         ensure_eq!(store.state.applied(), first[2].end, "applied LSN after {what}");
     }
+
     store.state.apply(rest)?;
     ensure_eq!(store.state.applied(), log.end(), "applied LSN after refusals");
     Ok(())
@@ -140,7 +157,9 @@ fn advance(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 4);
     let (first, rest) = log.records.split_at(6);
     store.state.apply(first)?;
-    let (before, at) = (hash(&store)?, store.state.applied());
+
+    let before = hash(&store)?;
+    let at = store.state.applied();
     store.state.advance(Lsn(1));
     ensure_eq!(store.state.applied(), at, "applied LSN after advancing backwards");
     store.state.advance(log.end());
@@ -148,6 +167,7 @@ fn advance(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     store.state.apply(rest)?;
     ensure_eq!(hash(&store)?, before, "hash after records before the advanced LSN");
     ensure_eq!(store.state.checkpoint()?, log.end(), "checkpoint after advancing");
+
     let store = factory.crash(store)?;
     ensure_eq!(store.state.applied(), log.end(), "applied LSN after advancing and a crash");
     ensure_eq!(hash(&store)?, before, "hash after advancing and a crash");
@@ -167,6 +187,7 @@ fn determinism(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
         }
         hashes.push(store.state.hash(&KeyRange::all())?);
     }
+
     ensure_eq!(hashes[1], hashes[0], "hash of a store fed batch by batch, with checkpoints");
     ensure_eq!(hashes[2], hashes[0], "hash of a store fed seven batches at a time");
     let store = factory.create()?;
@@ -182,7 +203,9 @@ fn snapshots(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let (first, rest) = log.records.split_at(60);
     let store = factory.create()?;
     store.state.apply(first)?;
-    let (expected, at) = (hash(&store)?, store.state.applied());
+
+    let expected = hash(&store)?;
+    let at = store.state.applied();
     let early = store.state.snapshot(&KeyRange::all())?;
     let late = store.state.snapshot(&KeyRange::all())?;
     store.state.apply(rest)?;
@@ -199,6 +222,7 @@ fn ranges(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let all = store.state.snapshot(&KeyRange::all())?.collect::<Result<Vec<_>, _>>()?;
     ensure!(all.len() >= 2, "nine keys were written, but only {} pairs exported", all.len());
     ensure!(all.is_sorted_by(|a, b| a.0 < b.0), "pairs are not in ascending key order");
+
     for at in 0..all.len() {
         let middle = &all[at].0;
         let low = KeyRange { from: KeyRange::all().from, to: Some(middle.clone()) };

@@ -88,6 +88,7 @@ impl ApplyQueue {
         if from != self.next {
             return None;
         }
+
         blocks.retain(|block| block.end() <= limit);
         self.next = blocks.last()?.end();
         let bytes = blocks.iter().map(|block| block.stored().len() as u64).sum();
@@ -107,6 +108,7 @@ mod tests {
         assert_eq!(queue.pause(Lsn(10), Micros(5)), Lsn(50));
         assert_eq!(queue.limit(Micros(4), Lsn(90)), Lsn(50));
         assert_eq!(queue.limit(Micros(5), Lsn(90)), Lsn(90));
+
         queue.pause(Lsn(60), Micros(9));
         assert_eq!(queue.limit(Micros(5), Lsn(90)), Lsn(60));
         queue.resume();

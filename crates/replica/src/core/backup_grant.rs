@@ -109,7 +109,11 @@ impl ReplicaCore {
         let (Some(primary), Some(config)) = (self.phase.primary(), self.config()) else {
             return Err(BackupRefused::NotServing);
         };
-        let (epoch, peers, durable) = (primary.epoch, &primary.peers, self.log.durable());
+
+        let epoch = primary.epoch;
+        let peers = &primary.peers;
+        let durable = self.log.durable();
+
         // The epoch's first commit may have to wait for the very replica that asks.
         let waits_for_floor = config.required_copies() > 1
             && (self.commit..=durable).contains(&primary.first_block_end)
@@ -120,9 +124,11 @@ impl ReplicaCore {
             None if waits_for_floor => durable,
             None => return Err(BackupRefused::NotServing),
         };
+
         if to == self.instance() {
             return Err(BackupRefused::SameInstance);
         }
+
         let peer = peers.get(to);
         let is_joining = peers.is_join_requested(to) || peer.is_some_and(Peer::is_joining);
         if config.is_in_sync(to) || is_joining {
@@ -131,6 +137,7 @@ impl ReplicaCore {
         if peer.and_then(Peer::connection).is_some() {
             return Err(BackupRefused::Connected);
         }
+
         Ok(BackupGrant {
             epoch,
             version: config.version,
@@ -177,6 +184,7 @@ mod tests {
             "a hold that is too far behind is ignored"
         );
         assert_eq!(holds.retain_from(Lsn(100), 10), Lsn(u64::MAX));
+
         holds.release_rebuild(InstanceId(1));
         assert_eq!(
             holds.retain_from(Lsn(100), 1000),

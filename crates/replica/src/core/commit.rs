@@ -38,6 +38,7 @@ impl ReplicaCore {
             (Phase::Primary(_), None) => Lsn::ZERO,
             _ => self.primary_marks.commit.min(durable),
         };
+
         if commit > self.commit {
             self.commit = commit;
             self.log.set_commit(commit);
@@ -104,6 +105,7 @@ impl ReplicaCore {
                 }
             }
         }
+
         let serving = self.serving_epoch();
         if let (Some(epoch), Some(primary)) = (serving, self.phase.primary_mut())
             && !std::mem::replace(&mut primary.has_announced_serving, true)
@@ -123,6 +125,7 @@ impl ReplicaCore {
             }
             _ => self.primary_marks.retain_from,
         };
+
         let retain_from = replicas_need.max(self.control.retain_from);
         let store_needs = if self.rules.enforces(Rule::L10Recycle) {
             self.checkpointed
@@ -130,8 +133,9 @@ impl ReplicaCore {
             // Seeded bug: a crash would lose records that were applied but not checkpointed.
             self.apply_queue.applied()
         };
-        let (recent_bytes, max_hold_bytes) =
-            (self.options.retain_bytes, self.options.max_backup_retain_bytes);
+
+        let recent_bytes = self.options.retain_bytes;
+        let max_hold_bytes = self.options.max_backup_retain_bytes;
         let floor = self
             .slots
             .retain_from(self.log.end(), recent_bytes, max_hold_bytes)
@@ -140,11 +144,13 @@ impl ReplicaCore {
             // Log that the store still reads is retained, even for a read in flight. Such a read
             // starts at a block boundary, which may lie before the checkpoint.
             .min(self.apply_queue.next());
+
         let segment = self.log.segment_bytes();
         if retain_from.0 / segment > self.control.retain_from.0 / segment {
             self.control.retain_from = retain_from;
             self.control_writer.persist();
         }
+
         // ORDER: the retention point is durable before any log below it is recycled.
         let is_control_written = !self.control_writer.is_dirty() && self.control_writer.is_idle();
         if is_control_written && floor.0 / segment > self.log.start().0 / segment {

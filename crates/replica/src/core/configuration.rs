@@ -28,12 +28,14 @@ impl ReplicaCore {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return;
         }
+
         if coordinator_epoch > accepted {
             // This holds even if the version is known already: all earlier coordinators are deposed
             // from now on.
             self.control.coordinator_epoch = coordinator_epoch;
             self.control_writer.persist();
         }
+
         self.config_requested_at = Some(self.now);
         let newest =
             self.pending_configs.back().map(|(_, config)| config).or(self.config.as_deref());
@@ -42,6 +44,7 @@ impl ReplicaCore {
         if is_known || config.version.0 == 0 {
             return;
         }
+
         let stale = config.version < known.unwrap_or(self.control.version);
         if stale && self.rules.enforces(Rule::S0Version) {
             // A delayed message with an older version must not release any waiting commit.
@@ -49,6 +52,7 @@ impl ReplicaCore {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return;
         }
+
         self.control.version = self.control.version.max(config.version);
         self.control.config = Some(config.clone());
         let generation = self.control_writer.persist();
@@ -88,9 +92,11 @@ impl ReplicaCore {
             Phase::ProposingEpoch(proposed) => {
                 // The configuration store may raise the number of a proposed epoch. The nonce
                 // identifies the proposal.
-                let (theirs, ours) = (config.epoch, proposed.epoch);
+                let theirs = config.epoch;
+                let ours = proposed.epoch;
                 let is_own_proposal = theirs.nonce == ours.nonce && theirs.number >= ours.number;
                 let won = config.primary == me && is_own_proposal;
+
                 if won {
                     self.collect_tails(&config);
                 } else if config.primary == me {
@@ -111,7 +117,9 @@ impl ReplicaCore {
                             theirs: config.epoch,
                         }));
                     }
+
                     self.step_down("a configuration with another epoch is recorded", out);
+
                     // This replica may have been promoted again before it learned that it was
                     // deposed.
                     if config.primary == me && config.epoch.number > mine.number {
@@ -142,6 +150,7 @@ impl ReplicaCore {
             .max(self.control.epoch.number)
             .max(self.log.epoch().number)
             .saturating_add(1);
+
         let epoch = Epoch { number, nonce: self.random.u128(..) };
         let new = ShardConfig { version: config.version.next(), epoch, ..config.clone() };
         if !self.rules.enforces(Rule::S5Epoch) {
@@ -153,6 +162,7 @@ impl ReplicaCore {
                 Phase::Promoting(Promotion { epoch, generation, peers, was_mirror: false });
             return;
         }
+
         out.push(Action::SwapConfig { expected: config.version, new: new.clone() });
         self.config_requested_at = Some(self.now);
         self.phase = Phase::ProposingEpoch(new);
@@ -166,6 +176,7 @@ impl ReplicaCore {
         let until = self.startup_grace_until;
         let mut peers = Peers::after_restart(self.instance(), config, self.now, until);
         peers.set_collecting(true);
+
         let epoch = config.epoch;
         self.phase =
             Phase::CollectingTails(TailCollection { epoch, generation, peers, adoption: None });
@@ -187,6 +198,7 @@ impl ReplicaCore {
             out.push(Action::Event(Event::Refused { text }));
             return;
         }
+
         // S6: the configuration that promotes a replica also carries its durable floor.
         let floor = self.recorded_floor(config);
         if self.rules.enforces(Rule::S6Floor) && self.log.end() < floor {
@@ -194,17 +206,20 @@ impl ReplicaCore {
             self.report(None, out);
             return;
         }
+
         let limit = self.options.keepalive_millis.saturating_add(self.options.replica_grace_millis);
         let was_silent = self.primary_heard_at().map(|at| self.now.since(at) / 1000) >= Some(limit);
         self.drop_stream(out);
         self.primary_marks.commit = self.commit;
         self.control.truncation = None;
         self.control.epoch = config.epoch;
+
         let generation = self.control_writer.persist_accepted(&self.control);
         let mut peers = Peers::new(me, config, self.now);
         if let Some(previous) = previous {
             peers.set_deposed(previous.primary, was_silent);
         }
+
         let epoch = config.epoch;
         self.phase = Phase::Promoting(Promotion { epoch, generation, peers, was_mirror: true });
     }

@@ -20,7 +20,8 @@ impl ReplicaCore {
     pub(super) fn on_connected(&mut self, link: LinkId, out: &mut Vec<Action>) {
         self.on_spare_connected(link, out);
         let session = SessionId(self.random.u64(..));
-        let (window, config) = (self.options.window_bytes, self.config.as_deref());
+        let window = self.options.window_bytes;
+        let config = self.config.as_deref();
         let peers = self.phase.peers_mut();
         let peer =
             peers.and_then(|peers| peers.on_connected(link, session, window, config, self.now));
@@ -28,6 +29,7 @@ impl ReplicaCore {
             out.push(Action::Hangup(link));
             return;
         };
+
         let hello = Message::Hello {
             role: PeerRole::Primary,
             from: self.instance(),
@@ -46,6 +48,7 @@ impl ReplicaCore {
         else {
             return;
         };
+
         out.push(Action::Event(Event::Rerouted { replica }));
         out.push(Action::Hangup(silent));
         self.on_closed(silent);
@@ -62,14 +65,17 @@ impl ReplicaCore {
         {
             return;
         }
+
         self.reads.forget_link(link);
         let roll = self.random.u64(..);
-        let (config, end) = (self.config.as_deref(), self.log.end());
+        let config = self.config.as_deref();
+        let end = self.log.end();
         let may_forget_join = !self.rules.enforces(Rule::S4Abandon);
         let peer = self
             .phase
             .peers_mut()
             .and_then(|peers| peers.on_closed(link, config, end, now, roll, may_forget_join));
+
         if let Some(peer) = peer {
             self.links.on_closed(link, peer);
         } else if self.phase.stream_on(link).is_some() {
@@ -100,6 +106,7 @@ impl ReplicaCore {
             } else {
                 RefusalReason::WrongCluster
             };
+
             let text = format!(
                 "the message is for cluster {}, shard {}; this replica belongs to cluster {}, \
                  shard {}",
@@ -145,12 +152,15 @@ impl ReplicaCore {
             out.push(Action::ReadConfig);
             return;
         }
-        let (now, is_checked) = (self.now, self.rules.enforces(Rule::S1Session));
+
+        let now = self.now;
+        let is_checked = self.rules.enforces(Rule::S1Session);
         let Some((instance, peer)) = self.phase.peers_mut().and_then(|peers| peers.by_link(link))
         else {
             return;
         };
         let Some(up) = peer.connected() else { return };
+
         let is_current = envelope.session == up.session() && envelope.epoch == self.control.epoch;
         if let Message::Refuse { reason, text } = message {
             self.on_refused(link, reason, &text, out);
@@ -160,6 +170,7 @@ impl ReplicaCore {
             self.drop_connection(link, "the message belongs to another session or epoch", out);
             return;
         }
+
         up.on_received(now);
         match message {
             Message::Welcome { from, .. } if from != instance => {
@@ -216,8 +227,11 @@ impl ReplicaCore {
     pub(super) fn poll_connections(&mut self, out: &mut Vec<Action>) {
         let Some(peers) = self.phase.peers() else { return };
         let own_history = peers.is_start_due().then(|| self.history());
-        let (end, mut output) = (self.log.end(), self.output(out));
-        let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) else { return };
+        let end = self.log.end();
+        let mut output = self.output(out);
+        let Some(peers) = self.phase.peers_mut() else { return };
+        let Some(config) = &self.config else { return };
+
         let due = peers.poll_connections(
             config,
             &self.options,
@@ -229,9 +243,11 @@ impl ReplicaCore {
         for (link, reason) in due.lost {
             self.drop_connection(link, reason, out);
         }
+
         for (link, at) in due.start {
             self.send_start(link, at, out);
         }
+
         let mut output = self.output(out);
         if let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) {
             peers.poll_paths(config, &self.options, &mut self.links, &mut output);
@@ -241,11 +257,14 @@ impl ReplicaCore {
     /// Ends the grace period of a mirror that holds up commits. It then leaves the in-sync set as
     /// any lost replica does, by a recorded configuration (S2).
     pub(super) fn on_mirror_disk_failed(&mut self, mirror: InstanceId, out: &mut Vec<Action>) {
-        let (Some(primary), Some(config)) = (self.phase.primary(), &self.config) else { return };
-        let (end, now) = (self.log.end(), self.now);
+        let Some(primary) = self.phase.primary() else { return };
+        let Some(config) = &self.config else { return };
+        let end = self.log.end();
+        let now = self.now;
         let Some(link) = primary.peers.stalled_link(mirror, config, &self.options, end, now) else {
             return;
         };
+
         self.drop_connection(link, "the disk of the replica has failed", out);
         if let Some(peers) = self.phase.peers_mut() {
             peers.end_grace(mirror);
@@ -260,6 +279,7 @@ impl ReplicaCore {
             }
             return;
         }
+
         match self.log.fetch(at, 1) {
             Ok(Fetch::Read { file, at: offset, len }) => {
                 let purpose = ReadPurpose::Start(link, at);

@@ -150,8 +150,10 @@ impl ControlWriter {
     /// Starts to write the next generation. No write may be running.
     fn begin(&mut self, control: &ControlFile, ops: &mut OpIds) -> Action {
         let generation = self.written.saturating_add(1);
-        let (bytes, accepted) = (control.encode(generation), AcceptedState::of(control));
-        let ([first, _], op) = (SLOTS, ops.assign());
+        let bytes = control.encode(generation);
+        let accepted = AcceptedState::of(control);
+        let [first, _] = SLOTS;
+        let op = ops.assign();
         let write = slot_write(first, bytes.clone());
         self.in_flight = Some(SlotWrite { generation, op, bytes, accepted, is_second: false });
         self.is_dirty = false;
@@ -167,14 +169,17 @@ impl ControlWriter {
         let Some(mut writing) = self.in_flight.take() else { return Ok(None) };
         result?;
         if writing.is_second {
-            (self.written, self.accepted) = (writing.generation, writing.accepted);
+            self.written = writing.generation;
+            self.accepted = writing.accepted;
             return Ok(None);
         }
+
         // ORDER: the first slot is durable before the second one is touched, so a crash tears at
         // most one.
         let [_, second] = SLOTS;
         writing.op = ops.assign();
         writing.is_second = true;
+
         let write = Action::Io(writing.op, slot_write(second, writing.bytes.clone()));
         self.in_flight = Some(writing);
         Ok(Some(write))
@@ -202,6 +207,7 @@ impl ReplicaCore {
         if !self.control_writer.is_dirty() || !self.control_writer.is_idle() {
             return;
         }
+
         // The epoch that this history belongs to. It is later than that of the last block if the
         // log was truncated for it.
         let epoch = self.log.epoch().number.max(self.history.epoch().number);
@@ -234,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_generation_is_persisted_once_both_slots_are_written() {
-        let (control, mut ops) = (ControlFile::default(), OpIds::new());
+        let control = ControlFile::default();
+        let mut ops = OpIds::new();
         let mut writer = ControlWriter::new(7, &control);
         let generation = writer.persist();
         writer.begin(&control, &mut ops);
@@ -246,13 +253,16 @@ mod tests {
 
     #[test]
     fn accepting_what_is_durable_already_needs_no_write() {
-        let (mut control, mut ops) = (ControlFile::default(), OpIds::new());
+        let mut control = ControlFile::default();
+        let mut ops = OpIds::new();
         let mut writer = ControlWriter::new(0, &control);
         let generation = writer.persist_accepted(&control);
         assert!(!writer.is_persisted(generation), "the slots may hold a truncation mark");
+
         write(&mut writer, &control, &mut ops);
         let generation = writer.persist_accepted(&control);
         assert!(writer.is_persisted(generation));
+
         control.version = control.version.next();
         let generation = writer.persist_accepted(&control);
         assert!(!writer.is_persisted(generation));

@@ -93,10 +93,12 @@ impl ReplicaCore {
         if self.now.since(self.reported_at) < every {
             return;
         }
+
         if self.control.durable.lsn != self.log.durable() || self.control.commit.lsn != self.commit
         {
             self.control_writer.persist();
         }
+
         self.report(None, out);
         if matches!(self.phase, Phase::Follower(_)) {
             // A pushed configuration may have been lost.
@@ -147,6 +149,7 @@ mod tests {
             kind: ReplicaKind::Full,
             durable,
         };
+
         ShardConfig {
             version: ConfigVersion(1),
             epoch: epoch(3),
@@ -172,6 +175,7 @@ mod tests {
         let mut control = ControlFile { epoch: epoch(3), ..ControlFile::default() };
         let history = LogHistory::recovered(&control, &epochs, Lsn(500));
         assert_eq!((history.epoch(), history.is_truncated_for(epoch(3))), (epoch(1), false));
+
         control.durable.epoch = 3;
         assert_eq!(
             LogHistory::recovered(&control, &epochs, Lsn(500)),

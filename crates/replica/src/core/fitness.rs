@@ -88,19 +88,25 @@ impl ReplicaCore {
             self.stalls = Stalls::default();
             return;
         };
-        let (now, durable, applied) = (self.now, self.log.durable(), self.apply_queue.applied());
+
+        let now = self.now;
+        let durable = self.log.durable();
+        let applied = self.apply_queue.applied();
+
         // A log or a store that is paused on purpose does not hang.
         let is_disk_behind = peers.has_successor(config, |it| it.observed_durable() > durable)
             && !self.are_writes_paused();
         let has_applied_more = |it: &Peer| it.connection().is_some_and(|up| up.applied() > applied);
         let is_store_behind = peers.has_successor(config, has_applied_more)
             && self.apply_queue.limit(now, self.commit) > applied;
+
         let is_host_faulty = match self.host_fault {
             // Without a disk it may never get as far as streaming to a mirror.
             Some(HostFault::DiskUnwritable) => config.copies() > 1,
             Some(HostFault::Unreachable) => peers.can_commit_without_me(config),
             None => false,
         };
+
         let is_over = |stall: &mut Stall, at, holds| stall.measure(now, at, holds) / 1_000 >= limit;
         let reason = if is_over(&mut self.stalls.disk, durable, is_disk_behind) {
             "its disk hangs"

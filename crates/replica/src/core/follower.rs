@@ -57,7 +57,8 @@ impl ReplicaCore {
     /// Refuses a message of the primary, and ends its stream.
     fn refuse_stream(&mut self, reason: RefusalReason, text: String, out: &mut Vec<Action>) {
         if let Some(stream) = self.phase.stream() {
-            let (link, session) = (stream.link(), stream.session());
+            let link = stream.link();
+            let session = stream.session();
             self.refuse(link, session, reason, text, out);
             self.lose_stream();
         }
@@ -66,7 +67,8 @@ impl ReplicaCore {
     /// Tells the primary that this replica needs a base backup, and ends the stream.
     fn request_base_backup(&mut self, text: String, risk: RebuildRisk, out: &mut Vec<Action>) {
         if let Some(stream) = self.phase.stream() {
-            let (link, session) = (stream.link(), stream.session());
+            let link = stream.link();
+            let session = stream.session();
             self.output(out).send_needs_base_backup(link, session, text, risk);
             self.close_stream(out);
         }
@@ -84,7 +86,8 @@ impl ReplicaCore {
             Ok(primary) => primary,
             Err((reason, text)) => {
                 if reason == RefusalReason::EpochConflict {
-                    let (ours, theirs) = (self.control.epoch, envelope.epoch);
+                    let ours = self.control.epoch;
+                    let theirs = envelope.epoch;
                     out.push(Action::Event(Event::ForeignNonce { ours, theirs }));
                 }
                 self.refuse(link, envelope.session, reason, text, out);
@@ -94,9 +97,11 @@ impl ReplicaCore {
         self.step_down("a primary with a higher epoch connected", out);
         self.drop_stream(out);
         self.primary_marks.commit = self.commit;
+
         if self.control.epoch != envelope.epoch || self.control.version < envelope.version {
             self.control.epoch = envelope.epoch;
             self.control.version = self.control.version.max(envelope.version);
+
             // S8: its coordinator may have given a version that is known here another meaning.
             let own = self.control.config.as_ref().filter(|own| own.version == envelope.version);
             if own.is_none_or(|own| own.epoch == envelope.epoch) {
@@ -104,6 +109,7 @@ impl ReplicaCore {
                 self.control.coordinator_epoch = coordinator;
             }
         }
+
         // This voids a truncation that an earlier `Start` requested and that has not begun.
         self.control.truncation = None;
         let generation = self.control_writer.persist_accepted(&self.control);
@@ -123,23 +129,28 @@ impl ReplicaCore {
             capabilities: Capabilities::CURRENT,
         };
         check_hello(&local, envelope, hello)?;
+
         let not_configured = |text| Err((RefusalReason::NotInConfiguration, text));
         let Message::Hello { role: PeerRole::Primary, from, .. } = hello else {
             return not_configured("only a primary may connect to a replica".to_owned());
         };
+
         let config = self.config.as_ref();
         if config.is_some_and(|config| config.replica(*from).is_none()) {
             return not_configured(format!("{from} is not a replica of shard {}", id.shard));
         }
+
         // An older configuration must not exclude the primary: it may have been readmitted since.
         let known = config.filter(|known| known.version >= envelope.version);
         if known.is_some_and(|known| known.is_excluded(*from)) {
             return not_configured(format!("{from} is excluded from shard {}", id.shard));
         }
+
         // S0: the epoch decides, then the version. The coordinator epoch fences only messages of
         // coordinators. A valid primary may not know the newest coordinator yet.
         let leads_epoch = self.phase.peers().is_some();
         check_epoch(&self.control, leads_epoch, self.rules, envelope)?;
+
         if self.is_truncating() || self.phase.is_down() || self.is_closing {
             let text = "this replica is not ready: it is truncating its log, shutting down, or \
                         has failed";
@@ -157,15 +168,19 @@ impl ReplicaCore {
         body: &Bytes,
         out: &mut Vec<Action>,
     ) {
-        let (end, log, now) = (self.log.end(), self.log.id(), self.now);
+        let end = self.log.end();
+        let log = self.log.id();
+        let now = self.now;
         let mut output = self.output(out);
         let Some(stream) = self.phase.stream_on(link) else { return };
+
         let is_stale = self.rules.enforces(Rule::S0Epoch) && envelope.epoch != stream.epoch();
         if envelope.session != stream.session() || is_stale {
             let text = "the message belongs to another session or epoch".to_owned();
             self.refuse_stream(RefusalReason::StaleEpoch, text, out);
             return;
         }
+
         stream.on_received(now);
         match (stream.stage(), message) {
             (Stage::Negotiating, Message::Start { from, hash, in_sync }) => {
@@ -245,9 +260,11 @@ impl ReplicaCore {
     fn begin_stream(&mut self, from: Lsn, hash: RunningHash, in_sync: bool) {
         let truncates = from < self.log.end() && self.rules.enforces(Rule::S7Truncate);
         self.control.truncation = truncates.then_some(Truncation { to: from, hash: Some(hash) });
+
         // If commits do not wait for this replica, it must persist that before the first block
         // arrives.
         self.control.in_sync = in_sync;
+
         let generation = if truncates {
             self.control_writer.persist()
         } else {
@@ -283,7 +300,8 @@ impl ReplicaCore {
                 if is_persisted
                     && (self.log.is_drained() || !self.rules.enforces(Rule::S5Drain)) =>
             {
-                let (from, history) = (self.instance(), self.history());
+                let from = self.instance();
+                let history = self.history();
                 if let Some(stream) = self.phase.stream_mut() {
                     stream.send_welcome(from, history, &mut output);
                 }
@@ -295,8 +313,10 @@ impl ReplicaCore {
                     self.begin_truncation(epoch, at, Some(hash), out);
                     return;
                 }
+
                 self.set_history_epoch(epoch, out);
-                let (end, mut output) = (self.log.end(), self.output(out));
+                let end = self.log.end();
+                let mut output = self.output(out);
                 if let Some(stream) = self.phase.stream_mut() {
                     stream.send_ready(end, &mut output);
                 }
@@ -342,16 +362,19 @@ impl ReplicaCore {
                 return;
             }
         };
+
         self.log_generation = self.log_generation.saturating_add(1);
         if let Some(saved) = &recovered.truncated {
             self.counters.truncations = self.counters.truncations.saturating_add(1);
             out.push(Action::Event(Event::LogTruncated(*saved)));
         }
+
         let divergence = recovered.end;
         recovered.epochs = merge_epoch_tables(&self.control.epochs, &recovered.epochs);
         let ops = first_log_op(self.log_generation);
         self.log = Log::new(recovered, self.options.log.clone(), ops);
         self.log.set_wall_clock(self.wall_micros);
+
         // ORDER: one write lowers the durable floor and clears the truncation mark (S6, S7).
         self.control.truncation = None;
         let generation = self.control_writer.persist();
@@ -365,6 +388,7 @@ impl ReplicaCore {
                 adoption.truncation = None;
             }
         }
+
         // S6: the configuration store learns of the truncation even if the connection is gone.
         self.history = LogHistory::truncated(epoch, divergence);
         self.report(Some(divergence), out);
@@ -375,6 +399,7 @@ impl ReplicaCore {
             self.fail(FailureCause::Other, error.to_string(), out);
             return;
         }
+
         self.control.truncation = None;
         self.control_writer.persist();
         if self.phase.stream().is_some() {
@@ -388,12 +413,14 @@ impl ReplicaCore {
 
     /// Acknowledges what became durable.
     pub(super) fn acknowledge(&mut self, out: &mut Vec<Action>) {
-        let (received, applied) = (self.log.end(), self.apply_queue.applied());
+        let received = self.log.end();
+        let applied = self.apply_queue.applied();
         let (durable, hash) = if self.rules.enforces(Rule::S1Durable) {
             (self.log.durable(), self.log.durable_hash())
         } else {
             (received, self.log.hash())
         };
+
         let mut output = self.output(out);
         if let Some(stream) = self.phase.stream_mut() {
             stream.acknowledge(received, durable, hash, applied, &mut output);
@@ -407,6 +434,7 @@ impl ReplicaCore {
             let mut output = self.output(out);
             let Some(stream) = self.phase.stream_mut() else { return };
             let (Some(next), link) = (stream.next_of_tail(), stream.link()) else { return };
+
             match self.log.fetch(next, TAIL_CHUNK_BYTES) {
                 Ok(Fetch::Blocks(blocks)) => stream.send_tail(next, blocks, &mut output),
                 Ok(Fetch::Read { file, at, len }) => {
@@ -444,13 +472,15 @@ fn check_epoch(
     rules: Rules,
     envelope: &Envelope,
 ) -> Result<(), Refusal> {
-    let (ours, theirs) = (control.epoch, envelope.epoch);
+    let ours = control.epoch;
+    let theirs = envelope.epoch;
     if rules.enforces(Rule::S0Epoch) {
         let accepted = control.accepted_epoch();
         if theirs.number < accepted.number {
             let text = format!("epoch {theirs} is stale: {accepted} is accepted here");
             return Err((RefusalReason::StaleEpoch, text));
         }
+
         let is_own_epoch = theirs.number == ours.number && leads_epoch;
         if is_own_epoch || theirs.number == accepted.number && theirs.nonce != accepted.nonce {
             let text =
@@ -458,6 +488,7 @@ fn check_epoch(
             return Err((RefusalReason::EpochConflict, text));
         }
     }
+
     if rules.enforces(Rule::S0Version) && theirs == ours && envelope.version < control.version {
         let text = format!(
             "configuration version {} is stale: version {} is accepted here",

@@ -55,20 +55,24 @@ impl ReplicaCore {
             step_down.is_announced = false;
             return Ok(());
         }
+
         self.check_forced_step_down(request)?;
         if !self.rules.enforces(Rule::S9StepDown) {
             // Seeded bug: the step-down is announced, but does not happen.
             out.push(Action::SteppedDown { epoch: request.epoch, at: self.commit });
             return Ok(());
         }
+
         // ORDER: sealing and commits stop before the epoch ends, and the end is durable before it
         // is announced.
         self.step_down("an administrator forced the promotion of another replica", out);
         self.control.epoch = request.epoch;
         self.control.stepped_down_epoch = request.epoch;
+
         let generation = self.control_writer.persist();
         let micros = request.max_pause_millis.saturating_mul(1000).min(MAX_PAUSE_MICROS);
         let until = self.now.plus(micros.saturating_mul(2));
+
         // Everything that this epoch took over counts as committed, even if it was not committed in
         // it. An earlier primary that was suspended may still receive the acknowledgements for it,
         // and then answer its clients.
@@ -76,6 +80,7 @@ impl ReplicaCore {
         let epoch_entry = self.log.epochs().iter().rfind(|entry| entry.epoch == epoch);
         let taken_over = epoch_entry.map_or(self.log.end(), |entry| entry.start);
         let max_committed = self.commit.max(taken_over);
+
         if let Phase::Follower(follower) = &mut self.phase {
             let is_announced = false;
             follower.forced_step_down =
@@ -98,6 +103,7 @@ impl ReplicaCore {
                 request.epoch, request.version.0, config.epoch, config.version.0
             ));
         }
+
         // If its own epoch is lower, it never started the recorded one.
         let known = self.control.epoch;
         if known != request.epoch && known.number >= request.epoch.number {
@@ -112,6 +118,7 @@ impl ReplicaCore {
         if self.is_truncating() || self.control.truncation.is_some() {
             return Err("this replica is truncating its log; retry".to_owned());
         }
+
         match self.phase {
             // The epoch that it proposed may be recorded already.
             Phase::Waiting | Phase::ProposingEpoch(_) => {
@@ -133,12 +140,15 @@ impl ReplicaCore {
         if !self.control_writer.is_persisted(step_down.generation) {
             return;
         }
-        let (epoch, at) = (step_down.epoch, step_down.max_committed);
+
+        let epoch = step_down.epoch;
+        let at = step_down.max_committed;
         let is_over = self.now >= step_down.until;
         if !std::mem::replace(&mut step_down.is_announced, true) {
             out.push(Action::Event(Event::ForcedStepDown { epoch, at }));
             out.push(Action::SteppedDown { epoch, at });
         }
+
         if is_over && self.pending_configs.is_empty() && !self.is_closing {
             follower.forced_step_down = None;
             self.propose_epoch_if_primary(out);

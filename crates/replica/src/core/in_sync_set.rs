@@ -17,11 +17,13 @@ impl ReplicaCore {
         if !matches!(self.phase, Phase::ProposingEpoch(_)) && self.phase.peers().is_none() {
             return;
         }
+
         let phase = std::mem::replace(&mut self.phase, Phase::Follower(FollowerState::default()));
         let primary_epoch = phase.primary().map(|primary| primary.epoch);
         if let Some(peers) = phase.into_peers() {
             peers.hang_up(&mut self.links, out);
         }
+
         self.log.end_epoch();
         self.reads.forget_links();
         if let Some(epoch) = primary_epoch {
@@ -31,8 +33,11 @@ impl ReplicaCore {
 
     /// S4: lets replicas that have nearly caught up join the in-sync set.
     pub(super) fn poll_joins(&mut self, out: &mut Vec<Action>) {
-        let (own, mut output) = (self.own_progress(), self.output(out));
-        let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) else { return };
+        let own = self.own_progress();
+        let mut output = self.output(out);
+        let Some(peers) = self.phase.peers_mut() else { return };
+        let Some(config) = &self.config else { return };
+
         peers.poll_joins(config, &self.options, self.rules, own, &mut output);
         for link in peers.poll_lag(config, &self.options, own, self.now) {
             self.drop_connection(link, "the replica is too slow to join the in-sync set", out);
@@ -41,14 +46,16 @@ impl ReplicaCore {
 
     /// S2: removes lost and slow replicas from the in-sync set.
     pub(super) fn poll_exits(&mut self, out: &mut Vec<Action>) {
-        let (own, mut output) = (self.own_progress(), self.output(out));
+        let own = self.own_progress();
+        let mut output = self.output(out);
         if let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) {
             peers.poll_exits(config, &self.options, self.rules, own, &mut output);
         }
     }
 
     pub(super) fn own_progress(&self) -> OwnProgress {
-        let (end, durable) = (self.log.end(), self.log.durable());
+        let end = self.log.end();
+        let durable = self.log.durable();
         let is_complete = match &self.phase {
             // S3: no replica, such as the deposed primary, leaves before the epoch's first block is
             // durable here.
@@ -58,7 +65,9 @@ impl ReplicaCore {
                     || self.config.as_ref().is_some_and(|config| end >= self.recorded_floor(config))
             }
         };
-        let (durable, applied) = (self.history.durable_mark(durable), self.apply_queue.applied());
+
+        let durable = self.history.durable_mark(durable);
+        let applied = self.apply_queue.applied();
         let awaited = self.phase.primary().map(|primary| primary.levels.awaited().applied);
         let awaited_applied = awaited.unwrap_or_default().min(applied);
         OwnProgress { end, durable, applied, awaited_applied, is_complete }
@@ -76,12 +85,16 @@ impl ReplicaCore {
         for replica in &changes.joined {
             self.slots.release_rebuild(*replica);
         }
-        let (joins, exits) = (changes.joined.len() as u64, changes.left.len() as u64);
+
+        let joins = changes.joined.len() as u64;
+        let exits = changes.left.len() as u64;
         self.counters.in_sync_joins = self.counters.in_sync_joins.saturating_add(joins);
         self.counters.in_sync_exits = self.counters.in_sync_exits.saturating_add(exits);
+
         for (link, reason) in changes.outdated {
             self.drop_connection(link, reason, out);
         }
+
         // ORDER: the closing of a connection adds to what is forgotten here.
         if let Some(peers) = self.phase.peers_mut() {
             peers.forget_catch_up(&changes.left);

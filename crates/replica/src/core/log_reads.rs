@@ -105,6 +105,7 @@ impl ReplicaCore {
     ) {
         let mut blocks = Vec::new();
         let from = purpose.from();
+
         // Recycling may overtake a replica that is further behind than the retained log. Then the
         // file is gone, or was reused for a later segment during the read.
         let recycled_link = purpose.link().filter(|_| from < self.log.start());
@@ -119,11 +120,13 @@ impl ReplicaCore {
             }
             Err(fault) => Err(fault.into()),
         };
+
         match (decoded, recycled_link) {
             (Ok(None), _) => self.on_log_read(purpose, blocks, out),
             (Ok(Some(needed_len)), _) => {
                 let segment = self.log.segment_bytes();
-                let (file, at) = (FileId::Segment(from.0 / segment), from.0 % segment);
+                let file = FileId::Segment(from.0 / segment);
+                let at = from.0 % segment;
                 out.push(self.reads.begin(purpose, file, at, needed_len, &mut self.ops));
             }
             (Err(_), Some(link)) => {
@@ -193,13 +196,17 @@ mod tests {
 
     #[test]
     fn reads_for_a_closed_connection_are_forgotten() {
-        let (mut reads, mut ops) = (LogReads::default(), OpIds::new());
+        let mut reads = LogReads::default();
+        let mut ops = OpIds::new();
         let file = FileId::Segment(0);
-        let (one, other) = (LinkId(1), LinkId(3));
+        let one = LinkId(1);
+        let other = LinkId(3);
+
         reads.begin(ReadPurpose::Ship(one, Lsn(5)), file, 0, 4096, &mut ops);
         reads.begin(ReadPurpose::SendTail(other, Lsn(5)), file, 0, 4096, &mut ops);
         reads.begin(ReadPurpose::Apply(Lsn(5)), file, 0, 4096, &mut ops);
         assert!(reads.is_shipping(Lsn(5)) && !reads.is_shipping(Lsn(6)));
+
         reads.forget_link(one);
         assert!(!reads.is_shipping(Lsn(5)) && reads.is_sending_tail());
         reads.forget_links();

@@ -210,9 +210,11 @@ impl ReplicaCore {
         let commit = recovered.commit.min(recovered.end).max(applied);
         recovered.epochs = merge_epoch_tables(&control.epochs, &recovered.epochs);
         control.epochs.clone_from(&recovered.epochs);
+
         let history = LogHistory::recovered(&control, &recovered.epochs, recovered.end);
         let log = Log::new(recovered, options.log.clone(), first_log_op(0));
         let control_writer = ControlWriter::new(generation, &control);
+
         // Recovery has finished this truncation. The next write of the control file removes its
         // mark.
         control.truncation = None;
@@ -303,6 +305,7 @@ impl ReplicaCore {
             }
             Input::Close => self.on_close(out),
         }
+
         self.poll(out);
     }
 
@@ -313,12 +316,14 @@ impl ReplicaCore {
         if self.phase.is_down() {
             return None;
         }
+
         // During a truncation nothing is reported and the log is not polled. A deadline that has
         // passed would make the driver spin.
         let is_truncating = self.is_truncating();
         let report = self.reported_at.plus(self.options.report_millis.saturating_mul(1000));
         let report = (!is_truncating).then_some(report);
         let log = self.log.deadline().filter(|_| !is_truncating && !self.are_writes_paused());
+
         let config_retry = match self.phase {
             Phase::Waiting | Phase::ProposingEpoch(_) => self
                 .config_requested_at
@@ -430,15 +435,18 @@ impl ReplicaCore {
             }
             return;
         }
+
         if let Some((purpose, requested_len)) = self.reads.finish(op) {
             self.on_read_done(purpose, requested_len, result, out);
             return;
         }
+
         let mut io = Vec::new();
         // Completions of an earlier generation of the log match no current operation and are
         // ignored.
         let ours = self.log.complete(self.now, op, &result, &mut io);
         out.extend(io.into_iter().map(|(op, io)| Action::Io(op, io)));
+
         if ours && let Some(fault) = self.log.poison() {
             let text = format!("the log failed and takes no more writes: {fault}");
             self.fail(FailureCause::Other, text, out);
@@ -485,6 +493,7 @@ impl ReplicaCore {
             // ORDER: no block may be sent on a connection that is to be closed.
             self.poll_connections(out);
             self.poll_replication(out);
+
             // S9: after a step-down nothing may change any more.
             if !self.phase.has_stepped_down() {
                 self.poll_joins(out);
@@ -516,9 +525,13 @@ impl ReplicaCore {
     /// A switchover still writes the records it has accepted. A new epoch still writes its first
     /// block: without it nothing is served, and the replica could not take a base backup.
     fn are_writes_paused(&self) -> bool {
-        let (Some(primary), Some(config)) = (self.phase.primary(), &self.config) else {
+        let Some(primary) = self.phase.primary() else {
             return false;
         };
+        let Some(config) = &self.config else {
+            return false;
+        };
+
         let applied = self.apply_queue.applied();
         (self.slots.are_writes_paused()
             || primary.peers.is_apply_behind(config, &self.options, applied))
@@ -528,8 +541,10 @@ impl ReplicaCore {
 
     /// Drops the slots that exceed their budget.
     fn check_slots(&mut self, out: &mut Vec<Action>) {
-        let (Phase::Primary(primary), Some(config)) = (&self.phase, &self.config) else { return };
-        let (peers, control) = (&primary.peers, &self.control);
+        let Phase::Primary(primary) = &self.phase else { return };
+        let Some(config) = &self.config else { return };
+        let peers = &primary.peers;
+        let control = &self.control;
         for link in self.slots.check(self.now, &self.log, config, peers, control, out) {
             self.drop_connection(link, "log is no longer retained for the replica", out);
         }
@@ -538,7 +553,8 @@ impl ReplicaCore {
     /// Seals pending records and starts the writes of the log.
     fn poll_log(&mut self, out: &mut Vec<Action>) {
         if self.options.log.compress == Compress::Auto {
-            let (now, window) = (self.now, self.options.window_bytes);
+            let now = self.now;
+            let window = self.options.window_bytes;
             let is_replica_slow = match (&mut self.phase, &self.config) {
                 (Phase::Primary(primary), Some(config)) => {
                     primary.peers.is_any_slow(config, now, window)
@@ -548,10 +564,14 @@ impl ReplicaCore {
             let is_cpu_idle = self.is_cpu_idle;
             self.log.set_load_hints(LoadHints { is_replica_slow, is_cpu_idle });
         }
+
         if self.are_writes_paused() {
             return;
         }
-        let (mut sealed, mut io) = (std::mem::take(&mut self.sealed_blocks), Vec::new());
+
+        let mut sealed = std::mem::take(&mut self.sealed_blocks);
+        let mut io = Vec::new();
+
         // Someone always waits for the next byte to become durable, here or on the primary. If much
         // is queued after it, one sync covers many writes, and the next sync follows at once.
         self.log.set_awaited(self.log.durable().saturating_add(1));
@@ -568,9 +588,14 @@ impl ReplicaCore {
         let durable = self.log.durable();
         let own = Levels { local: durable, received: durable, applied: self.apply_queue.applied() };
         let mut output = self.output(out);
-        let (Phase::Primary(primary), Some(config)) = (&mut self.phase, &self.config) else {
+
+        let Phase::Primary(primary) = &mut self.phase else {
             return;
         };
+        let Some(config) = &self.config else {
+            return;
+        };
+
         primary.levels.poll(config, &mut primary.peers, own, &mut output);
         if is_serving {
             primary.read_index.poll(config, &mut primary.peers, &mut output);
@@ -581,6 +606,7 @@ impl ReplicaCore {
         if !self.is_closing || !self.log.is_idle() || !self.reads.is_empty() {
             return;
         }
+
         let is_fresh = self.control.durable.lsn == durable_lsn_to_record(&self.control, &self.log)
             && self.control.commit.lsn == self.commit
             && !self.control_writer.is_dirty();

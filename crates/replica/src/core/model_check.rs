@@ -83,6 +83,7 @@ impl ReplicaCore {
                 if !is_waiting {
                     return self.phase.peers_mut().is_some_and(Peers::expire_change);
                 }
+
                 let is_due = self.config_requested_at > Some(EXPIRED);
                 if is_due {
                     self.config_requested_at = Some(EXPIRED);
@@ -132,15 +133,18 @@ impl ReplicaCore {
         (self.commit, self.primary_marks, self.checkpointed).hash(into);
         self.apply_queue.applied().hash(into);
         self.config.hash(into);
+
         for (generation, config) in &self.pending_configs {
             (self.generations_behind(*generation), config).hash(into);
         }
+
         (
             self.pending_configs.len(),
             self.config_requested_at > Some(EXPIRED),
             self.reported_at > EXPIRED,
         )
             .hash(into);
+
         (self.history, self.is_closing).hash(into);
         self.phase_fingerprint(into);
     }
@@ -160,6 +164,7 @@ impl ReplicaCore {
             .truncation
             .map(|truncation| (truncation.to, truncation.hash.map(|hash| hash.0)))
             .hash(into);
+
         for entry in &control.epochs {
             (entry.epoch, entry.start).hash(into);
         }
@@ -192,6 +197,7 @@ impl ReplicaCore {
                     self.generations_behind(primary.generation),
                 )
                     .hash(into);
+
                 primary.peers.fingerprint(into);
                 let switchover = primary.switchover.as_ref();
                 switchover.map(|one| one.fingerprint(|at| self.generations_behind(at))).hash(into);

@@ -172,14 +172,16 @@ impl Peers {
     /// been overdue for the whole grace period.
     pub(super) fn set_deposed(&mut self, primary: InstanceId, was_silent: bool) {
         if let Some(peer) = self.by_instance.get_mut(&primary) {
-            (peer.is_deposed, peer.was_silent) = (true, was_silent);
+            peer.is_deposed = true;
+            peer.was_silent = was_silent;
         }
     }
 
     /// Sets whether a restarted primary asks where the logs of the replicas end. No change of the
     /// in-sync set is pending afterwards.
     pub(super) fn set_collecting(&mut self, is_collecting: bool) {
-        (self.is_collecting, self.change) = (is_collecting, None);
+        self.is_collecting = is_collecting;
+        self.change = None;
     }
 
     /// Starts the grace period of every replica.

@@ -141,7 +141,8 @@ impl Phase {
                 collection.peers.deadline(now, config, options, false)
             }
             Self::Primary(primary) => {
-                let (peers, has_stepped_down) = (&primary.peers, primary.has_stepped_down());
+                let peers = &primary.peers;
+                let has_stepped_down = primary.has_stepped_down();
                 let connections = peers.deadline(now, config, options, has_stepped_down);
                 let switchover = primary.switchover.as_ref();
                 let switchover =

@@ -131,7 +131,8 @@ impl PrimaryStream {
         output: &mut Output<'_>,
     ) {
         self.receiver.set_stage(Stage::Negotiating);
-        let (protocol, capabilities) = (Capabilities::CURRENT.protocols.1, Capabilities::CURRENT);
+        let protocol = Capabilities::CURRENT.protocols.1;
+        let capabilities = Capabilities::CURRENT;
         self.send(Message::Welcome { from, protocol, capabilities, history }, output);
     }
 
@@ -234,6 +235,7 @@ impl PrimaryStream {
         blocks.retain(|block| block.end() <= to);
         let next = blocks.last().map_or(to, Block::end);
         self.tail_request = (next < to).then_some((next, to));
+
         let lens = blocks
             .iter()
             .map(|block| (block.header().true_len, block.header().stored_len))

@@ -59,9 +59,12 @@ impl ReplicaCore {
         if self.poll_tail_adoption(out) {
             return;
         }
+
         let own_tail = (self.log.epoch().number, self.log.end());
         let checks_floors = self.rules.enforces(Rule::S6Floor);
-        let (Some(peers), Some(config)) = (self.phase.peers(), self.config.clone()) else { return };
+        let Some(peers) = self.phase.peers() else { return };
+        let Some(config) = self.config.clone() else { return };
+
         let skipped =
             peers.dispensable(&config, &self.options, self.rules, self.own_progress(), self.now);
         match peers.most_advanced(&config, own_tail, &skipped, checks_floors) {
@@ -72,6 +75,7 @@ impl ReplicaCore {
             }
             MostAdvanced::Own => {}
         }
+
         // All counted replicas hold everything committed, and this one now holds all that they do.
         // A truncation may have outdated its own durable floor. So that floor decides only if this
         // is the sole in-sync replica.
@@ -83,6 +87,7 @@ impl ReplicaCore {
             self.step_down("the local log ends below its durable floor", out);
             return;
         }
+
         if let Phase::CollectingTails(mut collection) =
             std::mem::replace(&mut self.phase, Phase::Follower(FollowerState::default()))
         {
@@ -93,6 +98,7 @@ impl ReplicaCore {
                 peers: collection.peers,
                 was_mirror: false,
             });
+
             if self.log.is_drained() {
                 self.become_primary(out);
             }
@@ -105,6 +111,7 @@ impl ReplicaCore {
         let mine = self.history();
         let Phase::CollectingTails(collection) = &mut self.phase else { return };
         let Some(up) = collection.peers.connected(from) else { return };
+
         let link = up.link();
         let Some(theirs) = up.history().cloned() else { return };
         let truncation = match compare(&theirs, &mine) {
@@ -118,6 +125,7 @@ impl ReplicaCore {
                 return;
             }
         };
+
         if truncation.is_some() && self.history.is_truncated_for(self.control.epoch) {
             // A log is truncated at most once per epoch. A second truncation would withdraw what
             // was reported since the first one, and a late report would then look valid (S6).
@@ -127,6 +135,7 @@ impl ReplicaCore {
             }
             return;
         }
+
         // No hash is needed here: the first adopted block proves by its running hash that the logs
         // agree before it.
         let truncation = truncation.map(|to| {
@@ -143,7 +152,8 @@ impl ReplicaCore {
 
     /// Continues the adoption of a tail. Returns false if there is none.
     fn poll_tail_adoption(&mut self, out: &mut Vec<Action>) -> bool {
-        let (end, mut output) = (self.log.end(), self.output(out));
+        let end = self.log.end();
+        let mut output = self.output(out);
         let Phase::CollectingTails(collection) = &mut self.phase else { return false };
         let Some(adoption) = collection.adoption.as_mut() else { return false };
         if let Some((at, generation)) = adoption.truncation {
@@ -153,6 +163,7 @@ impl ReplicaCore {
             }
             return true;
         }
+
         if end >= adoption.end {
             let is_complete = self.log.is_drained();
             if is_complete {
@@ -160,12 +171,14 @@ impl ReplicaCore {
             }
             return !is_complete;
         }
+
         let up = collection.peers.connected(adoption.from);
         let Some(up) = up.filter(|up| up.link() == adoption.link) else {
             // The connection was lost. Keep the received blocks and request the rest again.
             collection.adoption = None;
             return false;
         };
+
         if !std::mem::replace(&mut adoption.is_requested, true) {
             up.send(Message::Fetch { from: end, to: adoption.end }, &mut output);
         }
@@ -186,12 +199,14 @@ impl ReplicaCore {
         if !is_expected {
             return;
         }
+
         let blocks = outrigger_net::frame::split_blocks(start, lens, body.clone(), self.log.id());
         let received = blocks.map_err(|error| error.to_string()).and_then(|blocks| {
             blocks.into_iter().try_for_each(|block| {
                 self.log.receive(self.now, block).map_err(|error| error.to_string())
             })
         });
+
         if let Err(text) = received {
             out.push(Action::Event(Event::Refused { text }));
             out.push(Action::Hangup(link));
@@ -206,6 +221,7 @@ impl ReplicaCore {
         else {
             return;
         };
+
         let start = match self.log.begin_epoch(promotion.epoch, self.instance()) {
             Ok(start) => start,
             Err(error) => {
@@ -213,21 +229,26 @@ impl ReplicaCore {
                 return;
             }
         };
+
         if promotion.was_mirror {
             self.counters.promotions = self.counters.promotions.saturating_add(1);
         } else {
             self.counters.restarts = self.counters.restarts.saturating_add(1);
         }
+
         self.set_history_epoch(promotion.epoch, out);
         self.control.in_sync = true;
+
         // Replicas may have truncated their logs since an earlier epoch. Only the common retention
         // point is certain.
         self.control.slots.clear();
+
         let generation = self.control_writer.persist();
         let mut peers = promotion.peers;
         if promotion.was_mirror {
             peers.restart_grace(self.now);
         }
+
         out.push(Action::Event(Event::BecamePrimary { epoch: promotion.epoch, from: start }));
         self.phase = Phase::Primary(PrimaryState {
             epoch: promotion.epoch,

@@ -125,7 +125,8 @@ impl ReplicaCore {
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStatus> {
         let Some(primary) = self.phase.primary() else { return Vec::new() };
-        let (now, end) = (self.now, self.log.end());
+        let now = self.now;
+        let end = self.log.end();
         primary.peers.streams(|replica, peer| {
             let in_sync = self.config.as_ref().is_some_and(|config| config.is_in_sync(replica));
             (in_sync, self.slots.status(replica, in_sync, peer, &self.control, now, end))

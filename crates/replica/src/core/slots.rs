@@ -103,6 +103,7 @@ pub const fn exceeded_limit(
     if need.behind_bytes > budget.max_bytes {
         return Some(Limit::Lag);
     }
+
     if need.away_micros >= budget.max_age_millis.saturating_mul(1000) {
         return Some(Limit::Age);
     }
@@ -121,6 +122,7 @@ pub fn millis_left(
     if need.blocks_commits {
         return None;
     }
+
     let millis_to_grow = |bytes: u64| bytes.saturating_mul(1000).checked_div(bytes_per_second);
     let bytes = millis_to_grow(budget.max_bytes.saturating_sub(need.behind_bytes));
     let disk_space =
@@ -144,10 +146,12 @@ impl Growth {
             self.last = Some((now, end));
             return;
         };
+
         let micros = now.since(at);
         if micros < MEASURE_MICROS {
             return;
         }
+
         let grown = end.since(before).saturating_mul(1_000_000).checked_div(micros);
         // The previous rate has a weight of three quarters, so that a short pause or burst hardly
         // changes the forecast.
@@ -256,6 +260,7 @@ impl Slots {
         let is_disk_low = self.free_bytes.is_some_and(|free| free < self.budget.min_free_bytes);
         let recent = end.0.saturating_sub(if is_disk_low { 0 } else { recent_bytes });
         let held = self.holds.retain_from(end, max_hold_bytes.min(self.spare_bytes_for_holds()));
+
         let is_within_budget =
             |from: &Lsn| !is_disk_low && end.since(*from) <= self.budget.max_bytes;
         self.archive.filter(is_within_budget).unwrap_or(held).min(held).min(Lsn(recent))
@@ -321,26 +326,32 @@ impl Slots {
         control: &ControlFile,
         out: &mut Vec<Action>,
     ) -> Vec<LinkId> {
-        let ((at, upto), end) = (self.last_check, log.end());
+        let (at, upto) = self.last_check;
+        let end = log.end();
         let segment_bytes = log.segment_bytes();
         let mut dropped_links = Vec::new();
         if now.since(at) < CHECK_MICROS && end.since(upto) < segment_bytes {
             return dropped_links;
         }
+
         self.last_check = (now, end);
         self.growth.measure(now, end);
         self.away_since.retain(|replica, _| config.replica(*replica).is_some());
         self.dropped.retain(|replica, _| config.replica(*replica).is_some());
+
         let mut writes_paused_for = None;
         for replica in peers.others(config) {
-            let (instance, peer) = (replica.instance, peers.get(replica.instance));
+            let instance = replica.instance;
+            let peer = peers.get(replica.instance);
             let is_streaming = peer.is_some_and(Peer::is_streaming);
             let need = self.need(instance, replica.in_sync, peer, control, now, end);
+
             if is_streaming {
                 self.away_since.remove(&instance);
             } else {
                 self.away_since.entry(instance).or_insert(now);
             }
+
             let limit = exceeded_limit(&need, &self.budget, segment_bytes, self.free_bytes);
             // A streaming replica is catching up. It may continue as long as there is disk space.
             let is_spared = is_streaming
@@ -350,11 +361,13 @@ impl Slots {
             if is_streaming && limit.is_none() {
                 self.dropped.remove(&instance);
             }
+
             // After a rebuild the replica must catch up with what was written meanwhile. If its
             // slot were dropped now, it would need the next rebuild.
             let is_rebuilding = limit == Some(Limit::Lag) && self.holds.has_rebuild(instance);
             let is_new = !is_rebuilding && !self.dropped.contains_key(&instance);
             let Some(limit) = limit.filter(|_| is_new) else { continue };
+
             match self.budget.at_limit {
                 AtLimit::PauseWrites => {
                     writes_paused_for = Some(instance);
@@ -372,6 +385,7 @@ impl Slots {
                 }
             }
         }
+
         self.writes_paused_for = writes_paused_for;
         dropped_links
     }

@@ -144,6 +144,7 @@ impl Switchover {
             SwitchoverStage::SteppingDown(generation) => behind(generation).saturating_add(4),
             SwitchoverStage::SteppedDown(until) => 2 | u64::from(until > Micros(0)),
         };
+
         let requesters =
             u8::from(self.requesters.config_store) | u8::from(self.requesters.mirror) << 1;
         (self.to, requesters, stage)
@@ -184,13 +185,15 @@ impl ReplicaCore {
 
     /// S0: refuses requests of a deposed coordinator.
     pub(super) fn fence_coordinator(&mut self, request: SwitchoverRequest) -> Result<(), String> {
-        let (theirs, ours) = (request.coordinator_epoch, self.control.coordinator_epoch);
+        let theirs = request.coordinator_epoch;
+        let ours = self.control.coordinator_epoch;
         if theirs < ours {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return Err(format!(
                 "the request comes from coordinator epoch {theirs}, but epoch {ours} is known here"
             ));
         }
+
         if theirs > ours {
             self.control.coordinator_epoch = theirs;
             self.control_writer.persist();
@@ -218,6 +221,7 @@ impl ReplicaCore {
             }
             return Ok(());
         }
+
         check_current(request, self.control.epoch, self.config.as_deref())?;
         if self.serving_epoch().is_none() {
             return Err("this replica does not serve as primary".to_owned());
@@ -225,6 +229,7 @@ impl ReplicaCore {
         if self.is_closing {
             return Err("this replica is shutting down".to_owned());
         }
+
         check_successor(request.to, self.config.as_deref(), self.phase.peers())?;
         let max_pause_micros = request.max_pause_millis.saturating_mul(1000).min(MAX_PAUSE_MICROS);
         if let Some(primary) = self.phase.primary_mut() {
@@ -235,6 +240,7 @@ impl ReplicaCore {
             primary.switchover =
                 Some(Switchover { to: request.to, max_pause_micros, requesters, stage });
         }
+
         self.log.freeze();
         Ok(())
     }
@@ -246,7 +252,8 @@ impl ReplicaCore {
         let to = switchover.to;
         match switchover.stage {
             SwitchoverStage::Frozen(until) => {
-                let (peers, end) = (&primary.peers, self.log.end());
+                let peers = &primary.peers;
+                let end = self.log.end();
                 let is_committed = self.commit == end && self.log.appender().end() == end;
                 if let Err(reason) = check_successor(to, self.config.as_deref(), Some(peers)) {
                     self.abort_switchover(reason, out);
@@ -273,7 +280,8 @@ impl ReplicaCore {
                 let until = self.now.plus(switchover.max_pause_micros.saturating_mul(2));
                 switchover.stage = SwitchoverStage::SteppedDown(until);
                 let requesters = switchover.requesters;
-                let (epoch, at) = (self.control.epoch, self.log.end());
+                let epoch = self.control.epoch;
+                let at = self.log.end();
                 out.push(Action::Event(Event::SwitchedOver { epoch, at, to }));
                 self.announce_step_down(requesters, out);
             }
@@ -302,6 +310,7 @@ impl ReplicaCore {
             self.abort_switchover("the primary continues to serve".to_owned(), out);
             return;
         }
+
         // ORDER: sealing stops before the epoch ends, and the end is durable before it is
         // announced.
         self.log.end_epoch();
@@ -311,10 +320,12 @@ impl ReplicaCore {
 
     /// Tells these senders of the request that the epoch has ended.
     fn announce_step_down(&mut self, requesters: Requesters, out: &mut Vec<Action>) {
-        let (epoch, at) = (self.control.epoch, self.log.end());
+        let epoch = self.control.epoch;
+        let at = self.log.end();
         if requesters.config_store {
             out.push(Action::SteppedDown { epoch, at });
         }
+
         let Some(primary) = self.phase.primary().filter(|_| requesters.mirror) else { return };
         let successor = primary.switchover.as_ref().and_then(|one| primary.peers.get(one.to));
         if let Some(up) = successor.and_then(Peer::connection) {

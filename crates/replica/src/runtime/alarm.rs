@@ -24,6 +24,7 @@ impl Alarm {
         let mut state = self.state.lock();
         state.due = due;
         let Some(at) = due else { return };
+
         if state.sleeping_until.is_none_or(|sleeping_until| at < sleeping_until) {
             state.sleeping_until = due;
             drop(state);
@@ -60,6 +61,7 @@ mod tests {
         assert!(!woken(&alarm, 600), "and finds this deadline");
         assert!(woken(&alarm, 400));
         assert_eq!(alarm.begin_sleep(), Some(Micros(400)));
+
         alarm.set(None, || unreachable!("nothing is due"));
         assert_eq!(alarm.begin_sleep(), None);
         assert!(woken(&alarm, 1_000));

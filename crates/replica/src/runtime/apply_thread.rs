@@ -62,12 +62,14 @@ impl Queue {
         if state.may_batch && !state.is_awaited && !state.is_closed {
             self.changed.wait_for(&mut state, BATCH_DELAY);
         }
+
         loop {
             let is_due = state.is_closed || !state.blocks.is_empty();
             if let Some(worker) = state.idle_worker.take_if(|_| is_due) {
                 state.may_batch = !std::mem::take(&mut state.is_awaited);
                 return (worker, std::mem::take(&mut state.blocks));
             }
+
             state.is_parked = true;
             self.changed.wait(&mut state);
             state.is_parked = false;
@@ -85,7 +87,8 @@ impl Queue {
 
     /// Waits for free space on the store's disk. Returns false if the replica is closed meanwhile.
     fn wait_for_disk_space(&self) -> bool {
-        let (mut state, until) = (self.state.lock(), Instant::now() + RETRY_DELAY);
+        let mut state = self.state.lock();
+        let until = Instant::now() + RETRY_DELAY;
         // Callers that wait for applied records notify this condition too, so the wait continues
         // until its time is over.
         while !state.is_closed && !self.changed.wait_until(&mut state, until).timed_out() {}
@@ -126,6 +129,7 @@ impl Applier {
                 };
                 worker.run(&thread_queue)
             };
+
             let result = panic::catch(run)
                 .unwrap_or_else(|text| Err(ReplicaError::Down(format!("it panicked: {text}"))));
             if let Err(error) = &result
@@ -133,6 +137,7 @@ impl Applier {
             {
                 shared.fail(format!("the store failed: {error}"));
             }
+
             // ORDER: the store is released before the directory that contains it.
             drop(store);
             drop(lock);
@@ -202,11 +207,13 @@ impl Claim {
         let bytes: usize = state.blocks.iter().map(|block| block.stored().len()).sum();
         let may_borrow = |it: &mut Worker| it.writers_error.is_none() && bytes <= MAX_CLAIMED_BYTES;
         let Some(mut worker) = state.idle_worker.take_if(may_borrow) else { return };
+
         let blocks = std::mem::take(&mut state.blocks);
         drop(state);
         worker.writers_error = panic::catch(|| worker.apply(&blocks))
             .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))))
             .err();
+
         let mut state = self.queue.state.lock();
         if worker.writers_error.is_some() {
             state.blocks.splice(..0, blocks);
@@ -242,6 +249,7 @@ impl Worker {
             if blocks.is_empty() {
                 break;
             }
+
             let mut is_logged = false;
             // A retry skips the blocks that are already applied.
             while let Some(error) = self.writers_error.take().or_else(|| self.apply(&blocks).err())
@@ -249,14 +257,17 @@ impl Worker {
                 if !matches!(error, StoreError::DiskFull { .. }) {
                     return Err(error.into());
                 }
+
                 if !std::mem::replace(&mut is_logged, true) {
                     tracing::error!(%error, "committed records cannot be applied");
                 }
+
                 if !queue.wait_for_disk_space() {
                     return self.checkpointer.join();
                 }
             }
         }
+
         self.checkpointer.join()?;
         match self.store.checkpoint() {
             // Without the checkpoint, the next start replays more log.
@@ -269,13 +280,16 @@ impl Worker {
         let Some(end) = blocks.last().map(Block::end) else { return Ok(()) };
         let began = Instant::now();
         self.replay.apply(&*self.store, blocks)?;
+
         let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return Ok(()) };
         shared.metrics.apply_seconds.record(began.elapsed());
         shared.on_applied(end);
+
         let checkpointed = self.store.checkpointed();
         if end.since(checkpointed) >= self.checkpoint_bytes {
             self.checkpointer.request(end, self.checkpoint_bytes);
         }
+
         // Stores may write checkpoints on their own.
         if checkpointed > self.last_checkpoint {
             self.last_checkpoint = checkpointed;

@@ -108,12 +108,14 @@ impl Callbacks {
         // The list is not locked during the calls, because a listener may add another one.
         let listeners = self.listeners.lock().as_mut().map(std::mem::take);
         let Some(mut listeners) = listeners else { return };
+
         listeners.retain(|listener| {
             panic::catch(|| listener(event)).unwrap_or_else(|text| {
                 tracing::error!(%text, "a listener panicked and gets no more events; correct it");
                 false
             })
         });
+
         if let Some(added) = &mut *self.listeners.lock() {
             listeners.append(added);
             std::mem::swap(&mut listeners, added);

@@ -103,15 +103,18 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
                 return;
             }
         }
+
         let result = panic::catch(|| store.checkpoint().map(|_| store.checkpointed()))
             .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))));
         if let Err(StoreError::UnreadableSnapshot { .. }) = result {
             let applied = store.applied();
             signal.state.lock().refused_at = applied;
         }
+
         // Cleared only now: a request that came during the checkpoint is covered by its result.
         signal.state.lock().is_due = false;
         let Some(shared) = shared_cell.get().and_then(Weak::upgrade) else { return };
+
         match result {
             Ok(at) => shared.on_checkpoint(at),
             Err(error @ StoreError::UnreadableSnapshot { .. }) => {

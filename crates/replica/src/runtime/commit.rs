@@ -196,9 +196,12 @@ impl PendingCommit {
     /// # Cancel safety
     /// The same as for [`PendingCommit::committed`].
     pub async fn applied(&self) -> Result<(), ReplicaError> {
-        let (handle, end) = (&*self.handle, self.range.end);
+        let handle = &*self.handle;
+        let end = self.range.end;
         handle.convoy.lock().join(end);
-        let (mut wait, _place) = (handle.applied.wait(end), ConvoyPlace(self));
+
+        let mut wait = handle.applied.wait(end);
+        let _place = ConvoyPlace(self);
         let in_epoch = poll_fn(|context| {
             let polled = Pin::new(&mut wait).poll(context);
             if polled.is_pending() && handle.convoy.lock().should_start(end, context.waker()) {
@@ -209,10 +212,12 @@ impl PendingCommit {
         if in_epoch.await.is_ok() {
             return Ok(());
         }
+
         // After a switchover the store goes on, but that of an unfit primary may hang for good.
         if !self.is_committed() || handle.is_unfit.load(Ordering::Acquire) {
             return Err(ReplicaError::NotPrimary);
         }
+
         let applied = handle.shared.upgrade().ok_or(ReplicaError::NotPrimary)?.applied.wait(end);
         applied.await.map(drop).map_err(|error| ReplicaError::Down(error.to_string()))
     }
@@ -230,6 +235,7 @@ impl PendingCommit {
         if self.handle.convoy.lock().is_held() {
             return self.applied().await;
         }
+
         let claim = self.handle.shared.upgrade().map(|shared| shared.applier.claim(self.range.end));
         self.flush_with(Shared::drive_and_write);
         let is_committed = self.handle.commit.wait(self.range.end).await.is_ok();
@@ -280,6 +286,7 @@ impl PendingCommit {
         if spin_for.is_zero() {
             return self.wait();
         }
+
         self.flush();
         let started_at = Instant::now();
         while !self.is_committed() && started_at.elapsed() < spin_for {
@@ -317,10 +324,12 @@ impl PendingCommit {
 
     /// Commits are always reported. The progress of the other levels is determined only on request.
     fn request_level(&self, level: SyncLevel) {
-        let (epoch, end) = (self.handle.epoch, self.range.end);
+        let epoch = self.handle.epoch;
+        let end = self.range.end;
         if level == SyncLevel::Durable || self.mark(level).reached() >= end {
             return;
         }
+
         if let Some(shared) = self.handle.shared.upgrade() {
             shared.push(Input::AwaitLevel { epoch, level, end });
             if level == SyncLevel::Applied {
@@ -330,7 +339,8 @@ impl PendingCommit {
     }
 
     fn outcome(&self, level: SyncLevel, reached: bool) -> CommitOutcome {
-        let (epoch, end) = (self.handle.epoch, self.range.end);
+        let epoch = self.handle.epoch;
+        let end = self.range.end;
         if !reached {
             CommitOutcome::InDoubt { epoch, end }
         } else if level < SyncLevel::Durable && self.handle.commit.reached() < end {

@@ -104,8 +104,11 @@ impl Connections {
             |doing: &str, cause: String| ReplicaError::System { doing: doing.to_owned(), cause };
         let stop = Arc::new(Notify::new());
         let (startup_sender, startup) = channel();
-        let (addresses, listener_settings) = (listen.to_vec(), settings.clone());
-        let (stopped, replica) = (Arc::clone(&stop), shared_cell);
+        let addresses = listen.to_vec();
+        let listener_settings = settings.clone();
+        let stopped = Arc::clone(&stop);
+        let replica = shared_cell;
+
         let (timer_start, timer_started) = oneshot::channel();
         let unpark_target = Arc::clone(&replica);
         let work = move || {
@@ -115,6 +118,7 @@ impl Connections {
                     shared.poll_disk();
                 }
             });
+
             let runtime = match builder.build() {
                 Ok(runtime) => runtime,
                 Err(error) => {
@@ -122,6 +126,7 @@ impl Connections {
                     return;
                 }
             };
+
             let handle = runtime.handle().clone();
             runtime.block_on(async move {
                 let on_event: OnEvent = Arc::new(move |event| {
@@ -133,6 +138,7 @@ impl Connections {
                         outbox.close();
                     }
                 });
+
                 let listener =
                     match Listener::bind_all(&addresses, listener_settings, on_event).await {
                         Ok(listener) => listener,
@@ -147,9 +153,11 @@ impl Connections {
                     () = run_timer(timer_started) => {}
                 }
             });
+
             // Tasks that still run end with the runtime.
             runtime.shutdown_timeout(Duration::from_millis(200));
         };
+
         let thread = std::thread::Builder::new()
             .name("network".to_owned())
             .spawn(work)
@@ -158,8 +166,11 @@ impl Connections {
             .recv()
             .map_err(|error| failed("starting the network", error.to_string()))?
             .map_err(|cause| failed(&format!("listening on {}", listen.join(", ")), cause))?;
-        let (table, timer_start) = (Mutex::default(), Mutex::new(Some(timer_start)));
-        let (service, thread) = (RwLock::new(service), Mutex::new(Some(thread)));
+
+        let table = Mutex::default();
+        let timer_start = Mutex::new(Some(timer_start));
+        let service = RwLock::new(service);
+        let thread = Mutex::new(Some(thread));
         Ok(Self {
             handle,
             is_open: RwLock::new(true),
@@ -209,11 +220,13 @@ impl Connections {
         *self.is_open.write() = false;
         self.stop.notify_one();
         let thread = self.thread.lock().take();
+
         // The caller may be the network thread itself, which then exits after this.
         if let Some(thread) = thread.filter(|thread| thread.thread().id() != current().id()) {
             // A panic of the thread was reported already.
             drop(thread.join());
         }
+
         // The service may hold a handle to this replica. Dropping the service breaks the reference
         // cycle.
         let service = std::mem::take(&mut *self.service.write());
@@ -240,10 +253,13 @@ impl Connections {
         table.peers.insert(link, peer);
         let avoided = avoid.and_then(|avoid| table.connections.get(table.by_link.get(&avoid)?));
         addresses.retain(|address| avoided.is_none_or(|avoided| avoided.remote != *address));
+
         let unresponsive = table.unresponsive.get(&peer);
         addresses.sort_by_key(|address| Some(address) == unresponsive);
         drop(table);
-        let (weak, settings) = (Arc::downgrade(shared), self.settings.clone());
+
+        let weak = Arc::downgrade(shared);
+        let settings = self.settings.clone();
         self.handle.spawn(async move {
             let timeout = Duration::from_millis(settings.connect_millis);
             if let Ok((stream, address)) =
@@ -259,6 +275,7 @@ impl Connections {
                     return;
                 }
             }
+
             if let Some(shared) = weak.upgrade() {
                 shared.push(Input::Closed(link));
             }
@@ -315,17 +332,20 @@ impl Connections {
                 return;
             }
         };
+
         let mut table = self.table.lock();
         let bytes = body.iter().map(Bytes::len).fold(head.len(), usize::saturating_add);
         if let Some(peer) = table.peers.get(&link).copied() {
             let sent = table.sent_bytes.entry(peer).or_default();
             *sent = sent.saturating_add(bytes as u64);
         }
+
         let outbox = table
             .by_link
             .get(&link)
             .and_then(|id| table.connections.get(id))
             .map(|entry| entry.outbox.clone());
+
         drop(table);
         let Some(outbox) = outbox else { return };
         if matches!(message, Message::Welcome { .. }) {
@@ -334,6 +354,7 @@ impl Connections {
                 outbox.set_progress_keepalive(receipt);
             }
         }
+
         if outbox.try_send(head, body).is_err() {
             tracing::warn!(
                 ?link,
@@ -356,6 +377,7 @@ impl Connections {
                 if let Some(link) = dialled {
                     table.by_link.insert(link, id);
                 }
+
                 drop(table);
                 if let Some(link) = dialled {
                     shared.push(Input::Connected(link));
@@ -366,6 +388,7 @@ impl Connections {
                 if let Some(error) = error {
                     tracing::debug!(%error, "a connection closed");
                 }
+
                 let mut table = self.table.lock();
                 let closed = table.connections.remove(&id);
                 if let Some(link) = &closed
@@ -374,6 +397,7 @@ impl Connections {
                     table.by_link.remove(&link_id);
                     table.on_link_closed(link_id, link);
                 }
+
                 drop(table);
                 match closed.map(|closed| closed.kind) {
                     Some(Kind::Replication(link)) => shared.push(Input::Closed(link)),
@@ -401,6 +425,7 @@ impl Connections {
         let Frame { envelope, message, body } = frame;
         let mut table = self.table.lock();
         let Some(link) = table.connections.get_mut(&id) else { return };
+
         match &link.kind {
             Kind::Client(client) => {
                 let client = client.clone();
@@ -434,6 +459,7 @@ impl Connections {
                     handler.message(&connection, envelope, message);
                     return;
                 }
+
                 if let Message::Hello { role: Role::Client | Role::Operator, .. } = &message {
                     let outbox = link.outbox.clone();
                     let is_served = matches!(*self.service.read(), ClientService::Requests(_));
@@ -454,6 +480,7 @@ impl Connections {
                     }
                     return;
                 }
+
                 // Incoming connections get even numbers.
                 let link_id = LinkId(id.0.wrapping_mul(2));
                 link.kind = Kind::Replication(link_id);
@@ -485,6 +512,7 @@ async fn run_timer(started: oneshot::Receiver<Weak<Shared>>) {
         shared.count_tick(&mut seen);
         let wait = shared.next_deadline().unwrap_or(shared.tick_interval).min(shared.tick_interval);
         let timer = Arc::clone(&shared.timer);
+
         // The timer must not keep the replica alive.
         drop(shared);
         tokio::select! {

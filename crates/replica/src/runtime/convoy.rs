@@ -41,6 +41,7 @@ impl Convoy {
         if end <= self.sealed {
             return false;
         }
+
         let is_held = self.is_held();
         if is_held {
             self.starter.get_or_insert_with(|| waker.clone());
@@ -91,6 +92,7 @@ mod tests {
         convoy.join(Lsn(1));
         assert!(convoy.should_start(Lsn(1), Waker::noop()));
         assert_eq!(convoy.after_step(Micros(0), Lsn(10)), Some(Micros(MAX_HOLD_MICROS)));
+
         convoy.join(Lsn(2));
         convoy.join(Lsn(11));
         assert!(!convoy.should_start(Lsn(11), Waker::noop()));
@@ -107,7 +109,8 @@ mod tests {
 
     #[test]
     fn a_writer_that_never_resumes_delays_only_one_block() {
-        let (mut convoy, now) = (held(), Micros(MAX_HOLD_MICROS));
+        let mut convoy = held();
+        let now = Micros(MAX_HOLD_MICROS);
         assert!(!convoy.before_step(now));
         convoy.after_step(now, Lsn(20));
         convoy.leave(Lsn(11));

@@ -37,10 +37,12 @@ impl CorruptionState {
         if !self.is_read_only.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         let list = self.ranges.lock();
         let Some(lost) = list.iter().find(|corruption| corruption.is_lost_everywhere) else {
             return Ok(());
         };
+
         Err(ReplicaError::ReadOnly(format!(
             "the log from LSN {} to {} is corrupt on every replica: {}",
             lost.from, lost.to, lost.cause
@@ -75,6 +77,7 @@ mod tests {
             cause: "checksum".to_owned(),
             is_lost_everywhere: is_everywhere,
         };
+
         let corruptions = CorruptionState::default();
         assert_eq!(corruptions.replace(vec![corruption(1, false)]).len(), 1);
         assert!(corruptions.check_writable().is_ok());
@@ -82,6 +85,7 @@ mod tests {
             corruptions.replace(vec![corruption(1, true), corruption(9, false)]),
             [corruption(9, false)]
         );
+
         let refused = corruptions.check_writable().unwrap_err().to_string();
         assert!(refused.contains("read-only") && refused.contains("0/1 to 0/2"), "{refused}");
         assert_eq!(corruptions.replace(Vec::new()), []);

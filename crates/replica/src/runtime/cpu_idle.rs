@@ -47,9 +47,11 @@ fn is_busy(last: CpuTimes, now: CpuTimes, was_busy: bool) -> bool {
 fn parse_cpu_times(text: &str) -> Option<CpuTimes> {
     let (first, others) = text.split_once('\n')?;
     let times = first.strip_prefix("cpu ")?.split_whitespace().map(|time| time.parse::<u64>().ok());
+
     // Guest time is after the eighth column. It is already part of the user time.
     let times = times.take(8).collect::<Option<Vec<_>>>()?;
     let processors = others.lines().take_while(|line| line.starts_with("cpu")).count() as u64;
+
     // Time spent waiting for a disk counts as idle.
     Some(CpuTimes {
         idle: times.get(3)?.saturating_add(*times.get(4)?),

@@ -23,6 +23,7 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> s
         let mut cpu = CpuMonitor::default();
         loop {
             let free_bytes = free_bytes(&dir);
+
             // The thread must not keep the replica alive while it sleeps.
             let Some(shared) = weak.upgrade() else { return };
             if let Some(free) = free_bytes {
@@ -31,6 +32,7 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> s
             if wants_cpu_load {
                 shared.set_cpu_idle(cpu.is_idle());
             }
+
             report_status(&shared.status(), &shared.metrics.labels);
             for stream in shared.streams() {
                 let mut labels = shared.metrics.labels.clone();
@@ -40,6 +42,7 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> s
                 let left = stream.slot.left_millis.map_or(f64::INFINITY, |left| number(left) / 1e3);
                 gauge!("outrigger_slot_left_seconds", labels).set(left);
             }
+
             drop(shared);
             std::thread::sleep(INTERVAL);
         }

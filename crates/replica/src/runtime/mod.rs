@@ -513,6 +513,7 @@ impl Replica {
                 let cause = status.failed.unwrap_or_else(|| "it was closed".to_owned());
                 return Err(ReplicaError::Down(cause));
             }
+
             // The sender lives as long as this handle.
             changes.changed().await.ok();
         }
@@ -633,7 +634,8 @@ impl Replica {
 
     /// Reports to logs, metrics and listeners that corrupt log was repaired.
     pub fn report_repaired(&self, range: &Range<Lsn>, received_bytes: u64) {
-        let (from, to) = (range.start, range.end);
+        let from = range.start;
+        let to = range.end;
         tracing::info!(%from, %to, received_bytes, "repaired corrupt log from another replica");
         counter!("outrigger_replica_repaired_ranges_total", self.metric_labels().iter())
             .increment(1);

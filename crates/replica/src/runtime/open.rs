@@ -65,8 +65,10 @@ pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaErr
     if disk.blocking().len(FileId::Control(0))?.is_some() || !remove_blank_log(&mut disk)? {
         return Err(ReplicaError::Exists { directory: data_dir.display().to_string() });
     }
+
     let Identity { log, shard, segment_bytes, .. } = identity;
     create(&mut disk, &CreateOptions { log, shard, segment_bytes })?;
+
     // ORDER: the control file is written last. The instance exists once it is there.
     let control = ControlFile { identity, ..ControlFile::default() };
     control.create(&mut disk.blocking()).map_err(control_error(data_dir))?;
@@ -80,6 +82,7 @@ pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaErr
 fn remove_blank_log(disk: &mut PlainDisk) -> Result<bool, ReplicaError> {
     let mut disk = disk.blocking();
     let (files, _) = disk.list(Dir::Log)?;
+
     // Creating a log removes prepared segments.
     let segments: Vec<_> =
         files.into_iter().filter(|file| !matches!(file, FileId::Prepared(_))).collect();
@@ -90,6 +93,7 @@ fn remove_blank_log(disk: &mut PlainDisk) -> Result<bool, ReplicaError> {
             }
         }
     }
+
     for file in segments {
         disk.remove(file)?;
     }
@@ -110,10 +114,12 @@ pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
     if !data_dir.is_dir() {
         return Err(control_error(data_dir)(ControlError::Missing));
     }
+
     check_not_rebuilding(data_dir)?;
     let Ok(mut disk) = disk(data_dir, false) else {
         return Err(control_error(data_dir)(ControlError::Missing));
     };
+
     let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(control_error(data_dir))?;
     disk.close();
     Ok(control)
@@ -204,7 +210,8 @@ pub(super) fn open(
         // ORDER: this happens before a primary can connect.
         core.mark_store_corrupt(text);
     }
-    let (lock, shared_cell) = (Arc::new(lock), Arc::new(OnceLock::new()));
+    let lock = Arc::new(lock);
+    let shared_cell = Arc::new(OnceLock::new());
     let applier = Applier::start(
         store,
         options.checkpoint_bytes,

@@ -55,6 +55,7 @@ impl FromStr for ReadToken {
         else {
             return Err(InvalidToken);
         };
+
         let number = number.parse().map_err(|_| InvalidToken)?;
         let nonce = u128::from_str_radix(nonce, 16).map_err(|_| InvalidToken)?;
         let end = Lsn(end.parse().map_err(|_| InvalidToken)?);
@@ -105,6 +106,7 @@ impl Replica {
                 }
             }
         };
+
         tokio::select! {
             biased;
             read = read => read,
@@ -121,6 +123,7 @@ impl Replica {
             // ORDER: read before the commit status, so that no epoch begins unnoticed between the
             // two.
             let (epoch_changes, last_epoch_start) = self.shared.last_epoch();
+
             // ORDER: so is this. A write that is applied between the two must not look like one
             // whose status only a later epoch can decide.
             let reached = applied.reached();
@@ -136,10 +139,11 @@ impl Replica {
                 }
                 CommitStatus::Pending => self.shared.wake_apply(),
             }
+
             // The status is final once the write itself is applied, or the first block of a later
             // epoch. Nothing less needs to wake this reader.
-            let (after_epoch_start, next) =
-                (last_epoch_start.saturating_add(1), Lsn(epoch_changes).saturating_add(1));
+            let after_epoch_start = last_epoch_start.saturating_add(1);
+            let next = Lsn(epoch_changes).saturating_add(1);
             let target = if reached < after_epoch_start { after_epoch_start } else { end };
             let moved = if reached >= target {
                 history.wait(next).await
@@ -161,9 +165,11 @@ async fn confirm_primary(shared: &Arc<Shared>) -> Result<Lsn, ReplicaError> {
     let handle = shared.serving_handle().ok_or(ReplicaError::NotPrimary)?;
     let reads = handle.reads.fetch_add(1, Ordering::SeqCst).saturating_add(1);
     shared.push(Input::LinearizableReads { epoch: handle.epoch, count: reads });
+
     // This watermark counts reads, not bytes.
     let confirmed = handle.confirmed.wait(Lsn(reads)).await;
     confirmed.map_err(|_| ReplicaError::NotPrimary)?;
+
     // ORDER: read after the confirmation. Another replica may have shown a commit shortly before
     // this one publishes it.
     Ok(shared.commit())

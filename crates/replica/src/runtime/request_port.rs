@@ -40,14 +40,16 @@ impl RequestPort {
         let doing = format!("listening on {address}");
         let failed = |cause: String| ReplicaError::System { doing: doing.clone(), cause };
         let clients = Clients { identity, services, connections: Mutex::default() };
-        let (address, (stop, stopped), (bound, outcome)) =
-            (address.to_owned(), oneshot::channel(), channel());
+        let address = address.to_owned();
+        let (stop, stopped) = oneshot::channel();
+        let (bound, outcome) = channel();
         let serve = async move {
             let on_event = Arc::new(move |event| clients.on_event(event));
             let listener = Listener::bind(&address, settings, on_event).await;
             bound.send(listener.as_ref().map(drop).map_err(ToString::to_string)).ok();
             stopped.await.ok();
         };
+
         let work = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.map(|runtime| runtime.block_on(serve)).ok();

@@ -34,6 +34,7 @@ pub fn create(
     hash: RunningHash,
 ) -> Result<(), ReplicaError> {
     let Identity { log, shard, segment_bytes, .. } = identity;
+
     // Epoch 0 stands for the history of the store, so the first primary has epoch 1, as everywhere.
     let epoch = Epoch { number: 0, nonce: hash.0 };
     let epochs =
@@ -47,6 +48,7 @@ pub fn create(
         predecessor_hash: hash,
         epochs: epochs.clone(),
     };
+
     let seal = Seal {
         log,
         lsn: start,
@@ -56,11 +58,16 @@ pub fn create(
         commit: start,
         sealed_micros: 0,
     };
+
     let block = Block::segment_head(&head, &seal);
     let mut options = PlainOptions::new(data_dir.join("wal"));
     remove_all(&options.log_dir)?;
-    (options.instance_dir, options.threads, options.create) = (Some(data_dir.to_owned()), 1, true);
-    let (mut disk, file) = (PlainDisk::open(options)?, FileId::Prepared(0));
+    options.instance_dir = Some(data_dir.to_owned());
+    options.threads = 1;
+    options.create = true;
+
+    let mut disk = PlainDisk::open(options)?;
+    let file = FileId::Prepared(0);
     disk.blocking().run(DiskOp::Create(file))?;
     disk.blocking().run(DiskOp::Zero { file, at: 0, len: segment_bytes })?;
     disk.blocking().run(DiskOp::Write {
@@ -69,6 +76,7 @@ pub fn create(
         parts: vec![block.stored().clone()],
         dsync: false,
     })?;
+
     disk.blocking().publish(file, FileId::Segment(start.0 / segment_bytes))?;
     let mark = DurableMark { epoch: 0, lsn: block.end() };
     let control = ControlFile {
@@ -79,6 +87,7 @@ pub fn create(
         epochs,
         ..ControlFile::default()
     };
+
     // ORDER: the control file is written last. The replica exists once it is there.
     control.create(&mut disk.blocking()).map_err(control_error(data_dir))?;
     disk.close();

@@ -134,7 +134,9 @@ impl StoreError {
     /// [`Self::Corrupt`] if its data was invalid or too short.
     pub fn io(path: &Path, operation: &'static str, error: &std::io::Error) -> Self {
         use std::io::ErrorKind::{InvalidData, QuotaExceeded, StorageFull, UnexpectedEof};
-        let (path, cause) = (path.to_owned(), error.to_string());
+
+        let path = path.to_owned();
+        let cause = error.to_string();
         match error.kind() {
             StorageFull | QuotaExceeded => Self::DiskFull { path, operation, cause },
             InvalidData | UnexpectedEof => {

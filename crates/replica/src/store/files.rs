@@ -119,20 +119,25 @@ impl StoreFiles {
                 }
                 return Ok(Some(FileChunk { position: place, bytes }));
             }
+
             if let Some(open) = &mut self.open_file {
-                let (at, bytes) = (open.at, open.read(piece_bytes)?);
+                let at = open.at;
+                let bytes = open.read(piece_bytes)?;
                 let place = FilePosition { name: open.name.clone(), offset: at };
                 if bytes.is_empty() {
                     self.open_file = None;
                 }
+
                 // An empty file yields one chunk, too.
                 if !bytes.is_empty() || at == 0 {
                     return Ok(Some(FileChunk { position: place, bytes }));
                 }
             }
+
             let Some(StoreFile { name, source }) = self.files.next() else {
                 return Ok(None);
             };
+
             match source {
                 FileSource::Inline(bytes) => {
                     self.pending =
@@ -172,6 +177,7 @@ impl OpenFile {
             .ok();
             self.readahead_end = self.readahead_end.saturating_add(READAHEAD_BYTES);
         }
+
         let mut bytes = Vec::with_capacity(piece_bytes);
         // `read_to_end` would begin with small reads, and need six calls for a chunk.
         while bytes.len() < piece_bytes {
@@ -181,6 +187,7 @@ impl OpenFile {
                 Err(cause) => return Err(read_error(&self.path, &cause.into())),
             }
         }
+
         self.at = self.at.saturating_add(bytes.len() as u64);
         self.hasher.update(&bytes);
         if bytes.len() < piece_bytes
@@ -237,6 +244,7 @@ mod tests {
             let path = dir.path().join("file");
             let bytes: Vec<u8> = (0..len).collect();
             std::fs::write(&path, &bytes).unwrap();
+
             let small = StoreFile {
                 name: "current".to_owned(),
                 source: FileSource::Inline(Bytes::from_static(b"here")),
@@ -244,6 +252,7 @@ mod tests {
             let files = vec![small, file(&path, Some(xxh3_128(&bytes)))];
             let found = read_all(StoreFiles::new(Lsn(5), files, ()), 100).unwrap();
             assert_eq!(&*found[0].bytes, b"here");
+
             let mut whole = Vec::new();
             for piece in &found[1..] {
                 let place =
@@ -252,6 +261,7 @@ mod tests {
                 assert!(piece.bytes.len() <= 100);
                 whole.extend_from_slice(&piece.bytes);
             }
+
             assert_eq!(whole, bytes);
             assert_eq!(found.len(), 1 + usize::from(len).div_ceil(100).max(1), "{len} bytes");
         }
@@ -270,6 +280,7 @@ mod tests {
             let end = read_all(StoreFiles::new(Lsn(5), files, ()), 100);
             assert!(matches!(end, Err(StoreError::Corrupt { .. })), "{end:?}");
         }
+
         std::fs::write(&path, &written[..200]).unwrap();
         let files = vec![file(&path, Some(xxh3_128(&written)))];
         let end = read_all(StoreFiles::new(Lsn(5), files, ()), 100);
@@ -281,6 +292,7 @@ mod tests {
         for name in ["current", "v17", "tables/4711", "a/b/c.sst"] {
             assert!(is_safe_name(name), "{name}");
         }
+
         let long = "x".repeat(MAX_NAME_BYTES + 1);
         for name in
             ["", "/etc/passwd", "..", "../x", "a/../../b", "a/", ".", "./a", "a\0b", "a b", &long]

@@ -114,6 +114,7 @@ impl StateStore for PairStore {
         if inner.live.applied != Lsn::ZERO {
             return Err(StoreError::NotEmpty { applied: inner.live.applied });
         }
+
         let mut restored = BTreeMap::new();
         for pair in pairs {
             let (key, value) = pair?;
@@ -122,6 +123,7 @@ impl StateStore for PairStore {
             }
             restored.insert(key, value);
         }
+
         inner.saved = State { pairs: restored, applied: at };
         inner.live = inner.saved.clone();
         Ok(())

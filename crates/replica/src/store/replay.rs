@@ -49,11 +49,13 @@ impl Replay {
                     self.records.push(record);
                 }
             }
+
             // A batch lies in one block, so a run that ends with a block ends with a batch.
             if self.records.len() >= RUN_RECORDS {
                 self.apply_run(store)?;
             }
         }
+
         self.apply_run(store)?;
         if let Some(last) = blocks.last() {
             store.advance(last.end());
@@ -62,16 +64,22 @@ impl Replay {
     }
 
     fn apply_run(&mut self, store: &dyn StateStore) -> Result<(), StoreError> {
-        let (Some(first), Some(last)) = (self.records.first(), self.records.last()) else {
+        let Some(first) = self.records.first() else {
             return Ok(());
         };
+        let Some(last) = self.records.last() else {
+            return Ok(());
+        };
+
         panic::catch(|| store.apply(&self.records)).map_err(|text| {
-            let (from, to) = (first.lsn, last.end);
+            let from = first.lsn;
+            let to = last.end;
             StoreError::other(format_args!(
                 "the store panicked at a record from LSN {from} to {to}: {text}; every replica \
                  fails there, so start a corrected program"
             ))
         })??;
+
         self.records.clear();
         Ok(())
     }

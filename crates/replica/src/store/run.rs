@@ -33,6 +33,7 @@ pub fn batches(
         if record.end > MAX_LSN {
             return refuse(RunError::LsnTooLarge);
         }
+
         after = record.end;
         let start = *batch_start.get_or_insert(lsn);
         if record.flag == RecordFlag::Record {
@@ -42,9 +43,11 @@ pub fn batches(
             batch_start = None;
         }
     }
+
     if let Some(lsn) = batch_start {
         return Err(StoreError::InvalidRun { lsn, fault: RunError::IncompleteBatch });
     }
+
     Ok(run
         .split_inclusive(|record| record.flag == RecordFlag::Record)
         .filter(move |batch| batch.last().is_some_and(|last| last.end > applied)))
@@ -70,6 +73,7 @@ mod tests {
     #[test]
     fn a_run_is_split_into_whole_unapplied_batches() {
         use RecordFlag::{BatchContinues, Record};
+
         let run = [
             record(1, 2, Record),
             record(2, 3, BatchContinues),
@@ -89,6 +93,7 @@ mod tests {
     #[test]
     fn voids_overlaps_and_lsns_beyond_the_limit_are_refused() {
         use RecordFlag::{Record, Void};
+
         assert_eq!(batch_lengths(&[record(1, 2, Void)], 0), Err(RunError::Void));
         assert_eq!(
             batch_lengths(&[record(1, 5, Record), record(4, 6, Record)], 0),

@@ -80,6 +80,7 @@ fn side(at: usize) -> Side {
     let mut disk = MemoryDisk::new();
     create(&mut disk, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT_BYTES })
         .unwrap();
+
     let identity = Identity {
         cluster: CLUSTER,
         shard: SHARD,
@@ -87,6 +88,7 @@ fn side(at: usize) -> Side {
         log: LOG,
         segment_bytes: SEGMENT_BYTES,
     };
+
     let control = ControlFile { identity, ..ControlFile::default() };
     control.create(&mut disk.blocking()).unwrap();
     let control = ControlFile::open(&mut disk.blocking()).unwrap();
@@ -98,8 +100,11 @@ fn side(at: usize) -> Side {
         evidence: control.1.durability_evidence(),
         ..RecoverOptions::default()
     };
+
     let recovered = recover(&mut disk, &options).unwrap().unwrap();
-    let (seed, rules, options) = (at as u64 + 3, Rules::all(), CoreOptions::default());
+    let seed = at as u64 + 3;
+    let rules = Rules::all();
+    let options = CoreOptions::default();
     let member = ReplicaCore::new(recovered, control, Lsn::ZERO, seed, rules, options, Micros(1));
     Side {
         member,
@@ -139,6 +144,7 @@ impl Pair {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
+
         let config = ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch::NONE,
@@ -147,6 +153,7 @@ impl Pair {
             min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
+
         let mut pair = Self {
             sides: [side(A), side(B)],
             config,
@@ -186,7 +193,8 @@ impl Pair {
     /// Ends the stall of a disk or a store.
     pub(crate) fn resume(&mut self, at: usize) {
         let side = &mut self.sides[at];
-        (side.disk_stalled, side.store_stalled) = (false, false);
+        side.disk_stalled = false;
+        side.store_stalled = false;
         let held = std::mem::take(&mut side.held);
         self.due.extend(held.into_iter().map(|event| (at, event)));
         self.run();
@@ -248,12 +256,15 @@ impl Pair {
             self.now += 1;
             let mut out = Vec::new();
             self.sides[at].member.step(Micros(self.now), event, &mut out);
+
             for out in out {
                 self.carry_out(at, out);
             }
+
             let side = &mut self.sides[at];
             let mut done = Vec::new();
             side.disk.reap(None, &mut done);
+
             for (op, result) in done {
                 if side.disk_stalled {
                     side.held.push_back(Input::Io(op, result));
@@ -289,7 +300,9 @@ impl Pair {
                 if let Some((to, link)) = self.ends.get(&(at, link)).filter(|_| !self.cut) {
                     let mut bytes = BytesMut::new();
                     body.iter().for_each(|part| bytes.extend_from_slice(part));
-                    let (to, link, body): (_, _, Bytes) = (*to, *link, bytes.freeze());
+                    let to = *to;
+                    let link = *link;
+                    let body: Bytes = bytes.freeze();
                     self.arrive(to, Input::Frame { link, envelope, message, body });
                 }
             }

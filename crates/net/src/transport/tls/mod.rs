@@ -232,6 +232,7 @@ fn configure(credentials: Credentials) -> Result<ActiveIdentity, Error> {
         .map_err(invalid)?;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
+
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(invalid)?
@@ -261,6 +262,7 @@ fn failed(error: io::Error) -> Error {
 /// Returns the cause of a TLS error, and what to do about it.
 fn explain(error: &rustls::Error) -> String {
     use rustls::Error as Tls;
+
     match error {
         Tls::InvalidMessage(_) => {
             "it does not use TLS; check the port, and whether the peer is configured with \

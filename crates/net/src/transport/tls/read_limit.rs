@@ -44,9 +44,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadLimited<S> {
             let text = "the TLS handshake exceeds the limit of 16 KiB";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, text)));
         }
+
         let room = buffer.remaining().min(remaining);
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(room));
         ready!(Pin::new(&mut self.io).poll_read(context, &mut part))?;
+
         let read = part.filled().len();
         buffer.advance(read);
         self.remaining = Some(remaining.saturating_sub(read));

@@ -54,18 +54,21 @@ impl Verifier {
         let unreadable = |what: &str, error: webpki::Error| Error::Credentials {
             text: format!("{what} cannot be read: {error}"),
         };
+
         let mut trusted_roots = Vec::new();
         for certificate in &credentials.trusted_roots {
             let anchor = anchor_from_trusted_cert(certificate)
                 .map_err(|error| unreadable("the certificate of the authority", error))?;
             trusted_roots.push(anchor.to_owned());
         }
+
         let mut revocation_lists = Vec::new();
         for list in &credentials.revocation_lists {
             let list = OwnedCertRevocationList::from_der(list)
                 .map_err(|error| unreadable("the revocation list", error))?;
             revocation_lists.push(list.into());
         }
+
         Ok(Self {
             trusted_roots,
             revocation_lists,
@@ -94,6 +97,7 @@ impl Verifier {
         let parsed = EndEntityCert::try_from(leaf).map_err(refusal)?;
         let intermediates = self.without_root(intermediates);
         let lists: Vec<_> = self.revocation_lists.iter().collect();
+
         // Only the certificate authority has revocation lists; certificates that a host signs are
         // short-lived.
         let revocation = RevocationOptionsBuilder::new(&lists).ok().map(|options| {
@@ -103,7 +107,9 @@ impl Verifier {
                 .with_expiration_policy(ExpirationPolicy::Ignore)
                 .build()
         });
-        let (algorithms, trusted_roots) = (self.algorithms.all, &self.trusted_roots);
+
+        let algorithms = self.algorithms.all;
+        let trusted_roots = &self.trusted_roots;
         let path = parsed
             .verify_for_usage(
                 algorithms,
@@ -115,6 +121,7 @@ impl Verifier {
                 None,
             )
             .map_err(refusal)?;
+
         if intermediates.len() > 1
             || path.intermediate_certificates().count() != intermediates.len()
         {

@@ -28,7 +28,8 @@ impl Peers {
         links: &mut Links,
         output: &mut Output<'_>,
     ) {
-        let (now, options) = (output.now, path_options(options));
+        let now = output.now;
+        let options = path_options(options);
         let mut dials = Vec::new();
         for (instance, peer) in &mut self.by_instance {
             // Before it streams, a replica finishes its writes and truncates its log. Its silence
@@ -38,6 +39,7 @@ impl Peers {
                 up.path.on_received(now);
                 continue;
             }
+
             match up.path.next_action(now, &options) {
                 PathAction::Probe => {
                     up.path.on_probe_sent(now);
@@ -54,6 +56,7 @@ impl Peers {
                 PathAction::Wait(_) => {}
             }
         }
+
         dials.into_iter().for_each(|dial| output.push(dial));
     }
 
@@ -107,6 +110,7 @@ impl ConnectedPeer {
         if self.stage() != Stage::Streaming {
             return None;
         }
+
         match self.path.next_action(now, &path_options(options)) {
             PathAction::Wait(at) => Some(at),
             // Both are done within the current step.

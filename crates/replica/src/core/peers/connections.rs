@@ -77,9 +77,11 @@ impl Peers {
             let is_in_sync = config.is_none_or(|config| config.is_in_sync(instance));
             peer.on_stream_lost(now, end, is_in_sync);
         }
+
         peer.failed_attempts = peer.failed_attempts.saturating_add(1);
         peer.connection =
             PeerConnection::Down(now.plus(backoff_micros(peer.failed_attempts, roll)));
+
         // S4: a join that was not requested yet is abandoned. After the request, commits keep
         // waiting for the replica.
         if may_forget_join || !peer.join.is_some_and(|join| join.is_requested()) {
@@ -109,7 +111,8 @@ impl Peers {
     /// Lets a disconnected replica leave the in-sync set at once.
     pub(in crate::core) fn end_grace(&mut self, instance: InstanceId) {
         if let Some(peer) = self.by_instance.get_mut(&instance) {
-            (peer.lost_at, peer.grace_until) = (Micros(0), Micros(0));
+            peer.lost_at = Micros(0);
+            peer.grace_until = Micros(0);
         }
     }
 
@@ -134,8 +137,11 @@ impl Peers {
         let now = output.now;
         let silence = options.silence_millis.saturating_mul(1000);
         let stall = options.replica_stall_millis.saturating_mul(1000);
-        let (mut dials, mut silent, mut stalled) = (Vec::new(), Vec::new(), Vec::new());
+        let mut dials = Vec::new();
+        let mut silent = Vec::new();
+        let mut stalled = Vec::new();
         let mut start = Vec::new();
+
         for (instance, peer) in &mut self.by_instance {
             let is_behind = peer.blocks_commits(config, *instance) && peer.observed_durable < end;
             let up = match &mut peer.connection {
@@ -149,6 +155,7 @@ impl Peers {
                 }
                 _ => continue,
             };
+
             if !is_behind || up.stage() != Stage::Streaming {
                 up.last_progress = now;
             } else if now.since(up.last_progress) >= stall {
@@ -157,6 +164,7 @@ impl Peers {
                 stalled.push((up.link, "the replica acknowledges nothing new"));
                 continue;
             }
+
             if now.since(up.sender.last_received_at()) >= silence {
                 silent.push((up.link, "the replica does not answer"));
             } else if let (false, Some(mine), Some(theirs)) =
@@ -170,7 +178,9 @@ impl Peers {
                     silent.push((up.link, "the log of the replica ends below its durable floor"));
                     continue;
                 }
-                (up.is_start_sent, peer.is_unchecked) = (true, false);
+
+                up.is_start_sent = true;
+                peer.is_unchecked = false;
                 match up.sender.on_welcome(mine, theirs) {
                     WelcomeOutcome::Start(at) => start.push((up.link, at)),
                     WelcomeOutcome::NeedsBaseBackup { text, risk } => {
@@ -179,6 +189,7 @@ impl Peers {
                 }
             }
         }
+
         dials.into_iter().for_each(|dial| output.push(dial));
         silent.append(&mut stalled);
         DueConnections { lost: silent, start }
@@ -213,6 +224,7 @@ impl Peers {
                     [Some(silent), quiet, commit_notice, path].into_iter().flatten().min()
                 }
             };
+
             let blocks_commits =
                 config.is_some_and(|config| config.is_in_sync(*instance)) || peer.is_joining();
             let grace = (blocks_commits && peer.connection().is_none() && change.is_none())
@@ -229,18 +241,24 @@ impl Peer {
     /// Judges a stream that ended. `end` is the end of the log.
     fn on_stream_lost(&mut self, now: Micros, end: Lsn, is_in_sync: bool) {
         let PeerConnection::Connected(up) = &self.connection else { return };
-        let (start, shipped_bytes) = (up.sender.stream_start(), up.sender.shipped_bytes());
+        let start = up.sender.stream_start();
+        let shipped_bytes = up.sender.shipped_bytes();
         let is_caught_up = self.observed_durable >= self.catch_up_target;
+
         if is_caught_up || up.sender.durable() > start {
-            (self.failed_attempts, self.failed_streams) = (0, 0);
+            self.failed_attempts = 0;
+            self.failed_streams = 0;
         } else {
             self.failed_streams = self.failed_streams.saturating_add(1);
         }
+
         // Only a replica that had caught up gets a new grace period. Otherwise a connection that
         // keeps breaking could delay commits for ever.
         if is_caught_up {
-            (self.lost_at, self.catch_up_target) = (now, end);
+            self.lost_at = now;
+            self.catch_up_target = end;
         }
+
         if !is_in_sync {
             let earlier = &mut self.earlier_streams;
             earlier.from.get_or_insert(start);

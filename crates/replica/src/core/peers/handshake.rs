@@ -32,11 +32,13 @@ impl Peers {
         skipped: &[InstanceId],
         checks_floors: bool,
     ) -> MostAdvanced {
-        let (mut best, mut most_advanced) = (own, MostAdvanced::Own);
+        let mut best = own;
+        let mut most_advanced = MostAdvanced::Own;
         for (instance, peer) in &self.by_instance {
             if !config.is_in_sync(*instance) || skipped.contains(instance) {
                 continue;
             }
+
             let history = peer.connection().and_then(ConnectedPeer::history);
             // A replica whose log ends below its durable floor does not count. Like one that does
             // not answer, it leaves the in-sync set (S2).
@@ -45,11 +47,14 @@ impl Peers {
             }) else {
                 return MostAdvanced::Unknown;
             };
+
             let last = history.epochs.last().map_or(0, |entry| entry.epoch.number);
             if (last, history.end) > best {
-                (best, most_advanced) = ((last, history.end), MostAdvanced::Peer(*instance));
+                best = (last, history.end);
+                most_advanced = MostAdvanced::Peer(*instance);
             }
         }
+
         most_advanced
     }
 
@@ -64,6 +69,7 @@ impl Peers {
         output: &mut Output<'_>,
     ) {
         let Some((instance, peer)) = self.by_link(link) else { return };
+
         // A requested configuration may be recorded already (S4). The replica must know that
         // commits wait for it. Otherwise it would mistake corruption of acknowledged records for an
         // incomplete write.
@@ -134,6 +140,7 @@ impl Peer {
         let observed = self.observed_durable;
         let blocks_commits = in_sync || self.join.is_some();
         let Some(up) = self.connected() else { return Ok(()) };
+
         match message {
             Message::Welcome { history, capabilities, .. } => {
                 if history.end < observed && is_checked && blocks_commits {
@@ -146,6 +153,7 @@ impl Peer {
                         history.end
                     ));
                 }
+
                 up.on_welcome(history, &capabilities);
                 if !blocks_commits {
                     self.observed_durable = Lsn::ZERO;
@@ -164,7 +172,8 @@ impl Peer {
                 self.observed_durable = observed.max(at);
                 // It is reachable again. The next time it disconnects, it gets the usual grace
                 // period.
-                (self.is_deposed, self.is_incomplete) = (false, false);
+                self.is_deposed = false;
+                self.is_incomplete = false;
                 self.grace_until = Micros(0);
             }
             Message::Ack { received, durable, hash, applied } => {
@@ -191,6 +200,7 @@ impl Peer {
             Message::Keepalive => up.last_progress = now,
             _ => {}
         }
+
         Ok(())
     }
 }

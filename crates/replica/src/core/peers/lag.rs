@@ -34,12 +34,14 @@ impl Lag {
     pub(super) fn observe(&mut self, now: Micros, durable: Lsn, committable: Lsn, limit: u64) {
         if self.awaited.take_if(|awaited| durable >= *awaited).is_some() {
             let debt = self.debt.saturating_add(now.since(self.since));
-            (self.debt, self.since) =
-                (debt.saturating_sub(limit / TOLERANCE_DIVISOR).min(limit), now);
+            self.debt = debt.saturating_sub(limit / TOLERANCE_DIVISOR).min(limit);
+            self.since = now;
         }
+
         if self.awaited.is_none() && durable < committable {
             self.debt = self.debt.saturating_sub(now.since(self.since) / TOLERANCE_DIVISOR);
-            (self.awaited, self.since) = (Some(committable), now);
+            self.awaited = Some(committable);
+            self.since = now;
         }
     }
 
@@ -50,7 +52,8 @@ impl Lag {
 
     /// Forgets the delays of a mirror for which commits no longer wait.
     pub(super) const fn reset(&mut self) {
-        (self.awaited, self.debt) = (None, 0);
+        self.awaited = None;
+        self.debt = 0;
     }
 
     /// Keeps the mirror out for twice as long as the last time.

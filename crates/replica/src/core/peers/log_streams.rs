@@ -47,6 +47,7 @@ impl Peers {
         if let Some(up) = self.connection_on(link) {
             up.ship_in_frames(blocks, output);
         }
+
         let connected = self.by_instance.values_mut().filter_map(Peer::connected);
         for up in connected.filter(|up| up.link != link) {
             let Some((from, mut room)) = up.sender.next_read(end) else { continue };
@@ -56,6 +57,7 @@ impl Peers {
                 room = room.saturating_sub(block.stored().len() as u64);
                 fits
             });
+
             let wanted: Vec<_> = wanted.cloned().collect();
             if wanted.first().is_some_and(|block| block.lsn() == from) {
                 up.ship_in_frames(&wanted, output);
@@ -89,6 +91,7 @@ impl ConnectedPeer {
             let count = fitting.count().max(1).min(blocks.len());
             let (frame, rest) = blocks.split_at(count);
             self.ship(frame, output);
+
             if rest.is_empty() {
                 return;
             }

@@ -94,9 +94,12 @@ impl Peers {
         if !has_spare_copy(config) {
             return slow_joins;
         }
+
         let committable = self.durable_on_mirrors(config, config.required_copies() - 1);
-        let (committable, limit) = (committable.min(own.durable.lsn), options.replica_lag_micros());
+        let committable = committable.min(own.durable.lsn);
+        let limit = options.replica_lag_micros();
         let is_join_needed = self.is_join_needed(config, options, own, now);
+
         for (instance, peer) in &mut self.by_instance {
             let awaited = config.is_in_sync(*instance).then_some(own.awaited_applied);
             peer.observe_applied(now, awaited, limit);
@@ -104,6 +107,7 @@ impl Peers {
                 peer.lag.reset();
                 continue;
             }
+
             let wait_from = peer.join.map_or(Lsn::ZERO, |join| join.wait_from);
             peer.lag.observe(now, peer.observed_durable.max(wait_from), committable, limit);
             let may_abandon = !is_join_needed && peer.join.is_some_and(|it| !it.is_requested());
@@ -112,6 +116,7 @@ impl Peers {
                 slow_joins.extend(peer.link());
             }
         }
+
         slow_joins
     }
 
@@ -168,10 +173,13 @@ impl Peers {
         output: &mut Output<'_>,
     ) {
         let requires_reach = rules.enforces(Rule::S4Reach);
-        let (end, now, mut candidate) = (own.end, output.now, None);
+        let end = own.end;
+        let now = output.now;
+        let mut candidate = None;
         if config.replicas.iter().all(|replica| replica.in_sync) {
             return;
         }
+
         let is_needed = self.is_join_needed(config, options, own, now);
         for (instance, peer) in &mut self.by_instance {
             let PeerConnection::Connected(up) = &peer.connection else { continue };
@@ -179,11 +187,13 @@ impl Peers {
             if !is_outside || up.stage() != Stage::Streaming {
                 continue;
             }
+
             let apply_lag = own.applied.since(up.applied());
             let is_fit = peer.lag.may_rejoin(now) && apply_lag <= options.max_apply_lag_bytes / 2;
             let is_near = end.since(peer.observed_durable) <= options.join_lag_bytes
                 && apply_lag <= options.max_apply_lag_bytes
                 && !peer.is_apply_overdue();
+
             match &mut peer.join {
                 None if is_near && (is_fit || is_needed) => {
                     peer.join = Some(PendingJoin {
@@ -209,6 +219,7 @@ impl Peers {
                 _ => {}
             }
         }
+
         if let Some(instance) = candidate {
             if let Some(join) = self.by_instance.get_mut(&instance).and_then(|at| at.join.as_mut())
             {
@@ -240,11 +251,13 @@ impl Peers {
             }
             if !lost.is_some_and(|at| change.new.is_in_sync(at)) {
                 change.requested_at = now;
-                let (expected, new) = (change.base, change.new.clone());
+                let expected = change.base;
+                let new = change.new.clone();
                 output.push(Action::SwapConfig { expected, new });
                 return;
             }
         }
+
         if let Some(instance) = lost {
             self.request_change(instance, false, config, own.durable, output);
         }
@@ -261,12 +274,14 @@ impl Peers {
         own: OwnProgress,
         now: Micros,
     ) -> Option<InstanceId> {
-        let (mut lost, mut slow) = (None, None);
+        let mut lost = None;
+        let mut slow = None;
         for (instance, peer) in &self.by_instance {
             let in_sync = config.is_in_sync(*instance);
             if !in_sync && !peer.join.is_some_and(|join| join.is_requested()) {
                 continue;
             }
+
             let is_lost = self.is_lost(*instance, config, options, rules, now)
                 || (in_sync && !is_copy(config, *instance));
             let is_slow = peer.is_lagging(options, now)
@@ -276,12 +291,14 @@ impl Peers {
                     || !is_held_by_floor(config, *instance)
                     || !rules.enforces(Rule::S2MinInSync)
             };
+
             if is_lost && may_leave() {
                 lost = Some(*instance);
             } else if is_slow && in_sync && may_leave() {
                 slow = Some(*instance);
             }
         }
+
         if !rules.enforces(Rule::S2Shrink)
             && let Some(instance) = lost.filter(|at| config.is_in_sync(*at))
             && let Some(peer) = self.by_instance.get_mut(&instance)
@@ -311,6 +328,7 @@ impl Peers {
             None if has_spare_copy(config) => peer.failed_attempts == 0 && !peer.was_silent,
             _ => up.stage() != Stage::NeedsBaseBackup,
         });
+
         let grace = options.replica_grace_millis.saturating_mul(1000);
         let is_gone = || has_spare_copy(config) && peer.failed_attempts > 0;
         !is_alive && peer.is_grace_over(now, if is_gone() { 0 } else { grace })
@@ -379,6 +397,7 @@ impl Peers {
                 }
                 replica.in_sync = in_sync;
             }
+
             if replica.instance == self.me {
                 replica.durable = own;
             } else if let Some(peer) = self.by_instance.get(&replica.instance)
@@ -391,7 +410,9 @@ impl Peers {
                 replica.durable = replica.durable.max(mark);
             }
         }
-        let (base, requested_at) = (config.version, output.now);
+
+        let base = config.version;
+        let requested_at = output.now;
         output.push(Action::SwapConfig { expected: base, new: new.clone() });
         self.change = Some(ConfigChange { base, new, requested_at });
     }
@@ -413,6 +434,7 @@ impl Peers {
         if self.change.as_ref().is_some_and(|change| change.base < config.version) {
             self.change = None;
         }
+
         let mut changes = MembershipChanges::default();
         for replica in others(self.me, config) {
             let instance = replica.instance;
@@ -424,17 +446,21 @@ impl Peers {
                     changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
                 }
             }
+
             if replica.kind == ReplicaKind::ReadReplica && peer.join.take().is_some() {
                 changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
             }
+
             if replica.in_sync && !was_in_sync {
                 changes.joined.push(instance);
                 out.push(Action::Event(peer.joined_event(instance)));
             } else if was_in_sync && !replica.in_sync {
-                (peer.is_deposed, peer.is_unchecked) = (false, false);
+                peer.is_deposed = false;
+                peer.is_unchecked = false;
                 if has_spare_copy(config) {
                     peer.lag.defer_rejoin(now);
                 }
+
                 peer.join = None;
                 peer.observed_durable = Lsn::ZERO;
                 changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
@@ -442,11 +468,13 @@ impl Peers {
                 out.push(Action::Event(Event::LeftInSync { replica: instance }));
             }
         }
+
         // Stop streaming to replicas that were removed or excluded.
         for (instance, peer) in &mut self.by_instance {
             if may_connect(config, *instance) {
                 continue;
             }
+
             let link = peer.link().filter(|link| changes.outdated.iter().all(|(at, _)| at != link));
             changes.outdated.extend(link.map(|link| (link, "the replica was removed or excluded")));
             peer.join = None;
@@ -454,6 +482,7 @@ impl Peers {
                 peer.observed_durable = Lsn::ZERO;
             }
         }
+
         changes
     }
 
@@ -483,6 +512,7 @@ impl Peer {
         let Some((applied, awaited)) = applied.zip(awaited) else {
             return self.apply_delay.reset();
         };
+
         self.apply_delay.observe(now, applied, awaited, limit);
         if self.apply_delay.overdue_at(limit).is_some_and(|at| at <= now) {
             self.overdue_applied = Some(awaited);

@@ -25,6 +25,7 @@ impl Peers {
                 any = true;
             }
         }
+
         any
     }
 
@@ -36,12 +37,14 @@ impl Peers {
                 peer.join.is_some() || config.is_some_and(|config| config.is_in_sync(*instance));
             let is_connected =
                 peer.connection().is_some_and(|up| up.stage() != Stage::NeedsBaseBackup);
+
             if blocks_commits && !is_connected && peer.lost_at > EXPIRED {
                 peer.lost_at = EXPIRED;
                 peer.grace_until = EXPIRED;
                 any = true;
             }
         }
+
         any
     }
 
@@ -93,10 +96,12 @@ impl Peer {
             self.is_unchecked,
         )
             .hash(into);
+
         (self.observed_durable < self.catch_up_target).hash(into);
         self.join
             .map(|one| (one.wait_from, one.is_join_sent, one.is_join_acked, one.requested_on))
             .hash(into);
+
         match &self.connection {
             PeerConnection::Down(at) => (0u8, *at > EXPIRED).hash(into),
             PeerConnection::Dialling(_) => 1u8.hash(into),
@@ -104,7 +109,9 @@ impl Peer {
                 (2u8, up.session, up.is_start_sent).hash(into);
                 up.sender.fingerprint(into);
                 if let Some(history) = up.history.as_ref().filter(|_| !up.is_start_sent) {
-                    let (start, end, hash) = (history.start, history.end, history.hash.0);
+                    let start = history.start;
+                    let end = history.end;
+                    let hash = history.hash.0;
                     (start, end, hash, history.commit, history.durable_floor).hash(into);
                     for entry in &history.epochs {
                         (entry.epoch, entry.start).hash(into);

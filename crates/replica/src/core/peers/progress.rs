@@ -23,6 +23,7 @@ impl Peers {
         if config.missing_copies() > 0 && rules.enforces(Rule::S2MinInSync) {
             return Lsn::ZERO;
         }
+
         let mut durable = own;
         for replica in others(self.me, config) {
             let peer = self.by_instance.get(&replica.instance);
@@ -35,6 +36,7 @@ impl Peers {
                 durable = durable.min(observed.max(join.wait_from));
             }
         }
+
         durable
     }
 
@@ -92,6 +94,7 @@ impl Peers {
         if config.missing_copies() > 0 {
             reached.received = Lsn::ZERO;
         }
+
         for replica in others(self.me, config).filter(|replica| replica.in_sync) {
             let peer = self.by_instance.get_mut(&replica.instance);
             let (received, applied) = peer.map_or((Lsn::ZERO, Lsn::ZERO), |peer| {
@@ -104,6 +107,7 @@ impl Peers {
             reached.received = reached.received.min(received);
             reached.applied = reached.applied.min(applied);
         }
+
         reached
     }
 
@@ -124,6 +128,7 @@ impl Peers {
             if !replica.in_sync && peer.join.is_none() {
                 continue;
             }
+
             confirmed_by_all = confirmed_by_all.min(peer.confirmed_reads);
             if peer.confirmed_reads < received
                 && let Some(up) = peer.connected()
@@ -135,6 +140,7 @@ impl Peers {
                 up.send(Message::ReadIndex { last_read: received }, output);
             }
         }
+
         confirmed_by_all
     }
 
@@ -162,8 +168,10 @@ impl ConnectedPeer {
     /// reported or was asked for.
     fn request_levels(&mut self, awaited: &Levels, output: &mut Output<'_>) {
         // The request follows the blocks on the same connection, so the answer covers them.
-        let (shipped, commit) = (self.sender.shipped_to(), output.commit);
-        let (known, requested) = (&self.sender, &self.requested_levels);
+        let shipped = self.sender.shipped_to();
+        let commit = output.commit;
+        let known = &self.sender;
+        let requested = &self.requested_levels;
         let needs_received = awaited.received > known.received().max(requested.received)
             && shipped >= awaited.received;
         let needs_applied =

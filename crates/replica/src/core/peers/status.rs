@@ -72,11 +72,14 @@ fn stream_status(
 ) -> StreamStatus {
     let attempts = peer.failed_attempts;
     let PeerConnection::Connected(up) = &peer.connection else {
-        let (sent, received) = (Lsn::ZERO, Lsn::ZERO);
-        let (durable, applied) = (peer.observed_durable, Lsn::ZERO);
+        let sent = Lsn::ZERO;
+        let received = Lsn::ZERO;
+        let durable = peer.observed_durable;
+        let applied = Lsn::ZERO;
         let state = StreamState::Down;
         return StreamStatus { replica, state, sent, received, durable, applied, attempts, slot };
     };
+
     StreamStatus {
         replica,
         state: match up.sender.stage() {

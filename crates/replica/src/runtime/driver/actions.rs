@@ -81,7 +81,9 @@ impl Shared {
             truncate_hash: hash,
             ..state.core.control().recover_options(state.core.checkpointed())
         };
-        let (shared, mut disk) = (Arc::clone(self), state.disk.clone());
+
+        let shared = Arc::clone(self);
+        let mut disk = state.disk.clone();
         let truncate = move || {
             let directory = shared.identity.instance.to_string();
             let result = recover(&mut disk, &options)
@@ -90,6 +92,7 @@ impl Shared {
             shared.state.visit(|state| state.is_truncating = false);
             shared.drive();
         };
+
         if let Err(error) = std::thread::Builder::new().name("truncate".to_owned()).spawn(truncate)
         {
             let fault = DiskError::Failed {
@@ -97,7 +100,9 @@ impl Shared {
                 operation: "spawn",
                 cause: error.to_string(),
             };
+
             state.is_truncating = false;
+
             // This thread holds the lock, and processes the event in its next step.
             self.push(Input::LogTruncated(Box::new(Err(fault.into()))));
         }
@@ -129,6 +134,7 @@ impl Shared {
                     let is_unfit = state.core.fitness() == Fitness::SteppedDown(*epoch);
                     handle.is_unfit.store(is_unfit, Ordering::Release);
                 }
+
                 self.end_epoch();
                 tracing::warn!(%shard, ?event, "this primary has stepped down; any uncommitted \
                                                   writes are in doubt");
@@ -146,7 +152,10 @@ impl Shared {
             }
             Event::JoinedInSync { replica, from, to, shipped_bytes, .. } => {
                 let wire_bytes = self.links.take_sent_bytes(*replica);
-                let (replica, from, to, stored_bytes) = (*replica, *from, *to, *shipped_bytes);
+                let replica = *replica;
+                let from = *from;
+                let to = *to;
+                let stored_bytes = *shipped_bytes;
                 let join = Join { replica, from, to, stored_bytes, wire_bytes };
                 tracing::info!(%shard, ?join, "a replica joined the in-sync set");
                 state.status_update.last_join = Some(join);
@@ -178,10 +187,12 @@ impl Shared {
             Event::NeedsBaseBackup { text, risk } => {
                 // On a primary, this event is about one of its mirrors.
                 if state.core.role() == Role::Mirror {
-                    let (epoch, reason) = (state.core.epoch(), text.clone());
+                    let epoch = state.core.epoch();
+                    let reason = text.clone();
                     let need = BaseBackupNeed { epoch, reason, risk: *risk };
                     self.status.lock().needs_base_backup = Some(need);
                 }
+
                 tracing::warn!(
                     %shard, %text,
                     "a replica needs a base backup"

@@ -190,7 +190,8 @@ impl Shared {
         tick_interval: Duration,
         metrics: ReplicaMetrics,
     ) -> Self {
-        let (status, disk) = (status_of(&state.core), state.disk.clone());
+        let status = status_of(&state.core);
+        let disk = state.disk.clone();
         Self {
             identity,
             metrics,
@@ -271,33 +272,40 @@ impl Shared {
             if let CallerWrite::Taken(op, io) = std::mem::take(&mut state.caller_write) {
                 taken = Some((state.disk.clone(), op, io));
             }
+
             // Relaxed suffices, because only the change matters.
             self.steps.fetch_add(1, Ordering::Relaxed);
             let apply = state.apply_end.take().map(|end| (end, state.core.is_store_awaited()));
+
             // A caller that performs a write does so first, and comes back for the other events.
             let has_more = state.has_more_events && taken.is_none();
             (progress, apply, std::mem::take(&mut state.has_callbacks), has_more)
         };
+
         let mut has_more = true;
         while has_more {
             has_more = false;
             self.state.drive(&mut step, |(progress, apply, has_callbacks, has_more_events)| {
                 has_more = has_more_events;
+
                 // Writers that wait for a commit are woken first. They have waited for a disk and a
                 // round trip.
                 if let Some(progress) = &progress {
                     progress.notify();
                 }
+
                 if let Some((end, is_awaited)) = apply {
                     let has_writer = progress.is_some_and(|it| it.handle.applied.is_awaited(end));
                     let is_awaited = is_awaited || has_writer || self.applied.is_awaited(end);
                     self.applier.wake_for(end, is_awaited);
                 }
+
                 if has_callbacks {
                     self.callbacks.run();
                 }
             });
         }
+
         taken
     }
 
@@ -306,17 +314,21 @@ impl Shared {
         if state.is_closed {
             return None;
         }
+
         let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         state.core.set_wall_clock(u64::try_from(wall.as_micros()).unwrap_or(0));
         let mut events = std::mem::take(&mut state.events);
         state.has_more_events = self.inbox.lock().take(&mut events, &mut state.permits);
+
         if !state.is_truncating {
             state.disk.reap(None, &mut state.completions);
             events.extend(state.completions.drain(..).map(|(op, result)| Input::Io(op, result)));
         }
+
         if events.is_empty() {
             events.push(Input::Tick);
         }
+
         let handle = self.epoch_handle.lock().clone();
         let convoy = || handle.as_ref().map(|handle| handle.convoy.lock());
         let mut hold_deadline = None;
@@ -326,16 +338,19 @@ impl Shared {
                 // Until then, bytes that the core sends there are counted.
                 self.links.forget(*link);
             }
+
             let now = self.now();
             if let Input::Io(op, _) = &event
                 && let Some(took) = state.syncs.stop(*op, now)
             {
                 self.metrics.fsync_seconds.record(took);
             }
+
             let mut actions = std::mem::take(&mut state.actions);
             state.core.hold_open_block(convoy().is_some_and(|mut it| it.before_step(now)));
             state.core.step(now, event, &mut actions);
             hold_deadline = convoy().and_then(|mut it| it.after_step(now, state.core.log().end()));
+
             // Messages to peers go first, because they take longer than the local disk.
             actions.sort_by_key(|action| !matches!(action, Action::Send { .. }));
             for action in actions.drain(..) {
@@ -343,6 +358,7 @@ impl Shared {
             }
             state.actions = actions;
         }
+
         state.events = events;
         state.permits.clear();
         let deadline = state.core.deadline().into_iter().chain(hold_deadline).min();
@@ -355,16 +371,20 @@ impl Shared {
         let serving_epoch = state.core.serving_epoch();
         self.is_serving.store(serving_epoch.is_some(), Ordering::SeqCst);
         self.applied.advance(state.core.applied());
+
         let last = state.core.log().epochs().last().map_or(0, |entry| entry.epoch.number);
         if state.last_epoch.0 != last {
             state.last_epoch = (last, state.last_epoch.1.saturating_add(1));
             self.epoch_changes.advance(Lsn(state.last_epoch.1));
         }
+
         let update = std::mem::take(&mut state.status_update);
         {
             let mut status = self.status.lock();
             let fresh = status_of(&state.core);
-            let (durable, end, before) = (fresh.durable, fresh.end, state.unsynced);
+            let durable = fresh.durable;
+            let end = fresh.end;
+            let before = state.unsynced;
             state.unsynced = match before {
                 Some((since, upto)) if durable < upto => Some((since, upto)),
                 _ => (durable < end).then(|| (self.now(), end)),
@@ -379,13 +399,17 @@ impl Shared {
                 ..fresh
             };
         }
+
         self.notify_status();
+
         // This includes an epoch that is ending. All of its records are committed, and the writers
         // must learn that.
         let committing_epoch = state.core.committing_epoch();
         let handle = committing_epoch.and_then(|_| self.epoch_handle.lock().clone())?;
         let DriverState { core, .. } = state;
-        let (commit, levels, confirmed) = (core.commit(), core.levels(), core.confirmed_reads());
+        let commit = core.commit();
+        let levels = core.levels();
+        let confirmed = core.confirmed_reads();
         Some(EpochProgress { handle, commit, applied: core.applied(), levels, confirmed })
     }
 
@@ -454,6 +478,7 @@ impl Shared {
             if status.failed.is_some() {
                 return false;
             }
+
             let waited = match until {
                 Some(until) => self.changed.wait_until(&mut status, until),
                 None => self.changed.wait_for(&mut status, timeout),
@@ -474,8 +499,10 @@ impl Shared {
         let closed = self.wait_until(Duration::from_secs(30), |status| {
             matches!(status.role, crate::core::Role::Down)
         });
+
         self.links.close();
         let applied = self.applier.close();
+
         // The flag does not matter: a closed replica processes no events.
         let (result, _) = self.state.visit(|state| self.close_log(state, closed));
         *self.lock.lock() = None;
@@ -489,6 +516,7 @@ impl Shared {
         self.with_state(|state| state.core.log().freeze());
         let to = handle.appender.end();
         self.drive();
+
         let is_over = |status: &Status| status.commit >= to || status.serving_epoch.is_none();
         if self.wait_until(DRAIN_TIMEOUT, is_over)
             && let Status { commit, serving_epoch: Some(epoch), .. } = self.status()
@@ -524,6 +552,7 @@ impl Shared {
                     .to_owned(),
             ))
         };
+
         state.disk.close();
         self.end_epoch();
         self.applied.fail(Error::Closed);

@@ -105,7 +105,8 @@ impl Shared {
         // The lock is held during this, so that no truncation or recycling of the segment can
         // start.
         self.with_state(|state| {
-            let (start, log) = (Lsn(segment.saturating_mul(size)), state.core.log());
+            let start = Lsn(segment.saturating_mul(size));
+            let log = state.core.log();
             let is_closed_segment =
                 log.start() <= start && start.saturating_add(size) <= log.durable();
             if state.is_truncating
@@ -115,6 +116,7 @@ impl Shared {
             {
                 return Ok(false);
             }
+
             state
                 .disk
                 .inline_disk()

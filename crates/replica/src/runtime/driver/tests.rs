@@ -75,6 +75,7 @@ fn open_with_service(
         segment_bytes: 1 << 20,
     };
     Replica::init(dir, identity).unwrap();
+
     let replica = ReplicaInfo {
         instance: InstanceId(2),
         addresses: Vec::new(),
@@ -83,6 +84,7 @@ fn open_with_service(
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
+
     let config = ShardConfig {
         version: ConfigVersion(1),
         epoch: Epoch { number: 1, nonce: 1 },
@@ -91,6 +93,7 @@ fn open_with_service(
         min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     };
+
     let config_store = Arc::new(MemoryConfigStore(Mutex::new((config, None))));
     let mut options = ReplicaOptions::new(dir, listen);
     options.core.report_millis = u64::MAX / 2000;
@@ -104,7 +107,9 @@ fn ticks_count_only_while_the_core_is_stepped() {
     let dir = tempfile::tempdir().unwrap();
     let replica = open_single(dir.path(), "127.0.0.1:0", Arc::default()).unwrap();
     assert!(replica.wait_serving(Duration::from_secs(20)));
-    let (shared, mut seen) = (&replica.shared, 0);
+
+    let shared = &replica.shared;
+    let mut seen = 0;
     let before = shared.status().ticks;
     let turned = |seen: &mut u64| {
         let until = Instant::now() + Duration::from_secs(20);
@@ -114,15 +119,18 @@ fn ticks_count_only_while_the_core_is_stepped() {
             std::thread::yield_now();
         }
     };
+
     shared.push(Input::Tick);
     turned(&mut seen);
     assert!(shared.status().ticks > before);
+
     shared.with_state(|_| {
         // Skip the steps made before.
         shared.count_tick(&mut seen);
         shared.push(Input::Tick);
         assert!(!shared.count_tick(&mut seen), "nothing can step the core");
     });
+
     // The thread that held the lock makes the step.
     turned(&mut seen);
 }
@@ -134,17 +142,20 @@ fn a_failure_and_its_cause_appear_in_one_status() {
     let dir = tempfile::tempdir().unwrap();
     let replica = open_single(dir.path(), "127.0.0.1:0", Arc::default()).unwrap();
     assert!(replica.wait_serving(Duration::from_secs(20)));
+
     let shared = &replica.shared;
     shared.with_state(|core| {
         let mut out = Vec::new();
         core.core.step(shared.now(), Input::StoreFailed("gone".to_owned()), &mut out);
         let failed = out.iter().any(|action| matches!(action, Action::Event(Event::Failed { .. })));
         assert!(failed, "{out:?}");
+
         for action in out {
             shared.perform(core, action);
             let status = shared.status();
             assert!(status.failed.is_none() && status.serving_epoch.is_some(), "{status:?}");
         }
+
         shared.publish(core);
         let status = shared.status();
         assert!(status.failed.is_some() && status.serving_epoch.is_none(), "{status:?}");
@@ -159,6 +170,7 @@ fn an_append_during_a_query_is_sealed_when_the_query_ends() {
     let dir = tempfile::tempdir().unwrap();
     let replica = open_single(dir.path(), "127.0.0.1:0", Arc::default()).unwrap();
     assert!(replica.wait_serving(Duration::from_secs(20)));
+
     let record = PairStore::record("key", "value");
     for _ in 0..20 {
         let end = replica.shared.with_state(|_| replica.append(&record).unwrap().end());
@@ -175,9 +187,11 @@ fn a_waiting_caller_performs_only_small_writes_itself() {
     let dir = tempfile::tempdir().unwrap();
     let replica = open_single(dir.path(), "127.0.0.1:0", Arc::default()).unwrap();
     assert!(replica.wait_serving(Duration::from_secs(20)));
+
     let at_rest = |status: &Status| status.durable == status.end && status.applied == status.end;
     let is_own = |value_bytes: usize| {
         assert!(replica.wait_until(Duration::from_secs(20), at_rest));
+
         // The thread that published this status may still hold the lock and would take the step.
         replica.shared.with_state(|_| ());
         let record = PairStore::record("key", vec![7; value_bytes]);
@@ -192,6 +206,7 @@ fn a_waiting_caller_performs_only_small_writes_itself() {
         assert!(pending.wait().is_committed());
         is_own
     };
+
     // Now and then another thread holds the lock and takes the step.
     let caller_write = (0..20).filter(|_| is_own(10)).count();
     assert!(caller_write > 10, "{caller_write} of 20");
@@ -203,10 +218,12 @@ fn a_waiting_caller_performs_only_small_writes_itself() {
 fn a_failed_open_releases_the_store() {
     // The port is taken but the directory is free again. The next attempt must not find the store
     // of the first one still open.
-    let (dir, store) = (tempfile::tempdir().unwrap(), Arc::new(PairStore::default()));
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(PairStore::default());
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     assert!(open_single(dir.path(), &address, Arc::clone(&store)).is_err());
+
     let began = Instant::now();
     while Arc::strong_count(&store) > 1 {
         assert!(began.elapsed() < Duration::from_secs(20), "the store is still in use");
@@ -227,17 +244,20 @@ fn a_closed_replica_releases_its_store() {
     // The handler and the replica refer to each other, and so does a listener. Without breaking
     // that cycle, a closed store
     // continued to compact a directory that was being removed.
-    let (dir, store) = (tempfile::tempdir().unwrap(), Arc::new(PairStore::default()));
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(PairStore::default());
     let holder = Arc::new(SelfHolder::default());
     let service =
         Some(Services::default().serve_encoded(Service::Rows, Arc::clone(&holder) as _)).into();
     let replica =
         open_with_service(dir.path(), "127.0.0.1:0", Arc::clone(&store), service).unwrap();
     assert!(holder.0.set(replica.clone()).is_ok());
+
     drop(holder);
     let listener = replica.clone();
     replica.on_event(move |_| listener.status().failed.is_none());
     assert!(replica.wait_serving(Duration::from_secs(20)));
+
     replica.close().unwrap();
     drop(replica);
     assert_eq!(Arc::strong_count(&store), 1, "the store is still in use");
@@ -248,7 +268,9 @@ fn a_flood_of_events_is_processed_in_portions() {
     let mut inbox = Inbox::default();
     inbox.events.extend((0..MAX_EVENTS_PER_STEP + 1).map(|_| Input::Tick));
     inbox.permits.push(ReceivePermit::default());
-    let (mut events, mut permits) = (Vec::new(), Vec::new());
+
+    let mut events = Vec::new();
+    let mut permits = Vec::new();
     assert!(inbox.take(&mut events, &mut permits), "writers are woken before the rest");
     assert_eq!((events.len(), permits.len()), (MAX_EVENTS_PER_STEP, 0));
     assert!(!inbox.take(&mut events, &mut permits));
