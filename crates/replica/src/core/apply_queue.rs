@@ -96,6 +96,14 @@ impl ApplyQueue {
         self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
         Some(blocks)
     }
+
+    pub(super) fn check_invariants(&self) {
+        let bytes: u64 = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
+        assert_eq!(bytes, self.in_flight_bytes, "the bytes queued for the store are miscounted");
+        if let Some((end, _)) = self.in_flight.back() {
+            assert_eq!(*end, self.next, "the store would skip or repeat blocks");
+        }
+    }
 }
 
 #[cfg(test)]

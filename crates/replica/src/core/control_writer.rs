@@ -97,8 +97,13 @@ impl ControlWriter {
     /// contents.
     pub(super) fn persist(&mut self) -> u64 {
         self.is_dirty = true;
-        let last = self.in_flight.as_ref().map(|writing| writing.generation);
-        last.unwrap_or(self.written).saturating_add(1)
+        self.scheduled_generation()
+    }
+
+    /// Returns the generation that will be durable when all scheduled writes are done.
+    pub(super) fn scheduled_generation(&self) -> u64 {
+        let begun = self.in_flight.as_ref().map_or(self.written, |writing| writing.generation);
+        if self.is_dirty { begun.saturating_add(1) } else { begun }
     }
 
     /// Returns the generation after which a crash can take back nothing that this replica accepts

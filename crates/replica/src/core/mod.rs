@@ -39,7 +39,7 @@
 //!
 //! `phase` holds the phases of a replica and the state of each, `event` the inputs and actions,
 //! `options` timeouts and limits. `model_check` has hooks for the model checker, in a test-only
-//! build.
+//! build. `invariants` says what holds after every step.
 
 mod apply_queue;
 mod backup_grant;
@@ -54,6 +54,7 @@ mod fitness;
 mod follower;
 mod forced_step_down;
 mod in_sync_set;
+mod invariants;
 mod levels;
 mod links;
 mod log_reads;
@@ -259,9 +260,21 @@ impl ReplicaCore {
     }
 
     /// Processes one input and appends the resulting actions to `out`.
-    pub fn step(&mut self, now: Micros, event: Input, out: &mut Vec<Action>) {
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
+        let before = self.before_step();
+
         self.now = self.now.max(now);
-        match event {
+        self.on_input(input, out);
+        self.poll(out);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+            self.check_step(&before);
+        }
+    }
+
+    fn on_input(&mut self, input: Input, out: &mut Vec<Action>) {
+        match input {
             Input::Io(op, result) => self.on_io_done(op, result, out),
             Input::Tick => {}
             Input::Connected(link) => self.on_connected(link, out),
@@ -305,8 +318,6 @@ impl ReplicaCore {
             }
             Input::Close => self.on_close(out),
         }
-
-        self.poll(out);
     }
 
     /// Returns when [`ReplicaCore::step`] must be called with [`Input::Tick`] if nothing else

@@ -41,6 +41,7 @@ use super::event::{Action, LinkId};
 use super::levels::Levels;
 use super::links::Links;
 use super::output::Output;
+use crate::rules::{Rule, Rules};
 use lag::Lag;
 use membership::{ConfigChange, PendingJoin};
 
@@ -211,6 +212,24 @@ impl Peers {
     pub(super) fn by_link(&mut self, link: LinkId) -> Option<(InstanceId, &mut Peer)> {
         let mut peers = self.by_instance.iter_mut();
         peers.find(|(_, peer)| peer.link() == Some(link)).map(|(at, peer)| (*at, peer))
+    }
+
+    /// `end` is the end of the log, and `is_collecting` what the replica's phase says.
+    pub(super) fn check_invariants(&self, rules: Rules, end: Lsn, is_collecting: bool) {
+        assert!(!self.by_instance.contains_key(&self.me), "a replica is its own peer");
+        assert_eq!(self.is_collecting, is_collecting, "the peers disagree with the phase");
+
+        for (instance, peer) in &self.by_instance {
+            if is_collecting {
+                assert!(!peer.is_streaming(), "S5: {instance} streams before the log is complete");
+            }
+            if rules.enforces(Rule::S1Session) && rules.enforces(Rule::S2Shrink) {
+                assert!(peer.observed_durable <= end, "S1: {instance} counts for log it never got");
+            }
+            if let Some(join) = peer.join {
+                assert!(join.wait_from <= end, "S4: new commits would not wait for {instance}");
+            }
+        }
     }
 
     /// Closes all connections, because this replica is no longer primary.

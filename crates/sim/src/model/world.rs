@@ -262,6 +262,7 @@ impl World {
                 }
             }
             core.step(NOW, event, &mut actions);
+            core.check_invariants();
             core.forget_closed_links();
             self.check_core(node, before);
             for actions in actions.drain(..) {

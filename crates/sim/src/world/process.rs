@@ -123,6 +123,7 @@ impl<C: ControlPlane> World<C> {
         );
         let mut actions = Vec::new();
         core.step(now, input, &mut actions);
+        core.check_invariants();
         let (accepted, durable) = (core.control().version, core.log().durable());
         let state = core.commit().0 ^ durable.0.rotate_left(20);
         self.mix_into_hash(node, state ^ (actions.len() as u64).rotate_left(50));
