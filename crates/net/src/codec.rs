@@ -237,9 +237,10 @@ impl<'a> FieldReader<'a> {
     pub fn bytes(&mut self, what: &'static str, cap: usize) -> Result<Bytes, CodecError> {
         let len = self.length(what, cap)?;
         let found = self.slice(len)?;
-        Ok(self
-            .source
-            .map_or_else(|| Bytes::copy_from_slice(found), |whole| whole.slice_ref(found)))
+        match self.source {
+            Some(source) => Ok(source.slice_ref(found)),
+            None => Ok(Bytes::copy_from_slice(found)),
+        }
     }
 
     pub fn addresses(&mut self) -> Result<Vec<String>, CodecError> {
@@ -259,28 +260,28 @@ impl<'a> FieldReader<'a> {
                     end: take.lsn()?,
                 })
             })?,
-            replicas: self.list(REPLICAS, MAX_REPLICAS, REPLICA_BYTES, |take| {
-                let instance = take.instance()?;
-                let in_sync = take.flag()?;
-                let bits = take.u8()?;
-                let kind = match bits >> 1 {
-                    0 => ReplicaKind::Full,
-                    1 => ReplicaKind::Incomplete,
-                    2 => ReplicaKind::Learner,
-                    3 => ReplicaKind::ReadReplica,
-                    _ => {
-                        return Err(CodecError::Malformed {
-                            what: "the kind of a replica is unknown",
-                        });
-                    }
-                };
-
-                let durable = take.durable_mark()?;
-                let addresses = take.addresses()?;
-                let excluded = bits & 1 == 1;
-                Ok(ReplicaInfo { instance, addresses, in_sync, excluded, kind, durable })
-            })?,
+            replicas: self.list(REPLICAS, MAX_REPLICAS, REPLICA_BYTES, Self::replica)?,
         })
+    }
+
+    fn replica(&mut self) -> Result<ReplicaInfo, CodecError> {
+        let instance = self.instance()?;
+        let in_sync = self.flag()?;
+
+        // The lowest bit says whether the replica is excluded, and the others hold its kind.
+        let bits = self.u8()?;
+        let excluded = bits & 1 == 1;
+        let kind = match bits >> 1 {
+            0 => ReplicaKind::Full,
+            1 => ReplicaKind::Incomplete,
+            2 => ReplicaKind::Learner,
+            3 => ReplicaKind::ReadReplica,
+            _ => return Err(CodecError::Malformed { what: "the kind of a replica is unknown" }),
+        };
+
+        let durable = self.durable_mark()?;
+        let addresses = self.addresses()?;
+        Ok(ReplicaInfo { instance, addresses, in_sync, excluded, kind, durable })
     }
 
     fn min_in_sync(&mut self) -> Result<MinInSync, CodecError> {
@@ -470,7 +471,10 @@ impl FieldWriter {
 
     /// Returns the buffer, or the first error.
     pub fn finish_mut(self) -> Result<BytesMut, CodecError> {
-        self.error.map_or(Ok(self.bytes), Err)
+        match self.error {
+            Some(error) => Err(error),
+            None => Ok(self.bytes),
+        }
     }
 
     /// Returns the bytes, or the first error.

@@ -27,7 +27,7 @@ pub enum Error {
     #[error(
         "the peer uses another protocol: its first bytes are {found:02x?}{}; check the address \
          and port",
-        guess(found)
+        guess_protocol(found)
     )]
     NotAFrame {
         /// The first bytes that the peer sent.
@@ -76,8 +76,7 @@ pub enum Error {
     MetaChecksum,
     /// A meta part has a valid checksum and invalid fields.
     #[error(
-        "a message cannot be decoded: {0}; the peer has a defect or uses another protocol \
-         version"
+        "a message cannot be decoded: {0}; the peer has a defect or uses another protocol version"
     )]
     Malformed(CodecError),
     /// The body does not have the length that the message states.
@@ -127,10 +126,7 @@ pub enum Error {
     },
     /// The TLS handshake failed: one side rejects the other's certificate, or does not use TLS.
     #[error("{text}")]
-    TlsHandshake {
-        /// Cause.
-        text: String,
-    },
+    TlsHandshake { text: String },
     /// A peer claims an identity that its certificate does not name. Its message was not processed.
     #[error("the peer is not who it claims to be: {text}; check which certificate it uses")]
     IdentityMismatch {
@@ -139,10 +135,7 @@ pub enum Error {
     },
     /// This side's own certificates are unusable.
     #[error("this side's certificates cannot be used: {text}")]
-    Credentials {
-        /// Cause.
-        text: String,
-    },
+    Credentials { text: String },
     /// Closed to make room: too many peers had not identified themselves.
     #[error(
         "the connection was closed to make room for newer ones, because the peer had not \
@@ -179,7 +172,7 @@ impl From<io::Error> for Error {
     }
 }
 
-fn guess(found: &[u8]) -> &'static str {
+fn guess_protocol(found: &[u8]) -> &'static str {
     match found {
         [0x16, 0x03, ..] => " (TLS, which this side does not expect here)",
         [0x15, 0x03, ..] => " (TLS: the peer accepts no connection without a certificate)",

@@ -76,9 +76,13 @@ impl Lines {
             self.period_start = Some(now);
             self.written = 0;
         }
-        let has_room = self.written < MAX_LINES;
-        *if has_room { &mut self.written } else { &mut self.suppressed } += 1;
-        has_room
+        if self.written >= MAX_LINES {
+            self.suppressed += 1;
+            return false;
+        }
+
+        self.written += 1;
+        true
     }
 
     fn take_suppressed(&mut self) -> u64 {

@@ -61,12 +61,14 @@ pub struct PathMonitor {
 }
 
 impl PathMonitor {
-    /// Creates the monitor when the peer starts to owe an answer. `alternatives`: whether the peer
-    /// has other addresses.
+    /// Creates the monitor when the peer starts to owe an answer.
     #[must_use]
-    pub const fn new(now: Micros, alternatives: bool) -> Self {
-        let alternatives =
-            if alternatives { Alternatives::Untested(Micros(0)) } else { Alternatives::None };
+    pub const fn new(now: Micros, has_other_addresses: bool) -> Self {
+        let alternatives = if has_other_addresses {
+            Alternatives::Untested(Micros(0))
+        } else {
+            Alternatives::None
+        };
         Self { last_received: now, probed: None, alternatives }
     }
 

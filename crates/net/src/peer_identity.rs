@@ -157,8 +157,11 @@ impl PeerIdentity {
             _ => true,
         };
 
+        if fits {
+            return Ok(());
+        }
+
         match message {
-            _ if fits => Ok(()),
             Message::Hello { role, from, .. } => {
                 Err(format!("{self} claims to be {role:?} {from}"))
             }
@@ -190,9 +193,10 @@ pub fn is_valid_name(name: &str) -> bool {
 /// Splits a URI into kind and value.
 fn split_uri(uri: &str) -> Result<(&str, &str), String> {
     let rest = uri.strip_prefix(SCHEME).and_then(|rest| rest.strip_prefix(':'));
-    let found =
-        rest.and_then(|rest| rest.split_once(':')).filter(|(_, value)| is_valid_name(value));
-    found.ok_or_else(|| format!("{uri:?} is not a name of this cluster's parties"))
+    match rest.and_then(|rest| rest.split_once(':')) {
+        Some((kind, value)) if is_valid_name(value) => Ok((kind, value)),
+        _ => Err(format!("{uri:?} is not a name of this cluster's parties")),
+    }
 }
 
 impl Principal {

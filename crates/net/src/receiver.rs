@@ -34,8 +34,15 @@ pub struct Receiver {
     session: SessionId,
     epoch: Epoch,
     stage: Stage,
-    /// Received, durable and applied LSN of the last acknowledgement.
-    last_ack: (Lsn, Lsn, Lsn),
+    last_ack: Acked,
+}
+
+/// The LSNs in an acknowledgement.
+#[derive(Clone, Copy, Hash, Debug)]
+struct Acked {
+    received: Lsn,
+    durable: Lsn,
+    applied: Lsn,
 }
 
 impl Receiver {
@@ -47,7 +54,7 @@ impl Receiver {
             session,
             epoch,
             stage: Stage::Handshake,
-            last_ack: (Lsn::ZERO, Lsn::ZERO, Lsn::ZERO),
+            last_ack: Acked { received: Lsn::ZERO, durable: Lsn::ZERO, applied: Lsn::ZERO },
         }
     }
 
@@ -78,7 +85,7 @@ impl Receiver {
     /// Returns the applied LSN of the last acknowledgement.
     #[must_use]
     pub const fn acked_applied(&self) -> Lsn {
-        self.last_ack.2
+        self.last_ack.applied
     }
 
     /// Sets the state of the stream.
@@ -110,18 +117,16 @@ impl Receiver {
         applied: Lsn,
         force: bool,
     ) -> Option<Message> {
-        if self.stage != Stage::Streaming
-            || (!force && self.last_ack == (received, durable, applied))
-        {
+        if self.stage != Stage::Streaming {
             return None;
         }
 
         // Progress of the applied LSN alone waits for the next durable progress, or for `force`.
-        if !force && self.last_ack.1 == durable {
+        if !force && self.last_ack.durable == durable {
             return None;
         }
 
-        self.last_ack = (received, durable, applied);
+        self.last_ack = Acked { received, durable, applied };
         Some(Message::Ack { received, durable, hash, applied })
     }
 }

@@ -87,8 +87,7 @@ pub struct Sender {
     received: Lsn,
     durable: Lsn,
     applied: Lsn,
-    /// Sent and unacknowledged blocks: end, running hash at the end, and number of stored bytes.
-    unacked: VecDeque<(Lsn, RunningHash, u64)>,
+    unacked: VecDeque<UnackedBlock>,
     unacked_bytes: u64,
     window_bytes: u64,
     sent_commit: Lsn,
@@ -99,6 +98,14 @@ pub struct Sender {
     is_reading: bool,
     shipped_bytes: u64,
     stream_start: Lsn,
+}
+
+/// A block that was sent, and is not known to be durable on the replica.
+#[derive(Clone, Copy, Debug)]
+struct UnackedBlock {
+    end: Lsn,
+    hash_after: RunningHash,
+    stored_bytes: u64,
 }
 
 impl Sender {
@@ -212,12 +219,12 @@ impl Sender {
             Verdict::Truncate { to } | Verdict::ReplicaAhead { at: to } => to,
             Verdict::NeedsBaseBackup { reason } => {
                 self.stage = Stage::NeedsBaseBackup;
-                let divergence =
-                    find_divergence(primary, replica).map(|divergence| format!("; {divergence}"));
-                return WelcomeOutcome::NeedsBaseBackup {
-                    text: format!("{reason}{}", divergence.unwrap_or_default()),
-                    risk: reason.risk(primary, replica),
+                let text = match find_divergence(primary, replica) {
+                    Some(divergence) => format!("{reason}; {divergence}"),
+                    None => reason.to_string(),
                 };
+                let risk = reason.risk(primary, replica);
+                return WelcomeOutcome::NeedsBaseBackup { text, risk };
             }
         };
 
@@ -283,7 +290,11 @@ impl Sender {
         for block in blocks {
             let stored = block.stored().len() as u64;
             lens.push((block.header().true_len, block.header().stored_len));
-            self.unacked.push_back((block.end(), block.hash_after(), stored));
+            self.unacked.push_back(UnackedBlock {
+                end: block.end(),
+                hash_after: block.hash_after(),
+                stored_bytes: stored,
+            });
             self.unacked_bytes = self.unacked_bytes.saturating_add(stored);
             self.shipped_bytes = self.shipped_bytes.saturating_add(stored);
             self.next = block.end();
@@ -362,12 +373,11 @@ impl Sender {
         }
 
         let mut matched = durable == self.durable;
-        while let Some((end, ours, stored)) = self.unacked.front().copied() {
-            if end > durable {
-                break;
-            }
-            matched = end == durable && ours == hash;
-            self.unacked_bytes = self.unacked_bytes.saturating_sub(stored);
+        while let Some(block) = self.unacked.front()
+            && block.end <= durable
+        {
+            matched = block.end == durable && block.hash_after == hash;
+            self.unacked_bytes = self.unacked_bytes.saturating_sub(block.stored_bytes);
             self.unacked.pop_front();
         }
 
@@ -392,8 +402,8 @@ impl Sender {
         let Self { session, next, durable, applied, sent_commit, is_reading, .. } = self;
         (self.stage as u8, session, next, durable, applied).hash(into);
         (sent_commit, is_reading, self.commit_due_since.is_some()).hash(into);
-        for (end, hash, _) in &self.unacked {
-            (end, hash.0).hash(into);
+        for block in &self.unacked {
+            (block.end, block.hash_after.0).hash(into);
         }
         self.unacked.len().hash(into);
     }

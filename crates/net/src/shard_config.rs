@@ -186,7 +186,7 @@ impl ShardConfig {
     /// Returns the floor of the in-sync set that the membership calls for.
     #[must_use]
     pub fn promised_copies(&self) -> usize {
-        let replicas = self.replicas.iter().filter(|it| !it.kind.is_learner()).count();
+        let replicas = self.replicas.iter().filter(|replica| !replica.kind.is_learner()).count();
         match self.min_in_sync.copies {
             Copies::MajorityUnlessPair if replicas <= 2 => 1,
             Copies::Majority | Copies::MajorityUnlessPair => replicas / 2 + 1,
@@ -203,7 +203,10 @@ impl ShardConfig {
     /// Returns the number of in-sync replicas that count towards the floor.
     #[must_use]
     pub fn copies(&self) -> usize {
-        self.replicas.iter().filter(|it| it.in_sync && it.kind == ReplicaKind::Full).count()
+        self.replicas
+            .iter()
+            .filter(|replica| replica.in_sync && replica.kind == ReplicaKind::Full)
+            .count()
     }
 
     /// Returns how many replicas have to join the in-sync set before anything can commit.

@@ -72,38 +72,41 @@ fn the_first_message_must_be_a_hello() {
 
 #[test]
 fn another_cluster_is_refused() {
-    assert_eq!(refused(|g| g.envelope.cluster = ClusterId(1)), RefusalReason::WrongCluster);
+    assert_eq!(refused(|hello| hello.envelope.cluster = ClusterId(1)), RefusalReason::WrongCluster);
 }
 
 #[test]
 fn another_shard_is_refused() {
-    assert_eq!(refused(|g| g.envelope.shard = ShardId(5)), RefusalReason::WrongShard);
+    assert_eq!(refused(|hello| hello.envelope.shard = ShardId(5)), RefusalReason::WrongShard);
 }
 
 #[test]
 fn a_message_for_another_instance_is_refused() {
-    assert_eq!(refused(|g| g.to = InstanceId(9)), RefusalReason::WrongInstance);
-    assert_eq!(refused(|g| g.to = InstanceId(0)), RefusalReason::WrongInstance);
-    let client = |g: &mut Greeting| {
-        g.role = Role::Client;
-        g.from = InstanceId(0);
-        g.to = InstanceId(0);
-        g.log = LogId(0);
+    assert_eq!(refused(|hello| hello.to = InstanceId(9)), RefusalReason::WrongInstance);
+    assert_eq!(refused(|hello| hello.to = InstanceId(0)), RefusalReason::WrongInstance);
+    let client = |hello: &mut Greeting| {
+        hello.role = Role::Client;
+        hello.from = InstanceId(0);
+        hello.to = InstanceId(0);
+        hello.log = LogId(0);
     };
     assert!(judge(&identity(REPLICA), client).is_ok(), "a client may address any instance");
 }
 
 #[test]
 fn an_instance_cannot_be_its_own_primary() {
-    assert_eq!(refused(|g| g.from = REPLICA), RefusalReason::WrongInstance);
-    assert_eq!(refused(|g| g.from = InstanceId(0)), RefusalReason::WrongInstance);
+    assert_eq!(refused(|hello| hello.from = REPLICA), RefusalReason::WrongInstance);
+    assert_eq!(refused(|hello| hello.from = InstanceId(0)), RefusalReason::WrongInstance);
 }
 
 #[test]
 fn another_log_is_refused_and_a_replica_without_a_log_adopts_it() {
-    assert_eq!(refused(|g| g.log = LogId(5)), RefusalReason::WrongLog);
-    assert_eq!(refused(|g| g.log = LogId(0)), RefusalReason::WrongLog);
-    let other_log = |g: &mut Greeting| (g.role, g.log) = (Role::Instance, LogId(5));
+    assert_eq!(refused(|hello| hello.log = LogId(5)), RefusalReason::WrongLog);
+    assert_eq!(refused(|hello| hello.log = LogId(0)), RefusalReason::WrongLog);
+    let other_log = |hello: &mut Greeting| {
+        hello.role = Role::Instance;
+        hello.log = LogId(5);
+    };
     assert_eq!(refused(other_log), RefusalReason::WrongLog);
     let without = LocalIdentity { log: LogId(0), ..identity(REPLICA) };
     assert!(judge(&without, |_| {}).is_ok());
@@ -111,35 +114,52 @@ fn another_log_is_refused_and_a_replica_without_a_log_adopts_it() {
 
 #[test]
 fn protocols_need_one_in_common_and_the_highest_is_taken() {
-    assert_eq!(refused(|g| g.capabilities.protocols = (3, 9)), RefusalReason::NoCommonVersion);
-    assert_eq!(refused(|g| g.capabilities.protocols = (0, 0)), RefusalReason::NoCommonVersion);
-    assert_eq!(refused(|g| g.capabilities.protocols = (2, 1)), RefusalReason::NoCommonVersion);
+    assert_eq!(
+        refused(|hello| hello.capabilities.protocols = (3, 9)),
+        RefusalReason::NoCommonVersion
+    );
+    assert_eq!(
+        refused(|hello| hello.capabilities.protocols = (0, 0)),
+        RefusalReason::NoCommonVersion
+    );
+    assert_eq!(
+        refused(|hello| hello.capabilities.protocols = (2, 1)),
+        RefusalReason::NoCommonVersion
+    );
     for (range, best) in [((0, 1), 1), ((2, 9), 2), ((1, 1), 1)] {
-        let negotiated = judge(&identity(REPLICA), |g| g.capabilities.protocols = range).unwrap();
+        let negotiated =
+            judge(&identity(REPLICA), |hello| hello.capabilities.protocols = range).unwrap();
         assert_eq!(negotiated.protocol, best);
     }
 }
 
 #[test]
 fn a_required_feature_must_be_known_to_both_and_an_optional_one_need_not() {
-    assert_eq!(refused(|g| g.capabilities.required_features = 9), RefusalReason::UnknownFeature);
-    let poor = |g: &mut Greeting| {
-        g.capabilities.required_features = 0;
-        g.capabilities.optional_features = 6;
+    assert_eq!(
+        refused(|hello| hello.capabilities.required_features = 9),
+        RefusalReason::UnknownFeature
+    );
+    let poor = |hello: &mut Greeting| {
+        hello.capabilities.required_features = 0;
+        hello.capabilities.optional_features = 6;
     };
     assert_eq!(refused(poor), RefusalReason::UnknownFeature, "required by this side");
 
-    let rich = judge(&identity(REPLICA), |g| g.capabilities.optional_features = 0xF0).unwrap();
+    let rich =
+        judge(&identity(REPLICA), |hello| hello.capabilities.optional_features = 0xF0).unwrap();
     assert_eq!(rich.features, 1);
 }
 
 #[test]
 fn block_formats_need_one_in_common_where_blocks_will_flow() {
-    assert_eq!(refused(|g| g.capabilities.block_formats = (2, 3)), RefusalReason::NoCommonFormat);
-    let client = |g: &mut Greeting| {
-        g.role = Role::Client;
-        g.log = LogId(0);
-        g.capabilities.block_formats = (0, 0);
+    assert_eq!(
+        refused(|hello| hello.capabilities.block_formats = (2, 3)),
+        RefusalReason::NoCommonFormat
+    );
+    let client = |hello: &mut Greeting| {
+        hello.role = Role::Client;
+        hello.log = LogId(0);
+        hello.capabilities.block_formats = (0, 0);
     };
     assert_eq!(judge(&identity(REPLICA), client).unwrap().block_format, 0);
 }
@@ -147,11 +167,15 @@ fn block_formats_need_one_in_common_where_blocks_will_flow() {
 #[test]
 fn blocks_above_the_local_limit_are_refused() {
     assert_eq!(
-        refused(|g| g.capabilities.max_block_bytes = MAX_BLOCK_BYTES + 1),
+        refused(|hello| hello.capabilities.max_block_bytes = MAX_BLOCK_BYTES + 1),
         RefusalReason::BlocksTooLarge
     );
-    assert_eq!(refused(|g| g.capabilities.max_block_bytes = 4095), RefusalReason::BlocksTooLarge);
-    let negotiated = judge(&identity(REPLICA), |g| g.capabilities.max_block_bytes = 8192).unwrap();
+    assert_eq!(
+        refused(|hello| hello.capabilities.max_block_bytes = 4095),
+        RefusalReason::BlocksTooLarge
+    );
+    let negotiated =
+        judge(&identity(REPLICA), |hello| hello.capabilities.max_block_bytes = 8192).unwrap();
     assert_eq!(negotiated.max_block_bytes, 8192);
 }
 
@@ -173,9 +197,15 @@ fn answer(change: impl FnOnce(&mut Envelope, &mut Message)) -> Result<Negotiated
 fn a_welcome_is_checked_like_a_hello() {
     assert_eq!(answer(|_, _| {}).unwrap().protocol, 2);
     assert_eq!(answer(|_, m| *m = Message::Keepalive), Err(RefusalReason::UnexpectedMessage));
-    assert_eq!(answer(|e, _| e.cluster = ClusterId(1)), Err(RefusalReason::WrongCluster));
-    assert_eq!(answer(|e, _| e.shard = ShardId(1)), Err(RefusalReason::WrongShard));
-    assert_eq!(answer(|e, _| e.session = SessionId(1)), Err(RefusalReason::UnexpectedMessage));
+    assert_eq!(
+        answer(|envelope, _| envelope.cluster = ClusterId(1)),
+        Err(RefusalReason::WrongCluster)
+    );
+    assert_eq!(answer(|envelope, _| envelope.shard = ShardId(1)), Err(RefusalReason::WrongShard));
+    assert_eq!(
+        answer(|envelope, _| envelope.session = SessionId(1)),
+        Err(RefusalReason::UnexpectedMessage)
+    );
 
     let set = |id| {
         move |_: &mut Envelope, m: &mut Message| {
@@ -189,15 +219,15 @@ fn a_welcome_is_checked_like_a_hello() {
 
 #[test]
 fn a_welcome_must_choose_the_best_protocol_in_common() {
-    let choose = |n| {
+    let choose = |version| {
         move |_: &mut Envelope, m: &mut Message| {
             if let Message::Welcome { protocol, .. } = m {
-                *protocol = n;
+                *protocol = version;
             }
         }
     };
-    for n in [0, 1, 3] {
-        assert_eq!(answer(choose(n)), Err(RefusalReason::NoCommonVersion));
+    for version in [0, 1, 3] {
+        assert_eq!(answer(choose(version)), Err(RefusalReason::NoCommonVersion));
     }
 }
 

@@ -370,9 +370,11 @@ proptest! {
         for primary in &logs {
             for replica in &logs {
                 let verdict = compare(&primary.history(), &replica.history());
-                prop_assert_eq!(verdict, expected_verdict(primary, replica), "{:?} {:?}", primary, replica);
+                let expected = expected_verdict(primary, replica);
+                prop_assert_eq!(verdict, expected, "{:?} {:?}", primary, replica);
                 if let Some(divergence) = find_divergence(&primary.history(), &replica.history()) {
-                    let differs = primary.blocks.iter().zip(&replica.blocks).position(|(a, b)| a != b);
+                    let mut pairs = primary.blocks.iter().zip(&replica.blocks);
+                    let differs = pairs.position(|(ours, theirs)| ours != theirs);
                     prop_assert_eq!(Some(divergence.at), differs.map(|at| lsn(at as u64)));
                 }
             }

@@ -372,8 +372,7 @@ async fn renewed_certificates_apply_to_new_connections_only() {
     let expired = authority.sign(valid_between(params_for(&instance(B), 24), -2, -1), Some(&h2));
     assert!(
         matches!(tls.renew(expired), Err(Error::Credentials { .. })),
-        "an expired certificate is \
-        rejected"
+        "an expired certificate is rejected"
     );
 
     let (_second, mut refused) = dial_listener(&listener, &a);

@@ -37,31 +37,26 @@ pub enum CommitStatus {
 /// ```
 #[must_use]
 pub fn commit_status(epochs: &[EpochEntry], commit: Lsn, epoch: Epoch, end: Lsn) -> CommitStatus {
-    let at = epochs.iter().position(|entry| entry.epoch == epoch);
-    let next = match at {
-        Some(at) => epochs.get(at.saturating_add(1)),
+    let successor = match epochs.iter().position(|entry| entry.epoch == epoch) {
+        Some(index) => {
+            let successor = epochs.get(index + 1);
+            let is_in_log =
+                end > epochs[index].start && successor.is_none_or(|next| end <= next.start);
+            if is_in_log && end <= commit {
+                return CommitStatus::Committed;
+            }
+            successor
+        }
+        None if epochs.first().is_some_and(|first| epoch.number < first.epoch.number) => {
+            return CommitStatus::Unknown;
+        }
         None => epochs.iter().find(|entry| entry.epoch.number >= epoch.number),
     };
 
     // A later epoch is final once its first byte is committed.
-    let committed_successor = next.filter(|next| commit > next.start);
-    match at {
-        Some(at) => {
-            let start = epochs.get(at).map_or(Lsn::ZERO, |entry| entry.start);
-            let limit = next.map_or(Lsn(u64::MAX), |next| next.start);
-            if end > start && end <= commit && end <= limit {
-                CommitStatus::Committed
-            } else if committed_successor.is_some() {
-                CommitStatus::Lost
-            } else {
-                CommitStatus::Pending
-            }
-        }
-        None if epochs.first().is_some_and(|first| epoch.number < first.epoch.number) => {
-            CommitStatus::Unknown
-        }
-        None if committed_successor.is_some() => CommitStatus::Lost,
-        None => CommitStatus::Pending,
+    match successor {
+        Some(next) if commit > next.start => CommitStatus::Lost,
+        _ => CommitStatus::Pending,
     }
 }
 

@@ -29,6 +29,9 @@ const FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORC\r\n\x1a\n", version: 1
 const SLOT_COUNT: &str = "the number of slots";
 const EPOCH_COUNT: &str = "the number of epochs";
 const CONFIG: &str = "the length of a configuration";
+// Flags that say which fields of a truncation are valid.
+const HAS_TRUNCATION: u8 = 1;
+const HAS_HASH: u8 = 2;
 /// Maximum size of the control file, in bytes.
 const MAX_BYTES: u32 = 1 << 20;
 /// The two slots, in the order in which a change is written.
@@ -221,12 +224,16 @@ impl ControlFile {
         body.flag(self.in_sync);
 
         let hash = self.truncation.and_then(|truncation| truncation.hash);
-        body.u8(u8::from(self.truncation.is_some()) | u8::from(hash.is_some()) << 1);
+        body.u8(match self.truncation {
+            None => 0,
+            Some(Truncation { hash: None, .. }) => HAS_TRUNCATION,
+            Some(Truncation { hash: Some(_), .. }) => HAS_TRUNCATION | HAS_HASH,
+        });
         body.u64(self.truncation.map_or(0, |truncation| truncation.to.0));
         body.u128(hash.unwrap_or_default().0);
         body.u64(self.retain_from.0);
-        body.length(SLOT_COUNT, usize::MAX, self.slots.len());
 
+        body.length(SLOT_COUNT, usize::MAX, self.slots.len());
         for (instance, lsn) in &self.slots {
             body.u128(instance.0);
             body.u64(lsn.0);
@@ -235,7 +242,9 @@ impl ControlFile {
         let skip = self.epochs.len().saturating_sub(MAX_EPOCHS);
         let retained = self.epochs.get(skip..).unwrap_or_default();
         body.length(EPOCH_COUNT, MAX_EPOCHS, retained.len());
-        retained.iter().for_each(|entry| body.epoch_entry(entry));
+        for entry in retained {
+            body.epoch_entry(entry);
+        }
 
         // The configuration comes last, and is left out if there is none.
         if let Some(Ok(config)) = self.config.as_ref().map(encode_config) {
@@ -273,8 +282,10 @@ impl ControlFile {
         let flags = take.u8()?;
         let to = take.lsn()?;
         let hash = take.hash()?;
-        let truncation = Truncation { to, hash: (flags & 2 != 0).then_some(hash) };
-        control.truncation = (flags & 1 != 0).then_some(truncation);
+        if flags & HAS_TRUNCATION != 0 {
+            let hash = if flags & HAS_HASH != 0 { Some(hash) } else { None };
+            control.truncation = Some(Truncation { to, hash });
+        }
         control.retain_from = take.lsn()?;
 
         let count = take.length(SLOT_COUNT, usize::MAX)?;

@@ -9,7 +9,7 @@ use outrigger_net::message::{Envelope, Message, RefusalReason, SessionId};
 use outrigger_net::shard_config::{
     ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
-use outrigger_replica::core::{Action, Input, LinkId, Role};
+use outrigger_replica::core::{Action, Event, Input, LinkId, Role};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
@@ -73,7 +73,10 @@ fn start_stream(world: &mut World, link: u64, number: u64, in_sync: bool) -> boo
     let from = world.member.log().end();
     let hash = world.member.log().hash();
     world.hear(link, envelope(link, number), Message::Start { from, hash, in_sync });
-    let ready = |out: &Action| matches!(out, Action::Send { link: on, message: Message::Ready { .. }, .. } if *on == link);
+    let ready = |action: &Action| match action {
+        Action::Send { link: sent_on, message: Message::Ready { .. }, .. } => *sent_on == link,
+        _ => false,
+    };
     world.actions.iter().any(ready)
 }
 
@@ -152,7 +155,8 @@ fn a_promotion_waits_for_one_write_of_each_control_slot() {
     world.give(config_event(5, ME));
     assert_eq!(world.member.role(), Role::Primary);
 
-    let became_primary = |out: &Action| matches!(out, Action::Event(event) if format!("{event:?}").contains("BecamePrimary"));
+    let became_primary =
+        |action: &Action| matches!(action, Action::Event(Event::BecamePrimary { .. }));
     assert!(world.actions.iter().any(became_primary));
 
     // The second write is for the epoch itself, and runs together with the first block.

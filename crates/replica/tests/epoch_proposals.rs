@@ -91,8 +91,7 @@ fn an_excluded_replica_is_not_dialled() {
     assert!(world.member.serving_epoch().is_some());
     assert!(
         world.member.deadline().is_some_and(|at| at.0 > 0),
-        "a deadline in the past would \
-        cause a busy loop"
+        "a deadline in the past would cause a busy loop"
     );
 }
 

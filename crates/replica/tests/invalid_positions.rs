@@ -65,7 +65,12 @@ fn a_fetch_from_inside_a_block_is_refused_and_the_replica_keeps_running() {
             let hello = world::hello();
             world.hear(link, envelope, hello);
 
-            let greeted = |out: &Action| matches!(out, Action::Send { link: at, message: Message::Welcome { .. }, .. } if *at == link);
+            let greeted = |action: &Action| match action {
+                Action::Send { link: sent_on, message: Message::Welcome { .. }, .. } => {
+                    *sent_on == link
+                }
+                _ => false,
+            };
             assert!(world.actions.iter().any(greeted), "call {call}: {:?}", world.actions.last());
             let from = Lsn(world.within().0 + after);
             world.hear(link, envelope, Message::Fetch { from, to: Lsn(u64::MAX) });

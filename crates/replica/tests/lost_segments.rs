@@ -66,8 +66,7 @@ fn a_missing_segment_that_the_store_needs_is_corruption() {
     assert_eq!(
         disk.blocking().list(Dir::Log).unwrap(),
         before,
-        "the refused recovery has \
-        deleted something"
+        "the refused recovery has deleted something"
     );
 
     // With a checkpoint after it, segment 3 is not needed any more. It counts as recycled, like

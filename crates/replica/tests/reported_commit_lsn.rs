@@ -39,7 +39,10 @@ fn follow_peer(world: &mut World, link: LinkId, epoch: Epoch) -> Envelope {
     let hash = world.member.log().hash();
     world.hear(link, envelope, Message::Start { from, hash, in_sync: false });
 
-    let ready = |out: &Action| matches!(out, Action::Send { link: on, message: Message::Ready { .. }, .. } if *on == link);
+    let ready = |action: &Action| match action {
+        Action::Send { link: sent_on, message: Message::Ready { .. }, .. } => *sent_on == link,
+        _ => false,
+    };
     assert!(world.actions.iter().any(ready), "{:?}", world.actions.last());
     envelope
 }

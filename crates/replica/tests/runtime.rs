@@ -251,10 +251,9 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
         let to = replicas[(turn + 1) % 2];
         let asked = if turn % 3 == 2 { to } else { replicas[turn % 2] };
         register.set_next_primary(to.instance(), turn as u128 + 10);
-        asked.request_switchover(to.instance(), Duration::from_secs(10)).expect(
-            "the replica knows a \
-            configuration",
-        );
+        asked
+            .request_switchover(to.instance(), Duration::from_secs(10))
+            .expect("the replica knows a configuration");
         assert!(to.wait_serving(TIMEOUT), "turn {turn}: {:?}", to.status());
         assert!(to.wait_until(TIMEOUT, both_in_sync), "turn {turn}: {:?}", to.status());
 

@@ -161,7 +161,10 @@ fn with_hold_writes_the_primary_waits_until_its_mirror_has_caught_up() {
     while !told.try_iter().any(is_held) {
         // Held writes are not awaited.
         match try_append(&primary, sequence + 1) {
-            Some(pending) => (sequence, last) = (sequence + 1, Some(pending)),
+            Some(pending) => {
+                sequence += 1;
+                last = Some(pending);
+            }
             None => std::thread::yield_now(),
         }
         assert!(sequence < 10_000, "writes are not held: {:?}", primary.status());

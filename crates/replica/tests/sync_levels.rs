@@ -68,8 +68,7 @@ fn received_waits_for_the_mirrors_memory_and_not_for_its_disk() {
     let epoch = wait(&mut pair, SyncLevel::Received, end);
     assert!(
         reached(&pair, SyncLevel::Received) >= end,
-        "reported at once, not with the next \
-                                                         keepalive"
+        "reported at once, not with the next keepalive"
     );
     assert!(pair.sides[A].member.commit() < end, "it is not committed");
 

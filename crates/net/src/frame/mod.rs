@@ -77,7 +77,9 @@ pub fn encode_response(
     }
 
     let mut whole = head;
-    body.iter().for_each(|part| whole.extend_from_slice(part));
+    for part in &body {
+        whole.extend_from_slice(part);
+    }
     Ok((whole.freeze(), Vec::new()))
 }
 
@@ -95,16 +97,18 @@ fn finish_frame(out: FieldWriter, rest: &[Bytes], message: &Message) -> Result<B
     let (head, meta) = out.split_at_mut(HEAD_BYTES);
     let too_long = |what, len, cap: u32| Error::TooLong { what, len, cap: u64::from(cap) };
     let found = rest.iter().map(Bytes::len).fold(meta.len(), usize::saturating_add);
-    let meta_len = u32::try_from(found)
-        .ok()
-        .filter(|len| *len <= MAX_META_BYTES)
-        .ok_or_else(|| too_long("a message", found as u64, MAX_META_BYTES))?;
+    let meta_len = match u32::try_from(found) {
+        Ok(len) if len <= MAX_META_BYTES => len,
+        _ => return Err(too_long("a message", found as u64, MAX_META_BYTES)),
+    };
 
     let body = body_bytes(message);
     let body_len = u32::try_from(body).map_err(|_| too_long("a frame's body", body, u32::MAX))?;
     let mut meta_crc = crc32fast::Hasher::new();
     meta_crc.update(meta);
-    rest.iter().for_each(|part| meta_crc.update(part));
+    for part in rest {
+        meta_crc.update(part);
+    }
 
     let meta_crc = meta_crc.finalize();
     head.copy_from_slice(
@@ -152,11 +156,12 @@ pub fn split_blocks(
     let mut at = start;
     let mut blocks = Vec::with_capacity(lens.len());
     for (true_len, stored_len) in lens {
-        let takes = if is_paged { in_pages(*stored_len) } else { u64::from(*stored_len) };
-        let len = usize::try_from(takes)
-            .ok()
-            .filter(|len| *len <= body.len())
-            .ok_or(Error::BodyLength { expected, found })?;
+        let occupied = if is_paged { in_pages(*stored_len) } else { u64::from(*stored_len) };
+        let len = match usize::try_from(occupied) {
+            Ok(len) if len <= body.len() => len,
+            _ => return Err(Error::BodyLength { expected, found }),
+        };
+
         let stored = body.split_to(len);
         let block = if is_paged {
             Block::open_pages(stored, at, log)

@@ -114,8 +114,7 @@ impl fmt::Display for RebuildReason {
         match self {
             Self::MalformedHistory => f.write_str("ALARM: an epoch table is out of order"),
             Self::NoCommonEpoch => f.write_str(
-                "the logs have no epoch in common; the replica is too old, or from another \
-                 history",
+                "the logs have no epoch in common; the replica is too old, or from another history",
             ),
             Self::Recycled { divergence, start } => {
                 write!(
@@ -132,8 +131,8 @@ impl fmt::Display for RebuildReason {
             }
             Self::BelowCommit { divergence, commit } => write!(
                 f,
-                "ALARM: the logs diverge at {divergence}, but the replica has commits up to {commit}; \
-                 following would lose them, so nothing was truncated"
+                "ALARM: the logs diverge at {divergence}, but the replica has commits up to \
+                 {commit}; following would lose them, so nothing was truncated"
             ),
             Self::HashMismatch { at } => {
                 write!(f, "ALARM: both logs end at {at} with the same epochs but different bytes")
@@ -155,15 +154,15 @@ pub struct Divergence {
 
 impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let of = |epoch: Option<Epoch>| {
+        let describe = |epoch: Option<Epoch>| {
             epoch.map_or("no block".to_owned(), |epoch| format!("epoch {epoch}"))
         };
         write!(
             f,
             "the first block that differs begins at LSN {} (primary: {}, replica: {})",
             self.at,
-            of(self.primary_epoch),
-            of(self.replica_epoch)
+            describe(self.primary_epoch),
+            describe(self.replica_epoch)
         )
     }
 }
@@ -172,19 +171,22 @@ impl fmt::Display for Divergence {
 /// `None` if they have no epoch in common, or if one log is a prefix of the other.
 #[must_use]
 pub fn find_divergence(primary: &History, replica: &History) -> Option<Divergence> {
-    let at =
-        common_prefix_end(primary, replica).filter(|_| is_valid(primary) && is_valid(replica))?;
+    if !is_valid(primary) || !is_valid(replica) {
+        return None;
+    }
+
+    let at = common_prefix_end(primary, replica)?;
+    if at >= primary.end || at >= replica.end {
+        return None;
+    }
+
     let epoch_at = |history: &History| {
         let entry = history.epochs.iter().rev().find(|entry| entry.start <= at);
-        entry.filter(|_| at < history.end).map(|entry| entry.epoch)
+        entry.map(|entry| entry.epoch)
     };
-    let primary = epoch_at(primary);
-    let replica = epoch_at(replica);
-    (primary.is_some() && replica.is_some()).then_some(Divergence {
-        at,
-        primary_epoch: primary,
-        replica_epoch: replica,
-    })
+    let primary_epoch = epoch_at(primary)?;
+    let replica_epoch = epoch_at(replica)?;
+    Some(Divergence { at, primary_epoch: Some(primary_epoch), replica_epoch: Some(replica_epoch) })
 }
 
 /// Compares the log of a primary with the log of a replica.
@@ -222,9 +224,13 @@ fn common_prefix_end(primary: &History, replica: &History) -> Option<Lsn> {
     //
     // If both tables go back to the start of the log, only the first epochs differ. One of them was
     // started and lost before any replica followed it.
-    let whole = |history: &History| history.epochs.first().is_some_and(|e| e.start == Lsn::ZERO);
-    let none = replica.epochs.is_empty() && replica.start == Lsn::ZERO;
-    (none || whole(primary) && whole(replica)).then_some(Lsn::ZERO)
+    let is_whole =
+        |history: &History| history.epochs.first().is_some_and(|first| first.start == Lsn::ZERO);
+    let is_replica_empty = replica.epochs.is_empty() && replica.start == Lsn::ZERO;
+    if is_replica_empty || (is_whole(primary) && is_whole(replica)) {
+        return Some(Lsn::ZERO);
+    }
+    None
 }
 
 fn rebuild_reason(primary: &History, replica: &History, divergence: Lsn) -> Option<RebuildReason> {
@@ -241,22 +247,23 @@ fn rebuild_reason(primary: &History, replica: &History, divergence: Lsn) -> Opti
     // At LSN 0 nothing was hashed yet, and a replica without a log knows no hash.
     let both_end_here =
         divergence == primary.end && divergence == replica.end && divergence > Lsn::ZERO;
-    (both_end_here && primary.hash != replica.hash)
-        .then_some(RebuildReason::HashMismatch { at: divergence })
+    if both_end_here && primary.hash != replica.hash {
+        return Some(RebuildReason::HashMismatch { at: divergence });
+    }
+    None
 }
 
 /// Returns the end of the epoch at `index`: the start of the next one, or the end of the log.
 fn epoch_end(history: &History, index: usize) -> Lsn {
-    index
-        .checked_add(1)
-        .and_then(|next| history.epochs.get(next))
-        .map_or(history.end, |next| next.start)
+    history.epochs.get(index + 1).map_or(history.end, |next| next.start)
 }
 
 /// Whether epoch numbers and starts increase, and lie within the log.
 fn is_valid(history: &History) -> bool {
     let grows = |pair: &[EpochEntry]| match pair {
-        [a, b] => a.epoch.number < b.epoch.number && a.start < b.start,
+        [earlier, later] => {
+            earlier.epoch.number < later.epoch.number && earlier.start < later.start
+        }
         _ => true,
     };
     let within = history.epochs.last().is_none_or(|last| last.start < history.end);

@@ -62,8 +62,10 @@ impl RpcClient {
             connection.set_alternatives(Vec::new());
             connection.call(request).await
         };
-        let late = |_| Err(RpcError(format!("no answer within {} ms", max_wait.as_millis())));
-        tokio::time::timeout(max_wait, exchange).await.unwrap_or_else(late)
+        match tokio::time::timeout(max_wait, exchange).await {
+            Ok(result) => result,
+            Err(_) => Err(RpcError(format!("no answer within {} ms", max_wait.as_millis()))),
+        }
     }
 
     /// Returns the id of the cluster; nil while it is not known.

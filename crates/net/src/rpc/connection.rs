@@ -120,55 +120,14 @@ impl RpcConnection {
         tls: Option<&Tls>,
         idle_timeout: Duration,
     ) -> Result<Self, RpcError> {
-        let broken = |error: &dyn std::fmt::Display| RpcError(error.to_string());
-        let handshake = async {
-            let connected = connect_to_any(&target.addresses, HANDSHAKE_TIMEOUT).await;
-            let (stream, address) = connected.map_err(|error| broken(&error))?;
-            stream.set_nodelay(true).map_err(|error| broken(&error))?;
-
-            let (stream, identity): (Box<dyn Stream>, _) = match tls {
-                Some(tls) => {
-                    let authenticated = tls.connect(stream).await;
-                    let (stream, identity) = authenticated.map_err(|error| broken(&error))?;
-                    (Box::new(stream), Some(identity))
-                }
-                None => (Box::new(stream), None),
-            };
-
-            let mut connection = Connection::new(stream, idle_timeout, idle_timeout);
-            let (envelope, hello) = hello(target)?;
-            let head = encode(&envelope, &hello).map_err(|error| broken(&error))?;
-            connection.writer.send(head, Vec::new()).await.map_err(|error| broken(&error))?;
-
-            let frame = connection.reader.next().await.map_err(|error| broken(&error))?;
-            if let (Some(identity), Some(frame)) = (&identity, &frame) {
-                check_identity(target, identity, &frame.message)?;
-            }
-
-            match frame.map(|frame| (frame.envelope, frame.message)) {
-                Some((peer_envelope, Message::Welcome { from, .. })) => {
-                    check_names(target, peer_envelope.cluster, from)?;
-                    Ok((connection, peer_envelope, from, envelope.session, address))
-                }
-                Some((_, Message::Refuse { text, .. })) => {
-                    Err(RpcError(format!("refused: {text}")))
-                }
-                Some(_) => Err(RpcError("unexpected message during the handshake".to_owned())),
-                None => Err(RpcError(
-                    "the server closed the connection during the handshake".to_owned(),
-                )),
-            }
-        };
-
-        let (mut connection, peer_envelope, instance, session, address) =
-            timeout(HANDSHAKE_TIMEOUT, handshake)
+        let Welcomed { mut connection, envelope, instance, address } =
+            timeout(HANDSHAKE_TIMEOUT, handshake(target, tls, idle_timeout))
                 .await
                 .map_err(|_| RpcError("no handshake within 3 s".to_owned()))??;
         connection.reader.open(Limits::REQUESTS);
 
-        let envelope = Envelope { session, ..peer_envelope };
         let (outgoing, queue) = mpsc::unbounded_channel();
-        let keepalive = encode(&envelope, &Message::Keepalive).map_err(|error| broken(&error))?;
+        let keepalive = encode(&envelope, &Message::Keepalive).map_err(rpc_error)?;
         let shared = Arc::new(Shared {
             envelope,
             pending: Mutex::default(),
@@ -244,7 +203,7 @@ impl RpcConnection {
         pending.last_op += 1;
         let op = pending.last_op;
         let head = encode(&self.shared.envelope, &Message::Request { op, service, body })
-            .map_err(|error| RpcError(error.to_string()))?;
+            .map_err(rpc_error)?;
         let (sender, receiver) = oneshot::channel();
 
         if pending.responses.is_empty() {
@@ -308,9 +267,62 @@ impl Shared {
     }
 }
 
+/// A connection that the server has accepted.
+struct Welcomed {
+    connection: Connection<Box<dyn Stream>>,
+    /// The envelope of all further messages.
+    envelope: Envelope,
+    instance: InstanceId,
+    address: String,
+}
+
+async fn handshake(
+    target: &RpcTarget,
+    tls: Option<&Tls>,
+    idle_timeout: Duration,
+) -> Result<Welcomed, RpcError> {
+    let (stream, address) =
+        connect_to_any(&target.addresses, HANDSHAKE_TIMEOUT).await.map_err(rpc_error)?;
+    stream.set_nodelay(true).map_err(rpc_error)?;
+
+    let (stream, identity): (Box<dyn Stream>, _) = match tls {
+        Some(tls) => {
+            let (stream, identity) = tls.connect(stream).await.map_err(rpc_error)?;
+            (Box::new(stream), Some(identity))
+        }
+        None => (Box::new(stream), None),
+    };
+
+    let mut connection = Connection::new(stream, idle_timeout, idle_timeout);
+    let (sent, hello) = hello(target)?;
+    let head = encode(&sent, &hello).map_err(rpc_error)?;
+    connection.writer.send(head, Vec::new()).await.map_err(rpc_error)?;
+
+    let Some(answer) = connection.reader.next().await.map_err(rpc_error)? else {
+        return Err(rpc_error("the server closed the connection during the handshake"));
+    };
+    if let Some(identity) = &identity {
+        check_identity(target, identity, &answer.message)?;
+    }
+
+    match answer.message {
+        Message::Welcome { from, .. } => {
+            check_names(target, answer.envelope.cluster, from)?;
+            let envelope = Envelope { session: sent.session, ..answer.envelope };
+            Ok(Welcomed { connection, envelope, instance: from, address })
+        }
+        Message::Refuse { text, .. } => Err(RpcError(format!("refused: {text}"))),
+        _ => Err(rpc_error("unexpected message during the handshake")),
+    }
+}
+
+fn rpc_error(cause: impl std::fmt::Display) -> RpcError {
+    RpcError(cause.to_string())
+}
+
 /// Builds a client's first message, and the envelope of all its messages.
 pub fn hello(target: &RpcTarget) -> Result<(Envelope, Message), RpcError> {
-    let session = getrandom::u64().map_err(|error| RpcError(error.to_string()))?;
+    let session = getrandom::u64().map_err(rpc_error)?;
     let envelope = Envelope {
         cluster: target.cluster,
         shard: target.shard,
@@ -369,19 +381,18 @@ fn check_identity(
 /// Closes the connection when its network path is dead.
 async fn monitor_path(shared: Arc<Shared>, alternatives: Vec<String>) {
     let options = PathOptions::default();
-    let owed = || !shared.pending.lock().responses.is_empty();
+    let is_waiting = || !shared.pending.lock().responses.is_empty();
     let send_keepalive = || drop(shared.outgoing.send(shared.keepalive.clone()));
     loop {
         shared.request_sent.notified().await;
-        if wait_for_path_failover(
+        let path_fails = wait_for_path_failover(
             &shared.last_received,
             &alternatives,
             &options,
-            owed,
+            is_waiting,
             send_keepalive,
-        )
-        .await
-        {
+        );
+        if path_fails.await {
             return shared.close("the server is silent, and another address answers");
         }
     }
@@ -393,8 +404,10 @@ async fn read_responses(shared: Arc<Shared>, mut reader: Reader<ReadHalf<Box<dyn
             Ok(Some(frame)) => match frame.message {
                 Message::Response { op, body } => {
                     let waiter = shared.pending.lock().responses.remove(&op);
-                    // The caller may have stopped waiting.
-                    waiter.map(|sender| sender.send(body).ok());
+                    if let Some(waiter) = waiter {
+                        // The caller may have stopped waiting.
+                        waiter.send(body).ok();
+                    }
                 }
                 Message::Refuse { reason, text } => {
                     shared.pending.lock().refusal = Some(reason);

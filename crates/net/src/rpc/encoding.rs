@@ -111,8 +111,12 @@ pub fn encode_compressed(value: &impl Serialize) -> Result<Bytes, CodecError> {
         return Ok(plain);
     }
 
-    let compressed = zstd::bulk::compress(&plain, 1).ok().filter(|_| found <= cap);
-    let compressed = compressed.ok_or(CodecError::TooLong { what: "a value", found, cap })?;
+    let too_long = CodecError::TooLong { what: "a value", found, cap };
+    if found > cap {
+        return Err(too_long);
+    }
+
+    let compressed = zstd::bulk::compress(&plain, 1).map_err(|_| too_long)?;
     Ok([&[COMPRESSED], compressed.as_slice()].concat().into())
 }
 
@@ -139,8 +143,9 @@ impl<'de> Deserialize<'de> for ShardConfig {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let bytes = Bytes::deserialize(from)?;
         let mut fields = FieldReader::new(&bytes);
-        let config = fields.config().and_then(|config| fields.expect_end().map(|()| config));
-        config.map_err(serde::de::Error::custom)
+        let config = fields.config().map_err(serde::de::Error::custom)?;
+        fields.expect_end().map_err(serde::de::Error::custom)?;
+        Ok(config)
     }
 }
 
@@ -151,8 +156,8 @@ pub mod addresses {
     };
 
     fn check(list: &[String]) -> Result<(), &'static str> {
-        let fits =
-            list.len() <= MAX_ADDRESSES && list.iter().all(|it| it.len() <= MAX_ADDRESS_BYTES);
+        let fits = list.len() <= MAX_ADDRESSES
+            && list.iter().all(|address| address.len() <= MAX_ADDRESS_BYTES);
         if fits { Ok(()) } else { Err("too many addresses, or too long ones") }
     }
 

@@ -41,7 +41,10 @@ pub trait Call: Encoding {
     /// The bytes are malformed, or are a request of another service, for which the caller's rights
     /// have not been checked.
     fn decode_for(service: Service, body: &Bytes) -> Result<Self, CodecError> {
-        let request = Some(Self::decode(body)?).filter(|request| request.service() == service);
-        request.ok_or(CodecError::Malformed { what: "it belongs to another service" })
+        let request = Self::decode(body)?;
+        if request.service() != service {
+            return Err(CodecError::Malformed { what: "it belongs to another service" });
+        }
+        Ok(request)
     }
 }

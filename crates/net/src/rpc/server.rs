@@ -37,9 +37,9 @@ pub struct Services(BTreeMap<Service, Arc<dyn RequestHandler>>);
 impl Services {
     /// Adds the services of the requests `C`.
     #[must_use]
-    pub fn serve<C: Call>(self, handler: impl Fn(C, Reply<C>) + Send + Sync + 'static) -> Self {
+    pub fn serve<C: Call>(mut self, handler: impl Fn(C, Reply<C>) + Send + Sync + 'static) -> Self {
         let handler = Arc::new(handler);
-        C::SERVICES.iter().fold(self, |services, &service| {
+        for &service in C::SERVICES {
             let handler = Arc::clone(&handler);
             let decode = move |caller: &ClientHandle, op, body| match C::decode_for(service, &body)
             {
@@ -49,8 +49,10 @@ impl Services {
                     caller.refuse(RefusalReason::UnexpectedMessage, text);
                 }
             };
-            services.serve_encoded(service, Arc::new(decode))
-        })
+            self = self.serve_encoded(service, Arc::new(decode));
+        }
+
+        self
     }
 
     /// Adds a service whose handler decodes the requests itself.
@@ -62,13 +64,14 @@ impl Services {
 
     /// Passes a request to its handler, if there is one and the caller has the right to it.
     pub fn dispatch(&self, caller: &ClientHandle, op: u64, service: Service, body: Bytes) {
-        match self.0.get(&service) {
-            Some(handler) if caller.admit(service) => handler.request(caller, op, body),
-            Some(_) => {}
-            None => {
-                let text = format!("this process has no service {service:?}; check the port");
-                caller.refuse(RefusalReason::NoSuchService, text);
-            }
+        let Some(handler) = self.0.get(&service) else {
+            let text = format!("this process has no service {service:?}; check the port");
+            caller.refuse(RefusalReason::NoSuchService, text);
+            return;
+        };
+
+        if caller.admit(service) {
+            handler.request(caller, op, body);
         }
     }
 }
@@ -155,9 +158,10 @@ impl ClientHandle {
     #[must_use]
     pub fn admit(&self, service: Service) -> bool {
         if !service.permits(Principal::identify(self.peer_identity(), self.role)) {
-            let peer = self
-                .peer_identity()
-                .map_or_else(|| format!("{:?}", self.role), ToString::to_string);
+            let peer = match self.peer_identity() {
+                Some(identity) => identity.to_string(),
+                None => format!("{:?}", self.role),
+            };
             crate::limited!(tracing::warn!(%peer, ?service, "refused a request without the right"));
             self.refuse(RefusalReason::Denied, format!("{peer} is not permitted to do this"));
             return false;
@@ -288,6 +292,7 @@ impl ConnectionHandle {
         self.send(&answer_envelope(local, envelope), &Message::Refuse { reason, text });
         self.hang_up();
     }
+
     /// Returns the id of the connection. Ids are never reused.
     #[must_use]
     pub fn id(&self) -> ConnectionId {

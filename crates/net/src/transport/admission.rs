@@ -77,12 +77,15 @@ impl OpenConnections {
 
     /// Evicts the client that has been idle for longest, if one is idle.
     fn evict_idle_client(&mut self) {
-        let oldest = self.clients.values().min_by_key(|client| client.last_active_at());
-        let idle = oldest.filter(|client| client.last_active_at().elapsed() >= CLIENT_IDLE_AFTER);
-        if let Some(id) = idle.map(|client| client.id)
-            && let Some(client) = self.clients.remove(&id)
-        {
-            client.evicted.notify_one();
+        let Some(oldest) = self.clients.values().min_by_key(|client| client.last_active_at())
+        else {
+            return;
+        };
+
+        if oldest.last_active_at().elapsed() >= CLIENT_IDLE_AFTER {
+            let id = oldest.id;
+            oldest.evicted.notify_one();
+            self.clients.remove(&id);
         }
     }
 }
@@ -140,8 +143,12 @@ impl AdmissionControl {
         }
 
         match class {
-            PeerClass::Client => drop(connections.clients.insert(id, peer)),
-            PeerClass::Cluster => drop(connections.cluster.insert(id)),
+            PeerClass::Client => {
+                connections.clients.insert(id, peer);
+            }
+            PeerClass::Cluster => {
+                connections.cluster.insert(id);
+            }
         }
         Ok(())
     }

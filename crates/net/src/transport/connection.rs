@@ -150,8 +150,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                     if body.advance(read) {
                         break;
                     }
-                    if let Some(receipts) = &mut self.progress {
-                        receipts.on_progress();
+                    if let Some(notifier) = &mut self.progress {
+                        notifier.on_progress();
                     }
                 }
                 // Under TLS, the peer was killed, as above.
@@ -162,8 +162,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             }
         }
 
-        let whole = self.body.take().map(|body| body.into_frame(&mut self.body_buffers));
-        whole.ok_or(Error::UnexpectedEnd)
+        let body = self.body.take().ok_or(Error::UnexpectedEnd)?;
+        Ok(body.into_frame(&mut self.body_buffers))
     }
 
     fn spare(&self) -> usize {

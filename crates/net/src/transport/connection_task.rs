@@ -46,7 +46,7 @@ pub(super) struct ConnectionEnd {
 /// Callbacks for the owner of many connections.
 pub(super) trait ConnectionObserver {
     /// Called when the peer has identified itself. An error rejects it.
-    fn on_identified(&self, _whose: PeerClass) -> Result<(), Error> {
+    fn on_identified(&self, _class: PeerClass) -> Result<(), Error> {
         Ok(())
     }
     fn on_opened(&self) {}
@@ -170,8 +170,8 @@ impl<W: ConnectionObserver> Task<'_, W> {
         let Some(frame) = greeting.map_err(|_| timed_out(what, deadline))?? else {
             return Ok(());
         };
-        if let Some(Err(text)) =
-            self.shared.peer_identity.get().map(|identity| identity.check_greeting(&frame.message))
+        if let Some(identity) = self.shared.peer_identity.get()
+            && let Err(text) = identity.check_greeting(&frame.message)
         {
             crate::limited!(tracing::warn!(
                 %text,
@@ -248,8 +248,8 @@ impl<W: ConnectionObserver> Task<'_, W> {
                     return writer.shutdown().await;
                 }
                 let quiet = timeout(keepalive, self.shared.to_send.notified()).await.is_err();
-                if quiet {
-                    batch.pieces.extend(self.shared.take_keepalive());
+                if quiet && let Some(head) = self.shared.take_keepalive() {
+                    batch.pieces.push_back(head);
                 }
             }
 

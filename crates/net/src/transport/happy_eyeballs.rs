@@ -38,14 +38,16 @@ where
     let mut last_error = no_attempts;
     loop {
         let next = remaining.next();
-        let more = next.is_some();
-        running.extend(next.map(Box::pin));
+        let has_started_one = next.is_some();
+        if let Some(attempt) = next {
+            running.push(Box::pin(attempt));
+        }
 
         if running.is_empty() {
             return Err(last_error);
         }
 
-        let any = poll_fn(|context| {
+        let first_finished = poll_fn(|context| {
             for at in 0..running.len() {
                 let Some(attempt) = running.get_mut(at) else { continue };
                 if let Poll::Ready(result) = attempt.as_mut().poll(context) {
@@ -58,11 +60,11 @@ where
 
         tokio::select! {
             biased;
-            result = any => match result {
+            result = first_finished => match result {
                 Ok(found) => return Ok(found),
                 Err(error) => last_error = error,
             },
-            () = sleep(STAGGER), if more => {}
+            () = sleep(STAGGER), if has_started_one => {}
         }
     }
 }
@@ -101,10 +103,15 @@ pub async fn connect_to_any_with(
     }
 
     let none = io::Error::new(io::ErrorKind::AddrNotAvailable, "there is no address to connect to");
-    timeout(deadline, first_success(attempts, none)).await.unwrap_or_else(|_| {
-        let unresolved = addresses.iter().find_map(|at| Resolver::system().last_known(at).err());
-        Err(unresolved.unwrap_or_else(|| io::ErrorKind::TimedOut.into()))
-    })
+    if let Ok(result) = timeout(deadline, first_success(attempts, none)).await {
+        return result;
+    }
+
+    // A name that cannot be resolved explains more than the timeout does.
+    for address in addresses {
+        Resolver::system().last_known(address)?;
+    }
+    Err(io::ErrorKind::TimedOut.into())
 }
 
 /// Connects to `host:port`, at the first address of the host that answers.
@@ -139,8 +146,9 @@ pub(super) mod tests {
         let at = listener.local_addr().unwrap().to_string();
 
         let mut held = Vec::new();
-        while let Ok(Ok(one)) = timeout(Duration::from_millis(50), TcpStream::connect(&at)).await {
-            held.push(one);
+        while let Ok(Ok(stream)) = timeout(Duration::from_millis(50), TcpStream::connect(&at)).await
+        {
+            held.push(stream);
         }
         (listener, held, at)
     }

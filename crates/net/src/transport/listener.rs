@@ -86,10 +86,8 @@ impl ConnectionObserver for TrackedConnection {
                     dropping a new connection")
                 );
 
-                let source = io::Error::other(
-                    "the connection limit for this kind of peer is \
-                                               reached",
-                );
+                let source =
+                    io::Error::other("the connection limit for this kind of peer is reached");
                 Error::Io { doing: "admitting a peer", source }
             }
         })
@@ -152,8 +150,11 @@ impl Listener {
             sockets.push(Port(listen(address.as_ref(), &settings.tcp).await.map_err(failed)?));
         }
 
-        let none = || failed(io::Error::other("there is no address to listen on"));
-        let local = sockets.first().ok_or_else(none)?.0.local_addr().map_err(failed)?;
+        let Some(Port(first)) = sockets.first() else {
+            return Err(failed(io::Error::other("there is no address to listen on")));
+        };
+        let local = first.local_addr().map_err(failed)?;
+
         let counts = Arc::new(Counts::default());
         let admission = Arc::new(AdmissionControl::new(&settings));
         let accept = AcceptLoop { settings, on_event, counts: Arc::clone(&counts), admission };
@@ -243,7 +244,10 @@ impl AcceptLoop {
                         self.admit(stream, remote, &mut tasks);
                     }
                     Err(error) => {
-                        crate::limited!(tracing::warn!(%error, "accepting a connection failed; trying again"));
+                        crate::limited!(tracing::warn!(
+                            %error,
+                            "accepting a connection failed; trying again"
+                        ));
                         tokio::time::sleep(ACCEPT_PAUSE).await;
                     }
                 },

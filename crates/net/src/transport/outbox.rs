@@ -164,7 +164,7 @@ impl Outbox {
     }
 }
 
-/// Shortest interval between these keepalives.
+/// Shortest interval between the keepalives of a [`ProgressNotifier`].
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends keepalives while a large frame arrives.
@@ -188,7 +188,7 @@ impl ProgressNotifier {
 
 impl fmt::Debug for ProgressNotifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Receipts").finish_non_exhaustive()
+        f.debug_struct("ProgressNotifier").finish_non_exhaustive()
     }
 }
 
@@ -199,7 +199,7 @@ pub(super) struct Shared {
     window_bytes: u64,
     /// When the socket was connected.
     pub(super) created_at: Instant,
-    /// When the last message was sent or arrived that is no keepalive, in milliseconds after that.
+    /// Time of the last message other than a keepalive, in milliseconds since `created_at`.
     last_active: AtomicU64,
     /// Set before the first event, or never.
     pub(super) peer_identity: OnceLock<PeerIdentity>,
@@ -238,6 +238,10 @@ struct OutgoingFrame {
 }
 
 impl State {
+    fn keepalive_if_idle(&self) -> Option<Bytes> {
+        if self.frames.is_empty() { self.keepalive.clone() } else { None }
+    }
+
     /// Writes `frame` to the socket, and returns whether that was all; the rest stays in `frame`.
     /// Errors are ignored here, because the task will meet them too.
     fn send_inline(&self, frame: &mut OutgoingFrame) -> bool {
@@ -248,8 +252,11 @@ impl State {
 
         let mut slices = [IoSlice::new(&[]); MAX_INLINE_SLICES];
         let pieces = std::iter::once(&frame.head).chain(&frame.body);
-        let count =
-            slices.iter_mut().zip(pieces).map(|(at, piece)| *at = IoSlice::new(piece)).count();
+        for (slice, piece) in slices.iter_mut().zip(pieces) {
+            *slice = IoSlice::new(piece);
+        }
+
+        let count = 1 + frame.body.len();
         let Ok(sent) = socket.write_vectored(slices.get(..count).unwrap_or_default()) else {
             return false;
         };
@@ -289,13 +296,13 @@ impl Shared {
         })
     }
 
-    /// Records that a message is sent, or has arrived, that is no keepalive.
+    /// Records that a message other than a keepalive was sent or received.
     pub(super) fn mark_active(&self) {
         let millis = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_active.store(millis, Ordering::Relaxed);
     }
 
-    /// Returns when the last message was sent or arrived that is no keepalive.
+    /// Returns when a message other than a keepalive was last sent or received.
     pub(super) fn last_active_at(&self) -> Instant {
         self.created_at + Duration::from_millis(self.last_active.load(Ordering::Relaxed))
     }
@@ -330,7 +337,7 @@ impl Shared {
     /// Returns the keepalive to write now, unless frames are queued.
     pub(super) fn take_keepalive(&self) -> Option<Bytes> {
         let mut state = self.lock();
-        let head = state.frames.is_empty().then(|| state.keepalive.clone()).flatten();
+        let head = state.keepalive_if_idle();
         state.writing = head.is_some();
         head
     }
@@ -338,7 +345,7 @@ impl Shared {
     /// Sends a keepalive, unless frames are queued.
     pub(super) fn send_keepalive(self: &Arc<Self>) {
         let state = self.lock();
-        let head = state.frames.is_empty().then(|| state.keepalive.clone()).flatten();
+        let head = state.keepalive_if_idle();
         drop(state);
         if let Some(head) = head {
             // If the queue is full, the peer is not reading anyway.

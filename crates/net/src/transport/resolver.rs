@@ -115,9 +115,8 @@ impl Resolver {
     /// As for [`Self::last_known`].
     pub fn resolve_blocking(self: &Arc<Self>, address: &str) -> io::Result<Vec<SocketAddr>> {
         if let Some((name, wait)) = self.refresh(address, Duration::ZERO, BLOCKING_WAIT) {
-            drop(
-                self.wake_threads.wait_timeout_while(self.lock(), wait, |it| is_pending(it, name)),
-            );
+            let is_unanswered = |names: &mut BTreeMap<_, _>| is_pending(names, name);
+            drop(self.wake_threads.wait_timeout_while(self.lock(), wait, is_unanswered));
         }
         self.cached(address)
     }
@@ -129,7 +128,7 @@ impl Resolver {
         max_age: Duration,
         max_wait: Duration,
     ) -> Option<(&'a str, Duration)> {
-        let name = split_address(address)?.0;
+        let (name, _) = split_address(address)?;
         if is_numeric(name) {
             return None;
         }
@@ -155,13 +154,18 @@ impl Resolver {
         let entry = names.entry(name.clone()).or_default();
         let was_resolved = entry.last_error.is_empty() && !entry.addresses.is_empty();
         entry.is_pending = false;
-        entry.last_error = found.as_ref().err().map(ToString::to_string).unwrap_or_default();
-
-        let failure = found.map(|addresses| entry.addresses = addresses).err();
+        match &found {
+            Ok(addresses) => {
+                entry.addresses.clone_from(addresses);
+                entry.last_error.clear();
+            }
+            Err(error) => entry.last_error = error.to_string(),
+        }
         drop(names);
+
         self.wake_threads.notify_all();
         self.wake_tasks.notify_waiters();
-        if let Some(error) = failure.filter(|_| was_resolved) {
+        if was_resolved && let Err(error) = found {
             tracing::warn!(%name, %error, "a name cannot be resolved; using its last addresses");
         }
     }
@@ -239,11 +243,11 @@ mod tests {
         assert_eq!(resolver.last_known("sdw1:6000").unwrap(), [old]);
         assert_eq!(resolver.resolve("sdw1:6000").await.unwrap(), [old]);
         answer.send(None).unwrap();
-        drop(resolver.wake_threads.wait_while(resolver.lock(), |it| is_pending(it, "sdw1")));
+        drop(resolver.wake_threads.wait_while(resolver.lock(), |names| is_pending(names, "sdw1")));
         assert_eq!(resolver.resolve_blocking("sdw1:6000").unwrap(), [old]);
 
         answer.send(Some(vec![new.ip()])).unwrap();
-        drop(resolver.wake_threads.wait_while(resolver.lock(), |it| is_pending(it, "sdw1")));
+        drop(resolver.wake_threads.wait_while(resolver.lock(), |names| is_pending(names, "sdw1")));
         assert_eq!(resolver.last_known("sdw1:6000").unwrap(), [new]);
     }
 

@@ -148,11 +148,19 @@ impl TcpOptions {
 
 /// Creates an MPTCP socket; `None` if the kernel does not support MPTCP.
 fn multipath(to: SocketAddr) -> Option<Socket> {
-    let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::MPTCP));
-    let socket = socket.and_then(|socket| socket.set_nonblocking(true).map(|()| socket));
-    socket
-        .inspect_err(|error| tracing::debug!(%error, "MPTCP is not available; using plain TCP"))
-        .ok()
+    let create = || -> io::Result<Socket> {
+        let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::MPTCP))?;
+        socket.set_nonblocking(true)?;
+        Ok(socket)
+    };
+
+    match create() {
+        Ok(socket) => Some(socket),
+        Err(error) => {
+            tracing::debug!(%error, "MPTCP is not available; using plain TCP");
+            None
+        }
+    }
 }
 
 pub(super) fn no_address() -> io::Error {
@@ -161,10 +169,12 @@ pub(super) fn no_address() -> io::Error {
 
 /// Connects to one address.
 pub(super) async fn connect_to(to: SocketAddr, options: &TcpOptions) -> io::Result<TcpStream> {
-    match options.multipath.then(|| multipath(to)).flatten() {
-        Some(socket) => TcpSocket::from_std_stream(socket.into()).connect(to).await,
-        None => TcpStream::connect(to).await,
+    if options.multipath
+        && let Some(socket) = multipath(to)
+    {
+        return TcpSocket::from_std_stream(socket.into()).connect(to).await;
     }
+    TcpStream::connect(to).await
 }
 
 /// Listens on `host:port`; an MPTCP socket also accepts plain TCP.

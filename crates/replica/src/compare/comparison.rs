@@ -76,10 +76,10 @@ pub struct Comparison {
 enum Phase {
     Summaries,
     /// Compares the first blocks of segments. They are equal up to segment `same`, and different in
-    /// segment `other`.
+    /// segment `differing`.
     Search {
         same: Option<u64>,
-        other: Option<u64>,
+        differing: Option<u64>,
     },
     /// Compares block by block, from `at` on.
     Scan {
@@ -158,11 +158,11 @@ impl Comparison {
             return NextAction::Wait(POLL_MILLIS);
         }
 
-        let both = |ask: TransferRequest| [Some(ask.clone()), Some(ask)];
+        let both = |request: TransferRequest| [Some(request.clone()), Some(request)];
         NextAction::Send(match &self.phase {
             Phase::Summaries => both(TransferRequest::Summary),
-            Phase::Search { same, other } => {
-                let from = Lsn(self.probe(*same, *other).saturating_mul(self.segment_bytes()));
+            Phase::Search { same, differing } => {
+                let from = Lsn(self.probe(*same, *differing).saturating_mul(self.segment_bytes()));
                 both(TransferRequest::BlockDigests {
                     from,
                     to: from.saturating_add(1),
@@ -175,24 +175,23 @@ impl Comparison {
             Phase::PauseSecond => [None, Some(pause_apply(PauseAt::Here))],
             Phase::PauseFirst => [Some(pause_apply(PauseAt::End)), None],
             Phase::AlignSecond { at } => [None, Some(pause_apply(PauseAt::At(*at)))],
-            Phase::Snapshots { at, sessions } => sessions
-                .map(|session| session.is_none().then_some(TransferRequest::TakeSnapshot(*at))),
+            Phase::Snapshots { at, sessions } => sessions.map(|session| match session {
+                None => Some(TransferRequest::TakeSnapshot(*at)),
+                Some(_) => None,
+            }),
             Phase::RangeDigests { sessions, window, .. } => sessions
                 .map(|session| Some(TransferRequest::ListRanges { session, window: *window })),
             Phase::DifferingRange { sessions, window, digests, parts, .. } => {
-                let ask = |at: usize| {
-                    let session = *sessions.get(at)?;
-                    let part = parts.get(at)?;
-                    let offset = part.len() as u64;
-                    let is_open = digests.get(at)?.bytes > offset;
-                    is_open.then_some(TransferRequest::ReadChunk {
-                        session,
-                        window: *window,
-                        index: 0,
-                        offset,
-                    })
+                let next_part = |replica: usize| {
+                    let offset = parts[replica].len() as u64;
+                    if offset >= digests[replica].bytes {
+                        return None;
+                    }
+
+                    let session = sessions[replica];
+                    Some(TransferRequest::ReadChunk { session, window: *window, index: 0, offset })
                 };
-                [ask(0), ask(1)]
+                [next_part(0), next_part(1)]
             }
             Phase::Done => return NextAction::Done,
         })
@@ -220,34 +219,35 @@ impl Comparison {
             }
         }
 
-        let nonsense = CompareError::UnexpectedResponse(format!("{answers:?}"));
+        let unexpected = CompareError::UnexpectedResponse(format!("{answers:?}"));
         match (&mut self.phase, answers) {
             (
                 Phase::Summaries,
-                [Some(TransferResponse::Summary(one)), Some(TransferResponse::Summary(other))],
+                [Some(TransferResponse::Summary(first)), Some(TransferResponse::Summary(second))],
             ) => {
-                self.compare_summaries([one, other]);
+                self.compare_summaries([first, second]);
             }
             (
-                Phase::Search { same, other },
+                Phase::Search { same, differing },
                 [
-                    Some(TransferResponse::BlockDigests { digests: a, .. }),
-                    Some(TransferResponse::BlockDigests { digests: b, .. }),
+                    Some(TransferResponse::BlockDigests { digests: first_blocks, .. }),
+                    Some(TransferResponse::BlockDigests { digests: second_blocks, .. }),
                 ],
             ) => {
                 let same = *same;
-                let other = *other;
-                let probe = self.probe(same, other);
-                let is_same = !a.is_empty() && a.first() == b.first();
-                let (same, other) =
-                    if is_same { (Some(probe), other) } else { (same, Some(probe)) };
-                self.narrow_search(probe, same, other);
+                let differing = *differing;
+                let probe = self.probe(same, differing);
+                if !first_blocks.is_empty() && first_blocks.first() == second_blocks.first() {
+                    self.narrow_search(probe, Some(probe), differing);
+                } else {
+                    self.narrow_search(probe, same, Some(probe));
+                }
             }
             (
                 Phase::Scan { .. },
-                [Some(one @ TransferResponse::BlockDigests { .. }), Some(other)],
+                [Some(first @ TransferResponse::BlockDigests { .. }), Some(second)],
             ) => {
-                self.compare_digests(one, other)?;
+                self.compare_digests(first, second)?;
             }
             (phase @ Phase::PauseSecond, [None, Some(TransferResponse::ApplyPaused(_))]) => {
                 *phase = Phase::PauseFirst
@@ -266,12 +266,16 @@ impl Comparison {
             (
                 Phase::RangeDigests { .. },
                 [
-                    Some(TransferResponse::Ranges { ranges: one, state_hash: a, .. }),
-                    Some(TransferResponse::Ranges { ranges: other, state_hash: b, .. }),
+                    Some(TransferResponse::Ranges {
+                        ranges: first, state_hash: first_hash, ..
+                    }),
+                    Some(TransferResponse::Ranges {
+                        ranges: second, state_hash: second_hash, ..
+                    }),
                 ],
             ) => {
-                let ranges = [one, other].concat().try_into().map_err(|_| nonsense)?;
-                self.compare_ranges(ranges, [a, b]);
+                let ranges = [first, second].concat().try_into().map_err(|_| unexpected)?;
+                self.compare_ranges(ranges, [first_hash, second_hash]);
             }
             (Phase::DifferingRange { parts, .. }, answers) => {
                 for (part, answer) in parts.iter_mut().zip(answers) {
@@ -282,21 +286,21 @@ impl Comparison {
                         {
                             part.extend_from_slice(&bytes);
                         }
-                        Some(_) => return Err(nonsense),
+                        Some(_) => return Err(unexpected),
                     }
                 }
 
                 self.compare_pairs();
             }
-            _ => return Err(nonsense),
+            _ => return Err(unexpected),
         }
 
         Ok(())
     }
 
     const fn segment_bytes(&self) -> u64 {
-        let [one, _] = self.summaries;
-        if one.segment_bytes == 0 { 1 } else { one.segment_bytes }
+        let [first, _] = self.summaries;
+        if first.segment_bytes == 0 { 1 } else { first.segment_bytes }
     }
 
     fn finish_with(&mut self, difference: Difference) {
@@ -304,19 +308,19 @@ impl Comparison {
         self.phase = Phase::Done;
     }
 
-    fn compare_summaries(&mut self, stands: [ReplicaSummary; 2]) {
-        self.summaries = stands;
-        let [one, other] = stands;
-        if one.log != other.log || one.segment_bytes != other.segment_bytes {
-            return self.finish_with(Difference::DifferentLogs { logs: [one.log, other.log] });
+    fn compare_summaries(&mut self, summaries: [ReplicaSummary; 2]) {
+        self.summaries = summaries;
+        let [first, second] = summaries;
+        if first.log != second.log || first.segment_bytes != second.segment_bytes {
+            return self.finish_with(Difference::DifferentLogs { logs: [first.log, second.log] });
         }
 
         let end =
-            |stands: ReplicaSummary| if self.logs_only { stands.durable } else { stands.commit };
-        self.report.from = one.start.max(other.start);
-        self.report.to = end(one).min(end(other));
+            |summary: ReplicaSummary| if self.logs_only { summary.durable } else { summary.commit };
+        self.report.from = first.start.max(second.start);
+        self.report.to = end(first).min(end(second));
         self.phase = if self.report.from < self.report.to {
-            Phase::Search { same: None, other: None }
+            Phase::Search { same: None, differing: None }
         } else if self.logs_only {
             Phase::Done
         } else {
@@ -333,31 +337,33 @@ impl Comparison {
 
     /// Returns the segment whose first block is compared next: the last one, then the first one,
     /// then halfway.
-    const fn probe(&self, same: Option<u64>, other: Option<u64>) -> u64 {
+    const fn probe(&self, same: Option<u64>, differing: Option<u64>) -> u64 {
         let (first, last) = self.segments();
-        match (same, other) {
+        match (same, differing) {
             (_, None) => last,
             (None, Some(_)) => first,
-            (Some(same), Some(other)) => same.saturating_add(other.saturating_sub(same) / 2),
+            (Some(same), Some(differing)) => {
+                same.saturating_add(differing.saturating_sub(same) / 2)
+            }
         }
     }
 
-    fn narrow_search(&mut self, probed: u64, same: Option<u64>, other: Option<u64>) {
+    fn narrow_search(&mut self, probed: u64, same: Option<u64>, differing: Option<u64>) {
         let (first, _) = self.segments();
         let size = self.segment_bytes();
-        self.phase = match (same, other) {
+        self.phase = match (same, differing) {
             // The logs differ from the first common block on.
-            (None, Some(other)) if probed == first && other == first => {
+            (None, Some(differing)) if probed == first && differing == first => {
                 Phase::Scan { at: Lsn(first.saturating_mul(size)), depth: ReadDepth::Headers }
             }
-            (Some(same), Some(other)) if other.saturating_sub(same) > 1 => {
-                Phase::Search { same: Some(same), other: Some(other) }
+            (Some(same), Some(differing)) if differing.saturating_sub(same) > 1 => {
+                Phase::Search { same: Some(same), differing: Some(differing) }
             }
             // The difference is in this segment, or there is none.
             (Some(same), _) => {
                 Phase::Scan { at: Lsn(same.saturating_mul(size)), depth: ReadDepth::Headers }
             }
-            (None, other) => Phase::Search { same: None, other },
+            (None, differing) => Phase::Search { same: None, differing },
         };
     }
 
@@ -372,32 +378,39 @@ impl Comparison {
 
     fn compare_digests(
         &mut self,
-        one: TransferResponse,
-        other: TransferResponse,
+        first: TransferResponse,
+        second: TransferResponse,
     ) -> Result<(), CompareError> {
         let (
-            TransferResponse::BlockDigests { digests: a, unreadable: a_bad },
-            TransferResponse::BlockDigests { digests: b, unreadable: b_bad },
-        ) = (one, other)
+            TransferResponse::BlockDigests { digests: first_blocks, unreadable: first_unreadable },
+            TransferResponse::BlockDigests {
+                digests: second_blocks,
+                unreadable: second_unreadable,
+            },
+        ) = (first, second)
         else {
             return Err(CompareError::UnexpectedResponse("something other than blocks".to_owned()));
         };
 
         let Phase::Scan { at: from, depth } = self.phase else { return Ok(()) };
         let mut at = from;
-        for (seen, _) in a.iter().zip(&b).take_while(|(a, b)| a == b) {
-            self.count_block(seen, depth);
-            at = seen.to;
+        for (digest, _) in
+            first_blocks.iter().zip(&second_blocks).take_while(|(first, second)| first == second)
+        {
+            self.count_block(digest, depth);
+            at = digest.to;
         }
 
-        let found = |blocks: &[BlockDigest]| blocks.iter().find(|seen| seen.from >= at).copied();
-        let blocks = [found(&a), found(&b)];
-        let bads = [a_bad, b_bad].map(|bad| bad.filter(|bad| bad.at == at));
+        let found =
+            |blocks: &[BlockDigest]| blocks.iter().find(|digest| digest.from >= at).copied();
+        let blocks = [found(&first_blocks), found(&second_blocks)];
 
         // Corruption hides what the block contained, so it is reported first.
-        for (replica, bad) in bads.into_iter().enumerate() {
-            if let Some(bad) = bad {
-                self.finish_with(Difference::Corrupt { replica, at, cause: bad.cause });
+        for (replica, unreadable) in [first_unreadable, second_unreadable].into_iter().enumerate() {
+            if let Some(block) = unreadable
+                && block.at == at
+            {
+                self.finish_with(Difference::Corrupt { replica, at, cause: block.cause });
                 return Ok(());
             }
         }
@@ -425,11 +438,11 @@ impl Comparison {
         Ok(())
     }
 
-    fn count_block(&mut self, seen: &BlockDigest, depth: ReadDepth) {
-        self.report.hash = seen.hash;
+    fn count_block(&mut self, digest: &BlockDigest, depth: ReadDepth) {
+        self.report.hash = digest.hash;
         if depth == ReadDepth::FullBlocks {
             self.report.blocks = self.report.blocks.saturating_add(1);
-            let bytes = u64::from(seen.stored_bytes);
+            let bytes = u64::from(digest.stored_bytes);
             self.report.stored_bytes = self.report.stored_bytes.saturating_add(bytes);
         }
     }
@@ -474,35 +487,36 @@ impl Comparison {
         }
 
         match *sessions {
-            [Some(one), Some(other)] => {
+            [Some(first), Some(second)] => {
                 let at = *at;
                 self.report.state_at = Some(at);
-                self.phase = Phase::RangeDigests { at, sessions: [one, other], window: 1 };
+                self.phase = Phase::RangeDigests { at, sessions: [first, second], window: 1 };
             }
             _ => self.must_wait = true,
         }
         Ok(())
     }
 
-    fn compare_ranges(&mut self, listed: [RangeDigest; 2], wholes: [Option<u128>; 2]) {
+    fn compare_ranges(&mut self, listed: [RangeDigest; 2], state_hashes: [Option<u128>; 2]) {
         let Phase::RangeDigests { at, sessions, window } = &mut self.phase else { return };
-        let [one, other] = &listed;
-        if one != other {
-            let at = *at;
-            let sessions = *sessions;
-            let window = *window;
-            let parts = [BytesMut::new(), BytesMut::new()];
-            self.phase =
-                Phase::DifferingRange { at, sessions, window, digests: Box::new(listed), parts };
+        let [first, second] = &listed;
+        if first != second {
+            self.phase = Phase::DifferingRange {
+                at: *at,
+                sessions: *sessions,
+                window: *window,
+                digests: Box::new(listed),
+                parts: [BytesMut::new(), BytesMut::new()],
+            };
 
             // An empty range has no pairs to request.
             return self.compare_pairs();
         }
 
         *window = window.saturating_add(1);
-        self.report.state_bytes = self.report.state_bytes.saturating_add(one.bytes);
-        if let [Some(whole), Some(_)] = wholes {
-            self.report.state_hash = Some(whole);
+        self.report.state_bytes = self.report.state_bytes.saturating_add(first.bytes);
+        if let [Some(hash), Some(_)] = state_hashes {
+            self.report.state_hash = Some(hash);
             self.phase = Phase::Done;
         }
     }
@@ -510,20 +524,20 @@ impl Comparison {
     /// Compares the pairs of the first range that differs, once all of them have arrived.
     fn compare_pairs(&mut self) {
         let Phase::DifferingRange { at, digests, parts, .. } = &self.phase else { return };
-        let [one, other] = &**digests;
-        let [a, b] = parts;
-        if (a.len() as u64) < one.bytes || (b.len() as u64) < other.bytes {
+        let [first, second] = &**digests;
+        let [first_pairs, second_pairs] = parts;
+        if (first_pairs.len() as u64) < first.bytes || (second_pairs.len() as u64) < second.bytes {
             return;
         }
 
-        let a = Bytes::copy_from_slice(a);
-        let b = Bytes::copy_from_slice(b);
+        let first_pairs = Bytes::copy_from_slice(first_pairs);
+        let second_pairs = Bytes::copy_from_slice(second_pairs);
 
         // The hashes differ, so the pairs differ as well.
-        let found = first_difference([(one, &a), (other, &b)]);
-        let (key, has) = found.unwrap_or((one.range.from.clone(), [true; 2]));
+        let found = first_difference([(first, &first_pairs), (second, &second_pairs)]);
+        let (key, present) = found.unwrap_or((first.range.from.clone(), [true; 2]));
         let at = *at;
-        self.finish_with(Difference::State { at, key, present: has });
+        self.finish_with(Difference::State { at, key, present });
     }
 }
 

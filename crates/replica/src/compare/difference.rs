@@ -48,16 +48,16 @@ impl Difference {
     /// Describes the difference, with these names for the replicas.
     #[must_use]
     pub fn describe(&self, names: [&str; 2]) -> String {
-        let [one, other] = names;
+        let [first, second] = names;
         match self {
-            Self::DifferentLogs { logs: [a, b] } => {
-                format!("{one} has log {a}, but {other} has log {b}")
+            Self::DifferentLogs { logs: [first_log, second_log] } => {
+                format!("{first} has log {first_log}, but {second} has log {second_log}")
             }
-            Self::Block { at, blocks: [a, b] } => format!(
-                "the logs diverge at LSN {at}; the first different block has {} on {one}, {} on \
-                 {other}",
-                describe_block(a.as_ref()),
-                describe_block(b.as_ref())
+            Self::Block { at, blocks: [first_block, second_block] } => format!(
+                "the logs diverge at LSN {at}; the first different block has {} on {first}, {} on \
+                 {second}",
+                describe_block(first_block.as_ref()),
+                describe_block(second_block.as_ref())
             ),
             Self::Recycled { before } => format!(
                 "the logs diverged at LSN {before} or earlier; one of them now begins there, and \
@@ -65,13 +65,13 @@ impl Difference {
             ),
             Self::Corrupt { replica, at, cause } => format!(
                 "the block at LSN {at} is corrupt on {}: {cause}",
-                if *replica == 0 { one } else { other }
+                if *replica == 0 { first } else { second }
             ),
             Self::State { at, key, present } => {
                 let what = match present {
                     [true, true] => "has a different value on each".to_owned(),
-                    [true, false] => format!("exists only on {one}"),
-                    _ => format!("exists only on {other}"),
+                    [true, false] => format!("exists only on {first}"),
+                    _ => format!("exists only on {second}"),
                 };
 
                 format!(
@@ -84,7 +84,8 @@ impl Difference {
 }
 
 fn describe_block(digest: Option<&BlockDigest>) -> String {
-    digest.map_or("none".to_owned(), |digest| {
-        format!("{} bytes of epoch {}", digest.stored_bytes, digest.epoch)
-    })
+    match digest {
+        Some(digest) => format!("{} bytes of epoch {}", digest.stored_bytes, digest.epoch),
+        None => "none".to_owned(),
+    }
 }

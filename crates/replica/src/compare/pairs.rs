@@ -11,19 +11,18 @@ use crate::transfer::chunk::take_bytes;
 /// Both ranges have equal beginnings and were limited by the same rule. So a shorter range
 /// continues with the first key after it.
 pub(super) fn first_difference(ranges: [(&RangeDigest, &Bytes); 2]) -> Option<(Bytes, [bool; 2])> {
-    let [(one, mut a), (other, mut b)] =
-        ranges.map(|(listed, encoded)| (listed, decoded(encoded).into_iter()));
+    let mut sides = ranges.map(|(digest, encoded)| (digest, decoded(encoded).into_iter()));
     loop {
-        let next = [key_of(a.next(), one), key_of(b.next(), other)];
-        match next {
-            [None, None] => return None,
-            [Some(a), Some(b)] if a == b && a.1.is_some() => {}
-            [a, b] => {
-                let keys = [a.map(|(key, _)| key), b.map(|(key, _)| key)];
-                let first = keys.iter().flatten().min()?.clone();
-                return Some((first.clone(), keys.map(|key| key.as_ref() == Some(&first))));
-            }
+        let next = sides.each_mut().map(|(digest, pairs)| key_of(pairs.next(), digest));
+        let has_value = matches!(next[0], Some((_, Some(_))));
+        if has_value && next[0] == next[1] {
+            continue;
         }
+
+        let keys = next.map(|pair| pair.map(|(key, _)| key));
+        let lowest = keys.iter().flatten().min()?.clone();
+        let present = keys.map(|key| key.as_ref() == Some(&lowest));
+        return Some((lowest, present));
     }
 }
 
@@ -40,8 +39,9 @@ fn decoded(encoded: &Bytes) -> Vec<Pair> {
     let mut rest = encoded.clone();
     let mut pairs = Vec::new();
     while rest.has_remaining() {
-        let Some(pair) = take_bytes(&mut rest).zip(take_bytes(&mut rest)) else { break };
-        pairs.push(pair);
+        let Some(key) = take_bytes(&mut rest) else { break };
+        let Some(value) = take_bytes(&mut rest) else { break };
+        pairs.push((key, value));
     }
     pairs
 }

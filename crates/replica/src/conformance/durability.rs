@@ -21,16 +21,15 @@ fn crash(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 60);
     let expected = log.hashes(factory)?;
     let mut store = factory.create()?;
-    for (n, run) in log.runs(4).enumerate() {
+    for (index, run) in log.runs(4).enumerate() {
         store.state.apply(run)?;
-        if n % 3 == 1 {
+        if index % 3 == 1 {
             let at = store.state.checkpoint()?;
             ensure_eq!(at, store.state.applied(), "the LSN that a checkpoint returned");
             ensure_eq!(
                 store.state.checkpointed(),
                 at,
-                "the checkpoint that the store reports \
-                                                        afterwards"
+                "the checkpoint that the store reports afterwards"
             );
         }
 
@@ -41,8 +40,7 @@ fn crash(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
         // It may be newer, because the store may have made another checkpoint on its own.
         ensure!(
             found >= reported,
-            "after a crash the applied LSN is {found}, but {reported} was \
-                                reported as durable"
+            "after a crash the applied LSN is {found}, but {reported} was reported as durable"
         );
 
         ensure_eq!(store.state.checkpointed(), found, "checkpoint after a crash");
@@ -70,7 +68,7 @@ fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure
     let store = factory.create()?;
     let done = AtomicBool::new(false);
     let reported = std::thread::scope(|scope| {
-        let keeper = scope.spawn(|| {
+        let checkpointer = scope.spawn(|| {
             let mut reported = Lsn::ZERO;
             loop {
                 let last = done.load(Ordering::Acquire);
@@ -84,14 +82,18 @@ fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure
         });
 
         let mut applied = Ok(());
-        for (n, run) in log.runs(3).enumerate() {
+        for (index, run) in log.runs(3).enumerate() {
             // The last checkpoint is made while more is applied.
-            done.fetch_or(n == 60, Ordering::Release);
-            applied = applied.and_then(|()| store.state.apply(run));
+            if index == 60 {
+                done.store(true, Ordering::Release);
+            }
+            if applied.is_ok() {
+                applied = store.state.apply(run);
+            }
         }
 
         let reported =
-            keeper.join().map_err(|_| Failure("the other thread panicked".to_owned()))?;
+            checkpointer.join().map_err(|_| Failure("the other thread panicked".to_owned()))?;
         applied?;
         reported
     })?;
@@ -100,12 +102,11 @@ fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure
     let found = store.state.applied();
     ensure!(
         found >= reported,
-        "after a crash the applied LSN is {found}, but {reported} was reported as \
-                            durable"
+        "after a crash the applied LSN is {found}, but {reported} was reported as durable"
     );
 
-    let there = expected.get(&found) == Some(&hash(&store)?);
-    ensure!(there, "after a crash the state at {found} differs from that of the log");
+    let matches_log = expected.get(&found) == Some(&hash(&store)?);
+    ensure!(matches_log, "after a crash the state at {found} differs from that of the log");
     Ok(())
 }
 
@@ -166,14 +167,14 @@ fn interrupted_restore(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let pairs: Vec<Pair> =
         source.state.snapshot(&KeyRange::all())?.collect::<Result<_, StoreError>>()?;
     let half = pairs.len() / 2;
-    let failing = pairs.iter().take(half).cloned().map(Ok).chain(std::iter::once_with(|| {
+    let mut failing = pairs.iter().take(half).cloned().map(Ok).chain(std::iter::once_with(|| {
         Err(StoreError::Source { cause: "the link broke".to_owned() })
     }));
     let mut backwards = pairs.iter().rev().cloned().map(Ok);
     let replica = factory.create()?;
     let empty = hash(&replica)?;
 
-    let failed = replica.state.restore(log.end(), &mut { failing });
+    let failed = replica.state.restore(log.end(), &mut failing);
     ensure!(failed.is_err(), "a restore whose source failed succeeded");
     ensure_eq!(replica.state.applied(), Lsn::ZERO, "applied LSN after a failed restore");
     ensure_eq!(hash(&replica)?, empty, "hash after a failed restore");
@@ -197,7 +198,9 @@ fn store_files(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     for run in log.runs(10) {
         store.state.apply(run)?;
         // They are opened later, when the store has continued and compacted its files.
-        exported.extend(store.state.files()?);
+        if let Some(files) = store.state.files()? {
+            exported.push(files);
+        }
     }
 
     store.state.checkpoint()?;
@@ -211,8 +214,7 @@ fn store_files(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
         ensure_eq!(
             hash(&replica)?,
             hash(&store)?,
-            "hash after the other store applied the rest of \
-                                                 the log"
+            "hash after the other store applied the rest of the log"
         );
     }
 

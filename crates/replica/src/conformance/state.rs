@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::format::RecordFlag;
 
 use super::test_log::{TestLog, hash};
 use super::{Failure, Run, StoreFactory, TestStore, ensure, ensure_eq};
-use crate::store::{KeyRange, StoreError};
+use crate::store::KeyRange;
 
 pub(super) const CHECKS: &[(&str, Run)] = &[
     ("later_records_win_over_earlier_ones", order),
@@ -80,8 +80,7 @@ fn read_until(
 
         ensure!(
             *hash == found.hash,
-            "a reader at {} saw a state that differs from that of the \
-                                      log",
+            "a reader at {} saw a state that differs from that of the log",
             found.at
         );
 
@@ -221,7 +220,10 @@ fn ranges(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     store.state.apply(&TestLog::of_batches(factory, 20).records)?;
     let all = store.state.snapshot(&KeyRange::all())?.collect::<Result<Vec<_>, _>>()?;
     ensure!(all.len() >= 2, "nine keys were written, but only {} pairs exported", all.len());
-    ensure!(all.is_sorted_by(|a, b| a.0 < b.0), "pairs are not in ascending key order");
+    ensure!(
+        all.is_sorted_by(|(key, _), (next_key, _)| key < next_key),
+        "pairs are not in ascending key order"
+    );
 
     for at in 0..all.len() {
         let middle = &all[at].0;

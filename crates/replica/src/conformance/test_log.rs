@@ -61,8 +61,11 @@ impl TestLog {
     pub(super) fn runs(&self, batches: usize) -> impl Iterator<Item = &[Record]> {
         let mut whole = 0;
         self.records.split_inclusive(move |record| {
-            whole += usize::from(record.flag == RecordFlag::Record);
-            record.flag == RecordFlag::Record && whole % batches.max(1) == 0
+            if record.flag != RecordFlag::Record {
+                return false;
+            }
+            whole += 1;
+            whole % batches.max(1) == 0
         })
     }
 

@@ -106,9 +106,8 @@ impl ReplicaCore {
     /// # Errors
     /// [`BackupRefused`] if this replica does not serve, or if commits wait for `to`.
     pub fn grant_backup(&self, to: InstanceId) -> Result<BackupGrant, BackupRefused> {
-        let (Some(primary), Some(config)) = (self.phase.primary(), self.config()) else {
-            return Err(BackupRefused::NotServing);
-        };
+        let primary = self.phase.primary().ok_or(BackupRefused::NotServing)?;
+        let config = self.config().ok_or(BackupRefused::NotServing)?;
 
         let epoch = primary.epoch;
         let peers = &primary.peers;

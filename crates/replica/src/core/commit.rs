@@ -28,7 +28,7 @@ pub enum PauseAt {
 }
 
 impl ReplicaCore {
-    /// Advances the commit LSN. It never decreases and never exceeds what is durable here.
+    /// Advances the commit LSN. It never decreases and never advances beyond what is durable here.
     pub(super) fn advance_commit(&mut self, out: &mut Vec<Action>) {
         let durable = self.log.durable();
         let commit = match (&self.phase, &self.config) {
@@ -106,10 +106,16 @@ impl ReplicaCore {
             }
         }
 
-        let serving = self.serving_epoch();
-        if let (Some(epoch), Some(primary)) = (serving, self.phase.primary_mut())
-            && !std::mem::replace(&mut primary.has_announced_serving, true)
-        {
+        self.announce_serving(out);
+    }
+
+    /// Reports once per epoch that this primary has begun to serve.
+    fn announce_serving(&mut self, out: &mut Vec<Action>) {
+        let Some(epoch) = self.serving_epoch() else { return };
+        let Some(primary) = self.phase.primary_mut() else { return };
+
+        if !primary.has_announced_serving {
+            primary.has_announced_serving = true;
             out.push(Action::Event(Event::Serving { epoch }));
         }
     }

@@ -95,9 +95,7 @@ impl ReplicaCore {
                 let theirs = config.epoch;
                 let ours = proposed.epoch;
                 let is_own_proposal = theirs.nonce == ours.nonce && theirs.number >= ours.number;
-                let won = config.primary == me && is_own_proposal;
-
-                if won {
+                if config.primary == me && is_own_proposal {
                     self.collect_tails(&config);
                 } else if config.primary == me {
                     self.propose_epoch(&config, out);
@@ -106,36 +104,45 @@ impl ReplicaCore {
                 }
             }
             Phase::CollectingTails(_) | Phase::Promoting(_) | Phase::Primary(_) => {
-                let mine = self.control.epoch;
-                if config.epoch.number < mine.number {
-                    return;
-                }
-                if config.epoch != mine {
-                    if config.epoch.number == mine.number {
-                        out.push(Action::Event(Event::ForeignNonce {
-                            ours: mine,
-                            theirs: config.epoch,
-                        }));
-                    }
-
-                    self.step_down("a configuration with another epoch is recorded", out);
-
-                    // This replica may have been promoted again before it learned that it was
-                    // deposed.
-                    if config.primary == me && config.epoch.number > mine.number {
-                        self.promote(&config, previous.as_deref(), out);
-                    }
-                    return;
-                }
-                self.configuration_changed(previous.as_deref(), &config, out);
+                self.apply_config_as_primary(&config, previous.as_deref(), out);
             }
             Phase::Failed | Phase::Closed => {}
         }
     }
 
+    /// Acts on a configuration while this replica is primary, or is about to become it.
+    fn apply_config_as_primary(
+        &mut self,
+        config: &ShardConfig,
+        previous: Option<&ShardConfig>,
+        out: &mut Vec<Action>,
+    ) {
+        let ours = self.control.epoch;
+        let theirs = config.epoch;
+        if theirs.number < ours.number {
+            return;
+        }
+        if theirs == ours {
+            self.configuration_changed(previous, config, out);
+            return;
+        }
+
+        if theirs.number == ours.number {
+            out.push(Action::Event(Event::ForeignNonce { ours, theirs }));
+        }
+        self.step_down("a configuration with another epoch is recorded", out);
+
+        // This replica may have been promoted again before it learned that it was deposed.
+        if config.primary == self.instance() && theirs.number > ours.number {
+            self.promote(config, previous, out);
+        }
+    }
+
     /// Proposes a new epoch if this replica is still the recorded primary.
     pub(super) fn propose_epoch_if_primary(&mut self, out: &mut Vec<Action>) {
-        if let Some(config) = self.config.clone().filter(|one| one.primary == self.instance()) {
+        if let Some(config) = self.config.clone()
+            && config.primary == self.instance()
+        {
             self.propose_epoch(&config, out);
         }
     }
@@ -144,16 +151,14 @@ impl ReplicaCore {
     /// else.
     pub(super) fn propose_epoch(&mut self, config: &ShardConfig, out: &mut Vec<Action>) {
         self.primary_marks.commit = self.commit;
-        let number = config
-            .epoch
-            .number
-            .max(self.control.epoch.number)
-            .max(self.log.epoch().number)
-            .saturating_add(1);
+        let highest_own = self.control.epoch.number.max(self.log.epoch().number);
+        let number = highest_own.max(config.epoch.number).saturating_add(1);
 
         let epoch = Epoch { number, nonce: self.random.u128(..) };
         let new = ShardConfig { version: config.version.next(), epoch, ..config.clone() };
+
         if !self.rules.enforces(Rule::S5Epoch) {
+            // Seeded bug: the epoch is used without being recorded.
             self.control.epoch = epoch;
             let generation = self.control_writer.persist();
             let until = self.startup_grace_until;
@@ -208,13 +213,16 @@ impl ReplicaCore {
         }
 
         let limit = self.options.keepalive_millis.saturating_add(self.options.replica_grace_millis);
-        let was_silent = self.primary_heard_at().map(|at| self.now.since(at) / 1000) >= Some(limit);
+        let was_silent = self
+            .primary_heard_at()
+            .is_some_and(|heard_at| self.now.since(heard_at) / 1000 >= limit);
+
         self.drop_stream(out);
         self.primary_marks.commit = self.commit;
         self.control.truncation = None;
         self.control.epoch = config.epoch;
-
         let generation = self.control_writer.persist_accepted(&self.control);
+
         let mut peers = Peers::new(me, config, self.now);
         if let Some(previous) = previous {
             peers.set_deposed(previous.primary, was_silent);

@@ -67,14 +67,14 @@ impl ReplicaCore {
         }
 
         self.reads.forget_link(link);
-        let roll = self.random.u64(..);
+        let jitter = self.random.u64(..);
         let config = self.config.as_deref();
         let end = self.log.end();
         let may_forget_join = !self.rules.enforces(Rule::S4Abandon);
         let peer = self
             .phase
             .peers_mut()
-            .and_then(|peers| peers.on_closed(link, config, end, now, roll, may_forget_join));
+            .and_then(|peers| peers.on_closed(link, config, end, now, jitter, may_forget_join));
 
         if let Some(peer) = peer {
             self.links.on_closed(link, peer);
@@ -130,8 +130,8 @@ impl ReplicaCore {
         self.counters.refusals = self.counters.refusals.saturating_add(1);
         if !self.rules.enforces(Rule::S1Session)
             && let Message::Ack { durable, .. } = message
-            && let (Some(peer), Some(peers)) =
-                (self.links.closed_peer(link), self.phase.peers_mut())
+            && let Some(peer) = self.links.closed_peer(link)
+            && let Some(peers) = self.phase.peers_mut()
         {
             peers.count_stale_ack(peer, *durable);
         }
@@ -159,9 +159,10 @@ impl ReplicaCore {
         else {
             return;
         };
-        let Some(up) = peer.connected() else { return };
+        let Some(connection) = peer.connected() else { return };
 
-        let is_current = envelope.session == up.session() && envelope.epoch == self.control.epoch;
+        let is_current =
+            envelope.session == connection.session() && envelope.epoch == self.control.epoch;
         if let Message::Refuse { reason, text } = message {
             self.on_refused(link, reason, &text, out);
             return;
@@ -171,7 +172,7 @@ impl ReplicaCore {
             return;
         }
 
-        up.on_received(now);
+        connection.on_received(now);
         match message {
             Message::Welcome { from, .. } if from != instance => {
                 self.drop_connection(link, "the replica sent an unexpected message", out);
@@ -182,7 +183,8 @@ impl ReplicaCore {
             | Message::Joined { .. }
             | Message::ReadIndexAck { .. }
             | Message::Keepalive => {
-                let in_sync = self.config.as_ref().is_some_and(|one| one.is_in_sync(instance));
+                let in_sync =
+                    self.config.as_ref().is_some_and(|config| config.is_in_sync(instance));
                 if let Err(text) = peer.on_answer(instance, message, in_sync, is_checked, now) {
                     self.counters.refusals = self.counters.refusals.saturating_add(1);
                     out.push(Action::Event(Event::InvalidAck { text }));
@@ -193,7 +195,7 @@ impl ReplicaCore {
             Message::Data { start, lens, .. } => self.on_tail_blocks(link, start, &lens, body, out),
             Message::NeedsBaseBackup { text, risk } => {
                 out.push(Action::Event(Event::NeedsBaseBackup { text, risk }));
-                up.require_base_backup();
+                connection.require_base_backup();
                 self.drop_connection(link, "the replica needs a base backup", out);
             }
             Message::Switchover { to, timeout_millis } if to == instance => {
@@ -249,7 +251,9 @@ impl ReplicaCore {
         }
 
         let mut output = self.output(out);
-        if let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) {
+        if let Some(peers) = self.phase.peers_mut()
+            && let Some(config) = &self.config
+        {
             peers.poll_paths(config, &self.options, &mut self.links, &mut output);
         }
     }

@@ -68,13 +68,13 @@ impl AcceptedState {
         }
     }
 
-    /// Returns whether a replica that restarts from this state accepts nothing older than `now`,
-    /// and truncates nothing.
-    fn covers(&self, now: &Self) -> bool {
+    /// Returns whether a replica that restarts from this state accepts nothing older than
+    /// `current`, and truncates nothing.
+    fn covers(&self, current: &Self) -> bool {
         !self.truncates
-            && [self.epoch, self.config_epoch].contains(&now.epoch)
-            && self.version >= now.version
-            && self.coordinator_epoch >= now.coordinator_epoch
+            && (self.epoch == current.epoch || self.config_epoch == current.epoch)
+            && self.version >= current.version
+            && self.coordinator_epoch >= current.coordinator_epoch
     }
 }
 
@@ -111,14 +111,14 @@ impl ControlWriter {
     ///
     /// A new write is scheduled only if neither the slots nor the running write suffice.
     pub(super) fn persist_accepted(&mut self, control: &ControlFile) -> u64 {
-        let now = AcceptedState::of(control);
-        self.persist_unless(|state| state.covers(&now))
+        let current = AcceptedState::of(control);
+        self.persist_unless(|state| state.covers(&current))
     }
 
     /// Does the same as `persist_accepted`, and includes whether commits wait for this replica.
     pub(super) fn persist_in_sync(&mut self, control: &ControlFile) -> u64 {
-        let now = AcceptedState::of(control);
-        self.persist_unless(|state| state.covers(&now) && state.in_sync == now.in_sync)
+        let current = AcceptedState::of(control);
+        self.persist_unless(|state| state.covers(&current) && state.in_sync == current.in_sync)
     }
 
     fn persist_unless(&mut self, is_sufficient: impl Fn(&AcceptedState) -> bool) -> u64 {
@@ -201,7 +201,7 @@ impl ControlWriter {
     /// Hashes what is scheduled and running, and the states that may be found after a crash.
     pub(super) fn fingerprint<H: std::hash::Hasher>(&self, into: &mut H) {
         use std::hash::Hash;
-        let writing = self.in_flight.as_ref().map(|one| (one.is_second, one.accepted));
+        let writing = self.in_flight.as_ref().map(|write| (write.is_second, write.accepted));
         (self.is_dirty, writing, self.accepted).hash(into);
     }
 }
@@ -228,8 +228,10 @@ impl ReplicaCore {
 /// Returns the durable LSN for the next write of the control file. If that write marks a
 /// truncation, the LSN includes only what will remain.
 pub(super) fn durable_lsn_to_record(control: &ControlFile, log: &Log) -> Lsn {
-    let limit = control.truncation.map_or(Lsn(u64::MAX), |truncation| truncation.to);
-    log.durable().min(limit)
+    match control.truncation {
+        Some(truncation) => log.durable().min(truncation.to),
+        None => log.durable(),
+    }
 }
 
 #[cfg(test)]

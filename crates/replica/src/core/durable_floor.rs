@@ -89,8 +89,8 @@ impl ReplicaCore {
 
     /// Persists and reports the durable LSN at regular intervals.
     pub(super) fn poll_report(&mut self, out: &mut Vec<Action>) {
-        let every = self.options.report_millis.saturating_mul(1000);
-        if self.now.since(self.reported_at) < every {
+        let interval = self.options.report_millis.saturating_mul(1000);
+        if self.now.since(self.reported_at) < interval {
             return;
         }
 

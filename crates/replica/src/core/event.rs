@@ -254,10 +254,7 @@ pub enum Event {
     /// The log was truncated. The removed bytes were saved to a file.
     LogTruncated(SavedRange),
     /// A connection or request was refused, by this replica or by its peer.
-    Refused {
-        /// The cause.
-        text: String,
-    },
+    Refused { text: String },
     /// A mirror sent an acknowledgement that contradicts what it holds.
     InvalidAck {
         /// The contradiction.
@@ -287,7 +284,6 @@ pub enum Event {
     CorruptLog {
         /// The start of the first corrupt block.
         at: Lsn,
-        /// The cause.
         text: String,
     },
     /// Corrupt log was repaired from another replica.
@@ -303,7 +299,6 @@ pub enum Event {
     Failed {
         /// The cause as a value, for programs.
         cause: FailureCause,
-        /// The cause.
         text: String,
     },
 }

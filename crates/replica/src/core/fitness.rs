@@ -15,7 +15,7 @@ use super::event::Action;
 use super::peers::Peer;
 use super::phase::Phase;
 
-/// A store that is busy with a snapshot has this many times as long.
+/// A store that is busy with a snapshot may stall this many times longer than the limit.
 const BUSY_FACTOR: u64 = 64;
 
 /// What a replica does in an epoch in which it is the recorded primary.
@@ -24,7 +24,7 @@ pub enum Fitness {
     /// It has begun no such epoch.
     #[default]
     NotPrimary,
-    /// Every replica answers for which commits wait.
+    /// All replicas that commits wait for are answering.
     Working(Epoch),
     /// It cannot commit unless a replica returns or catches up, or the in-sync set changes.
     Blocked(Epoch),
@@ -54,11 +54,20 @@ pub(super) struct Stalls {
 struct Stall(Option<(Lsn, Micros)>);
 
 impl Stall {
-    /// Returns how long the stall has lasted, in microseconds.
-    fn measure(&mut self, now: Micros, at: Lsn, has_successor: bool) -> u64 {
-        let since = self.0.filter(|(lsn, _)| *lsn == at).map_or(now, |(_, since)| since);
-        self.0 = has_successor.then_some((at, since));
-        if has_successor { now.since(since) } else { 0 }
+    /// Returns how long the stall has lasted, in milliseconds. Progress beyond `at` starts a new
+    /// one.
+    fn measure(&mut self, now: Micros, at: Lsn, is_stalled: bool) -> u64 {
+        if !is_stalled {
+            self.0 = None;
+            return 0;
+        }
+
+        let since = match self.0 {
+            Some((lsn, since)) if lsn == at => since,
+            _ => now,
+        };
+        self.0 = Some((at, since));
+        now.since(since) / 1_000
     }
 }
 
@@ -67,7 +76,11 @@ impl ReplicaCore {
     #[must_use]
     pub fn fitness(&self) -> Fitness {
         let epoch = self.control.epoch;
-        let peers = self.phase.peers().filter(|_| !matches!(self.phase, Phase::Promoting(_)));
+        let peers = match &self.phase {
+            Phase::Promoting(_) => None,
+            phase => phase.peers(),
+        };
+
         match (peers, &self.config) {
             (Some(peers), Some(config))
                 if peers.can_commit(config) && !self.are_writes_paused() =>
@@ -81,12 +94,20 @@ impl ReplicaCore {
     }
 
     pub(super) fn poll_fitness(&mut self, out: &mut Vec<Action>) {
-        let peers = self.phase.peers().filter(|_| !self.phase.has_stepped_down());
+        if let Some(reason) = self.measure_stalls() {
+            self.unfit_epoch = Some(self.control.epoch);
+            self.step_down(reason, out);
+        }
+    }
+
+    /// Returns why this primary must step down, if one of its stalls has lasted too long.
+    fn measure_stalls(&mut self) -> Option<&'static str> {
+        let peers = if self.phase.has_stepped_down() { None } else { self.phase.peers() };
         let (Some(limit), Some(peers), Some(config)) =
             (self.options.step_down_millis, peers, &self.config)
         else {
             self.stalls = Stalls::default();
-            return;
+            return None;
         };
 
         let now = self.now;
@@ -94,9 +115,11 @@ impl ReplicaCore {
         let applied = self.apply_queue.applied();
 
         // A log or a store that is paused on purpose does not hang.
-        let is_disk_behind = peers.has_successor(config, |it| it.observed_durable() > durable)
+        let is_disk_behind = peers.has_successor(config, |peer| peer.observed_durable() > durable)
             && !self.are_writes_paused();
-        let has_applied_more = |it: &Peer| it.connection().is_some_and(|up| up.applied() > applied);
+        let has_applied_more = |peer: &Peer| {
+            peer.connection().is_some_and(|connection| connection.applied() > applied)
+        };
         let is_store_behind = peers.has_successor(config, has_applied_more)
             && self.apply_queue.limit(now, self.commit) > applied;
 
@@ -107,23 +130,25 @@ impl ReplicaCore {
             None => false,
         };
 
-        let is_over = |stall: &mut Stall, at, holds| stall.measure(now, at, holds) / 1_000 >= limit;
-        let reason = if is_over(&mut self.stalls.disk, durable, is_disk_behind) {
-            "its disk hangs"
-        } else if is_over(&mut self.stalls.store, applied, is_store_behind && !self.is_store_busy)
-            || self.stalls.busy_store.measure(now, applied, is_store_behind) / 1_000 / BUSY_FACTOR
-                >= limit
+        let stalls = &mut self.stalls;
+        if stalls.disk.measure(now, durable, is_disk_behind) >= limit {
+            return Some("its disk hangs");
+        }
+
+        let is_store_stuck = is_store_behind && !self.is_store_busy;
+        if stalls.store.measure(now, applied, is_store_stuck) >= limit
+            || stalls.busy_store.measure(now, applied, is_store_behind) / BUSY_FACTOR >= limit
         {
-            "it applies no more records"
-        } else if !is_over(&mut self.stalls.host, Lsn::ZERO, is_host_faulty) {
-            return;
-        } else if self.host_fault == Some(HostFault::Unreachable) {
-            "nobody can connect to it"
-        } else {
-            "its disk accepts no writes"
-        };
-        self.unfit_epoch = Some(self.control.epoch);
-        self.step_down(reason, out);
+            return Some("it applies no more records");
+        }
+
+        if stalls.host.measure(now, Lsn::ZERO, is_host_faulty) < limit {
+            return None;
+        }
+        match self.host_fault {
+            Some(HostFault::Unreachable) => Some("nobody can connect to it"),
+            _ => Some("its disk accepts no writes"),
+        }
     }
 
     pub(super) fn on_quorum_lost(&mut self, epoch: Epoch, out: &mut Vec<Action>) {

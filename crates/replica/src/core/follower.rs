@@ -7,9 +7,7 @@
 
 use bytes::Bytes;
 use outrigger_net::handshake::{LocalIdentity, check_hello};
-use outrigger_net::message::{
-    Capabilities, Envelope, Message, RebuildRisk, RefusalReason, Role as PeerRole,
-};
+use outrigger_net::message::{Envelope, Message, RebuildRisk, RefusalReason, Role as PeerRole};
 use outrigger_net::receiver::Stage;
 use outrigger_wal::format::Block;
 use outrigger_wal::recover::RecoveredLog;
@@ -38,7 +36,9 @@ type Refusal = (RefusalReason, String);
 impl ReplicaCore {
     /// Ends the stream from the primary, which has not closed the connection.
     pub(super) fn drop_stream(&mut self, out: &mut Vec<Action>) {
-        out.extend(self.phase.take_stream().map(|stream| Action::Hangup(stream.link())));
+        if let Some(stream) = self.phase.take_stream() {
+            out.push(Action::Hangup(stream.link()));
+        }
     }
 
     /// Forgets the stream from the primary, whose connection is closed.
@@ -50,7 +50,9 @@ impl ReplicaCore {
 
     /// Closes the connection of the primary, which needs to connect again.
     fn close_stream(&mut self, out: &mut Vec<Action>) {
-        out.extend(self.phase.stream().map(|stream| Action::Hangup(stream.link())));
+        if let Some(stream) = self.phase.stream() {
+            out.push(Action::Hangup(stream.link()));
+        }
         self.lose_stream();
     }
 
@@ -94,6 +96,7 @@ impl ReplicaCore {
                 return;
             }
         };
+
         self.step_down("a primary with a higher epoch connected", out);
         self.drop_stream(out);
         self.primary_marks.commit = self.commit;
@@ -121,14 +124,7 @@ impl ReplicaCore {
     /// Returns the instance that connects, if it is a primary that this replica must follow.
     fn check_primary(&self, envelope: &Envelope, hello: &Message) -> Result<InstanceId, Refusal> {
         let id = self.control.identity;
-        let local = LocalIdentity {
-            cluster: id.cluster,
-            shard: id.shard,
-            instance: id.instance,
-            log: id.log,
-            capabilities: Capabilities::CURRENT,
-        };
-        check_hello(&local, envelope, hello)?;
+        check_hello(&LocalIdentity::from(id), envelope, hello)?;
 
         let not_configured = |text| Err((RefusalReason::NotInConfiguration, text));
         let Message::Hello { role: PeerRole::Primary, from, .. } = hello else {
@@ -433,7 +429,8 @@ impl ReplicaCore {
         while !self.reads.is_sending_tail() {
             let mut output = self.output(out);
             let Some(stream) = self.phase.stream_mut() else { return };
-            let (Some(next), link) = (stream.next_of_tail(), stream.link()) else { return };
+            let Some(next) = stream.next_of_tail() else { return };
+            let link = stream.link();
 
             match self.log.fetch(next, TAIL_CHUNK_BYTES) {
                 Ok(Fetch::Blocks(blocks)) => stream.send_tail(next, blocks, &mut output),
@@ -482,7 +479,8 @@ fn check_epoch(
         }
 
         let is_own_epoch = theirs.number == ours.number && leads_epoch;
-        if is_own_epoch || theirs.number == accepted.number && theirs.nonce != accepted.nonce {
+        let is_rival = theirs.number == accepted.number && theirs.nonce != accepted.nonce;
+        if is_own_epoch || is_rival {
             let text =
                 format!("epoch {theirs} conflicts with {accepted}: both have the same number");
             return Err((RefusalReason::EpochConflict, text));

@@ -82,9 +82,13 @@ impl ReplicaCore {
         let max_committed = self.commit.max(taken_over);
 
         if let Phase::Follower(follower) = &mut self.phase {
-            let is_announced = false;
-            follower.forced_step_down =
-                Some(ForcedStepDown { epoch, max_committed, generation, is_announced, until });
+            follower.forced_step_down = Some(ForcedStepDown {
+                epoch,
+                max_committed,
+                generation,
+                is_announced: false,
+                until,
+            });
         }
         Ok(())
     }
@@ -144,7 +148,8 @@ impl ReplicaCore {
         let epoch = step_down.epoch;
         let at = step_down.max_committed;
         let is_over = self.now >= step_down.until;
-        if !std::mem::replace(&mut step_down.is_announced, true) {
+        if !step_down.is_announced {
+            step_down.is_announced = true;
             out.push(Action::Event(Event::ForcedStepDown { epoch, at }));
             out.push(Action::SteppedDown { epoch, at });
         }

@@ -8,7 +8,7 @@ use outrigger_net::shard_config::ShardConfig;
 use super::ReplicaCore;
 use super::event::{Action, Event};
 use super::peers::OwnProgress;
-use super::phase::{FollowerState, Phase};
+use super::phase::Phase;
 use crate::rules::Rule;
 
 impl ReplicaCore {
@@ -18,7 +18,7 @@ impl ReplicaCore {
             return;
         }
 
-        let phase = std::mem::replace(&mut self.phase, Phase::Follower(FollowerState::default()));
+        let phase = self.phase.take();
         let primary_epoch = phase.primary().map(|primary| primary.epoch);
         if let Some(peers) = phase.into_peers() {
             peers.hang_up(&mut self.links, out);
@@ -48,7 +48,9 @@ impl ReplicaCore {
     pub(super) fn poll_exits(&mut self, out: &mut Vec<Action>) {
         let own = self.own_progress();
         let mut output = self.output(out);
-        if let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) {
+        if let Some(peers) = self.phase.peers_mut()
+            && let Some(config) = &self.config
+        {
             peers.poll_exits(config, &self.options, self.rules, own, &mut output);
         }
     }

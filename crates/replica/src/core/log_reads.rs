@@ -108,7 +108,7 @@ impl ReplicaCore {
 
         // Recycling may overtake a replica that is further behind than the retained log. Then the
         // file is gone, or was reused for a later segment during the read.
-        let recycled_link = purpose.link().filter(|_| from < self.log.start());
+        let recycled_link = if from < self.log.start() { purpose.link() } else { None };
         let decoded = match result {
             Ok(DiskOutput::Bytes(bytes)) => {
                 self.log.decode(from, requested_len, &bytes, &mut blocks)
@@ -153,11 +153,14 @@ impl ReplicaCore {
                 }
             }
             ReadPurpose::Apply(from) => {
-                let blocks = self.apply_queue.submit(from, blocks, self.apply_limit());
-                out.extend(blocks.map(Action::Apply));
+                if let Some(blocks) = self.apply_queue.submit(from, blocks, self.apply_limit()) {
+                    out.push(Action::Apply(blocks));
+                }
             }
             ReadPurpose::Start(link, _) => {
-                if let (Some(block), Some(peers)) = (blocks.first(), self.phase.peers_mut()) {
+                if let Some(block) = blocks.first()
+                    && let Some(peers) = self.phase.peers_mut()
+                {
                     peers.send_start(
                         link,
                         block.lsn(),

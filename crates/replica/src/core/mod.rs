@@ -11,6 +11,7 @@
 //!
 //! Guarantees: the safety rules S0 to S7, S9 and S10 (docs/failover.md). Each one is named where it
 //! is enforced.
+//!
 //! [`ReplicaCore`] owns the parts below and routes events between them. Each part has private
 //! fields, decides by these and a few arguments, and returns values or adds actions:
 //!
@@ -198,7 +199,7 @@ impl ReplicaCore {
     /// new epochs are derived from it.
     #[must_use]
     pub fn new(
-        recovered: RecoveredLog,
+        mut recovered: RecoveredLog,
         control: (u64, ControlFile),
         applied: Lsn,
         seed: u64,
@@ -207,7 +208,6 @@ impl ReplicaCore {
         now: Micros,
     ) -> Self {
         let (generation, mut control) = control;
-        let mut recovered = recovered;
         let commit = recovered.commit.min(recovered.end).max(applied);
         recovered.epochs = merge_epoch_tables(&control.epochs, &recovered.epochs);
         control.epochs.clone_from(&recovered.epochs);
@@ -219,6 +219,7 @@ impl ReplicaCore {
         // Recovery has finished this truncation. The next write of the control file removes its
         // mark.
         control.truncation = None;
+
         Self {
             rules,
             random: fastrand::Rng::with_seed(seed),
@@ -330,10 +331,15 @@ impl ReplicaCore {
 
         // During a truncation nothing is reported and the log is not polled. A deadline that has
         // passed would make the driver spin.
-        let is_truncating = self.is_truncating();
-        let report = self.reported_at.plus(self.options.report_millis.saturating_mul(1000));
-        let report = (!is_truncating).then_some(report);
-        let log = self.log.deadline().filter(|_| !is_truncating && !self.are_writes_paused());
+        let mut report = None;
+        let mut log = None;
+        if !self.is_truncating() {
+            report = Some(self.reported_at.plus(self.options.report_millis.saturating_mul(1000)));
+            log = self.log.deadline();
+            if log.is_some() && self.are_writes_paused() {
+                log = None;
+            }
+        }
 
         let config_retry = match self.phase {
             Phase::Waiting | Phase::ProposingEpoch(_) => self
@@ -455,10 +461,10 @@ impl ReplicaCore {
         let mut io = Vec::new();
         // Completions of an earlier generation of the log match no current operation and are
         // ignored.
-        let ours = self.log.complete(self.now, op, &result, &mut io);
+        let is_current = self.log.complete(self.now, op, &result, &mut io);
         out.extend(io.into_iter().map(|(op, io)| Action::Io(op, io)));
 
-        if ours && let Some(fault) = self.log.poison() {
+        if is_current && let Some(fault) = self.log.poison() {
             let text = format!("the log failed and takes no more writes: {fault}");
             self.fail(FailureCause::Other, text, out);
         }
@@ -482,15 +488,18 @@ impl ReplicaCore {
         if self.phase.is_down() {
             return;
         }
+
         // ORDER: configurations come first, because they decide whether this replica is primary.
         if !self.is_closing {
             self.apply_durable_configs(out);
         }
+
         // The order of these two does not matter: each acts in phases in which the other does not.
         self.poll_follower(out);
         if !self.is_closing {
             self.poll_promotion(out);
         }
+
         // ORDER: both may begin to truncate the log. Until that is done, no disk operation starts.
         if self.is_truncating() {
             return;
@@ -544,19 +553,19 @@ impl ReplicaCore {
         };
 
         let applied = self.apply_queue.applied();
-        (self.slots.are_writes_paused()
-            || primary.peers.is_apply_behind(config, &self.options, applied))
-            && primary.switchover.is_none()
-            && self.log.durable() >= primary.first_block_end
+        let is_replica_behind = self.slots.are_writes_paused()
+            || primary.peers.is_apply_behind(config, &self.options, applied);
+        let has_epoch_begun = self.log.durable() >= primary.first_block_end;
+        is_replica_behind && has_epoch_begun && primary.switchover.is_none()
     }
 
     /// Drops the slots that exceed their budget.
     fn check_slots(&mut self, out: &mut Vec<Action>) {
         let Phase::Primary(primary) = &self.phase else { return };
         let Some(config) = &self.config else { return };
-        let peers = &primary.peers;
-        let control = &self.control;
-        for link in self.slots.check(self.now, &self.log, config, peers, control, out) {
+        let dropped =
+            self.slots.check(self.now, &self.log, config, &primary.peers, &self.control, out);
+        for link in dropped {
             self.drop_connection(link, "log is no longer retained for the replica", out);
         }
     }

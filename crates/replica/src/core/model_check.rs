@@ -17,7 +17,6 @@ use super::ReplicaCore;
 use super::event::LinkId;
 use super::peers::Peers;
 use super::phase::{Phase, TailCollection};
-use super::primary_stream::PrimaryStream;
 use super::switchover::Switchover;
 
 /// Timer that a model can let expire.
@@ -104,8 +103,12 @@ impl ReplicaCore {
 
     /// Appends the ids of all open sessions to `into`.
     pub fn sessions(&self, into: &mut Vec<SessionId>) {
-        into.extend(self.phase.stream().map(PrimaryStream::session));
-        into.extend(self.phase.peers().into_iter().flat_map(Peers::sessions));
+        if let Some(stream) = self.phase.stream() {
+            into.push(stream.session());
+        }
+        if let Some(peers) = self.phase.peers() {
+            into.extend(peers.sessions());
+        }
     }
 
     /// Classifies a connection: 1 for a mirror that is being dialled, 2 for a connected mirror, 3
@@ -171,36 +174,28 @@ impl ReplicaCore {
     }
 
     fn phase_fingerprint<H: Hasher>(&self, into: &mut H) {
+        let behind = |generation| self.generations_behind(generation);
+
         std::mem::discriminant(&self.phase).hash(into);
         match &self.phase {
             Phase::Waiting | Phase::Failed | Phase::Closed => {}
             Phase::Follower(follower) => {
                 if let Some(stream) = &follower.stream {
-                    stream.fingerprint(|at| self.generations_behind(at), into);
+                    stream.fingerprint(behind, into);
                 }
             }
             Phase::ProposingEpoch(config) => config.hash(into),
             Phase::CollectingTails(collection) => self.collection_fingerprint(collection, into),
             Phase::Promoting(promotion) => {
-                (
-                    promotion.epoch,
-                    self.generations_behind(promotion.generation),
-                    promotion.was_mirror,
-                )
-                    .hash(into);
+                (promotion.epoch, behind(promotion.generation), promotion.was_mirror).hash(into);
                 promotion.peers.fingerprint(into);
             }
             Phase::Primary(primary) => {
-                (
-                    primary.epoch,
-                    primary.first_block_end,
-                    self.generations_behind(primary.generation),
-                )
-                    .hash(into);
+                (primary.epoch, primary.first_block_end, behind(primary.generation)).hash(into);
 
                 primary.peers.fingerprint(into);
                 let switchover = primary.switchover.as_ref();
-                switchover.map(|one| one.fingerprint(|at| self.generations_behind(at))).hash(into);
+                switchover.map(|switchover| switchover.fingerprint(behind)).hash(into);
             }
         }
     }
@@ -211,7 +206,7 @@ impl ReplicaCore {
         if let Some(adoption) = &collection.adoption {
             let truncation = adoption
                 .truncation
-                .map(|(to, generation)| (to, self.generations_behind(generation)));
+                .map(|marked| (marked.to, self.generations_behind(marked.generation)));
             let link = collection.peers.get(adoption.from).and_then(|peer| peer.link());
             let is_connected = link == Some(adoption.link);
             (adoption.from, is_connected, adoption.end, truncation, adoption.is_requested)

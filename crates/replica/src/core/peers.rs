@@ -93,7 +93,7 @@ pub(super) struct Peer {
     lag: Lag,
     /// How long it has delayed writers that wait until it has applied their records.
     apply_delay: Lag,
-    /// What it had failed to apply for them in time. It does not join before it has.
+    /// The LSN that it failed to apply in time for those writers. It must reach it before it joins.
     overdue_applied: Option<Lsn>,
     /// It has lost log or needs a base backup, so it leaves the in-sync set even at the floor.
     is_incomplete: bool,
@@ -211,7 +211,7 @@ impl Peers {
     /// Returns the replica at the other end of a connection that is being established or used.
     pub(super) fn by_link(&mut self, link: LinkId) -> Option<(InstanceId, &mut Peer)> {
         let mut peers = self.by_instance.iter_mut();
-        peers.find(|(_, peer)| peer.link() == Some(link)).map(|(at, peer)| (*at, peer))
+        peers.find(|(_, peer)| peer.link() == Some(link)).map(|(instance, peer)| (*instance, peer))
     }
 
     /// `end` is the end of the log, and `is_collecting` what the replica's phase says.
@@ -235,7 +235,9 @@ impl Peers {
     /// Closes all connections, because this replica is no longer primary.
     pub(super) fn hang_up(self, links: &mut Links, out: &mut Vec<Action>) {
         for (instance, peer) in self.by_instance {
-            out.extend(peer.spare_link.map(Action::Hangup));
+            if let Some(link) = peer.spare_link {
+                out.push(Action::Hangup(link));
+            }
             if let Some(link) = peer.link() {
                 out.push(Action::Hangup(link));
                 links.on_closed(link, instance);
@@ -272,13 +274,13 @@ impl Peer {
         match &self.connection {
             PeerConnection::Down(_) => None,
             PeerConnection::Dialling(link) => Some(*link),
-            PeerConnection::Connected(up) => Some(up.link),
+            PeerConnection::Connected(connection) => Some(connection.link),
         }
     }
 
     pub(super) fn connected(&mut self) -> Option<&mut ConnectedPeer> {
         match &mut self.connection {
-            PeerConnection::Connected(up) => Some(up),
+            PeerConnection::Connected(connection) => Some(connection),
             _ => None,
         }
     }
@@ -286,13 +288,13 @@ impl Peer {
     /// Returns the connection, if it is established.
     pub(super) fn connection(&self) -> Option<&ConnectedPeer> {
         match &self.connection {
-            PeerConnection::Connected(up) => Some(up),
+            PeerConnection::Connected(connection) => Some(connection),
             _ => None,
         }
     }
 
     pub(super) fn is_streaming(&self) -> bool {
-        self.connection().is_some_and(|up| up.stage() == Stage::Streaming)
+        self.connection().is_some_and(|connection| connection.stage() == Stage::Streaming)
     }
 
     /// Returns the durable LSN that the replica acknowledged in this epoch.
@@ -302,12 +304,16 @@ impl Peer {
 
     /// Returns whether the log up to `end` is durable and applied at the replica.
     pub(super) fn has_applied(&self, end: Lsn) -> bool {
-        self.observed_durable >= end && self.connection().is_some_and(|up| up.applied() >= end)
+        self.observed_durable >= end
+            && self.connection().is_some_and(|connection| connection.applied() >= end)
     }
 
-    /// Returns how much less than `applied` the replica has applied, as far as it has told.
-    fn apply_lag(&self, applied: Lsn) -> Option<u64> {
-        self.connection().filter(|up| up.has_acked).map(|up| applied.since(up.applied()))
+    /// Returns whether the replica has reported an applied LSN more than `max_bytes` below
+    /// `applied`.
+    fn exceeds_apply_lag(&self, applied: Lsn, max_bytes: u64) -> bool {
+        self.connection().is_some_and(|connection| {
+            connection.has_acked && applied.since(connection.applied()) > max_bytes
+        })
     }
 
     /// Returns whether the replica is joining the in-sync set. Commits already wait for it.
@@ -352,8 +358,12 @@ impl ConnectedPeer {
         output: &mut Output<'_>,
     ) -> bool {
         let Output { now, commit, retain_from, .. } = *output;
-        let message = self.sender.due_commit(now, commit, retain_from, delay, quiet);
-        message.map(|message| self.send(message, output)).is_some()
+        let Some(message) = self.sender.due_commit(now, commit, retain_from, delay, quiet) else {
+            return false;
+        };
+
+        self.send(message, output);
+        true
     }
 }
 

@@ -63,6 +63,11 @@ impl Phase {
         }
     }
 
+    /// Returns this phase, and leaves that of a mirror without a primary in its place.
+    pub(super) fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::Follower(FollowerState::default()))
+    }
+
     pub(super) const fn is_down(&self) -> bool {
         matches!(self, Self::Failed | Self::Closed)
     }
@@ -136,7 +141,9 @@ impl Phase {
         options: &CoreOptions,
     ) -> Option<Micros> {
         match self {
-            Self::Follower(follower) => follower.forced_step_down.map(|one| one.deadline()),
+            Self::Follower(follower) => {
+                follower.forced_step_down.as_ref().map(ForcedStepDown::deadline)
+            }
             Self::CollectingTails(collection) => {
                 collection.peers.deadline(now, config, options, false)
             }
@@ -144,9 +151,9 @@ impl Phase {
                 let peers = &primary.peers;
                 let has_stepped_down = primary.has_stepped_down();
                 let connections = peers.deadline(now, config, options, has_stepped_down);
-                let switchover = primary.switchover.as_ref();
-                let switchover =
-                    switchover.and_then(|one| one.deadline(peers, options.commit_notice_micros));
+                let switchover = primary.switchover.as_ref().and_then(|switchover| {
+                    switchover.deadline(peers, options.commit_notice_micros)
+                });
                 [connections, switchover].into_iter().flatten().min()
             }
             _ => None,
@@ -184,10 +191,17 @@ pub(super) struct TailAdoption {
     pub(super) from: InstanceId,
     pub(super) link: LinkId,
     pub(super) end: Lsn,
-    /// The local log is truncated first: the LSN, and the generation of the control file that marks
-    /// it.
-    pub(super) truncation: Option<(Lsn, u64)>,
+    /// Set while the local log has yet to be truncated where it diverges from that tail.
+    pub(super) truncation: Option<MarkedTruncation>,
     pub(super) is_requested: bool,
+}
+
+/// A truncation that may begin once its mark is durable (S7).
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MarkedTruncation {
+    pub(super) to: Lsn,
+    /// Generation of the control file that holds the mark.
+    pub(super) generation: u64,
 }
 
 /// State of a replica that is about to become primary.

@@ -5,6 +5,8 @@
 //! set (S2), or is skipped if the floor keeps it there. In both cases the disk then drains, and an
 //! `EpochBegin` block opens the epoch.
 
+use bytes::Bytes;
+use outrigger_net::frame::split_blocks;
 use outrigger_net::handshake::{Verdict, compare};
 use outrigger_net::message::Message;
 use outrigger_wal::{InstanceId, Lsn};
@@ -13,21 +15,24 @@ use super::ReplicaCore;
 use super::event::{Action, Event, FailureCause, LinkId};
 use super::levels::LevelProgress;
 use super::peers::MostAdvanced;
-use super::phase::{FollowerState, Phase, PrimaryState, Promotion, TailAdoption};
+use super::phase::{MarkedTruncation, Phase, PrimaryState, Promotion, TailAdoption};
 use super::read_index::ReadIndex;
 use crate::control::Truncation;
 use crate::rules::Rule;
 
 impl ReplicaCore {
+    /// Takes the next step towards becoming primary, if this replica is on that way.
     pub(super) fn poll_promotion(&mut self, out: &mut Vec<Action>) {
         let retry_micros = self.options.config_retry_millis.saturating_mul(1000);
-        let due = self.config_requested_at.is_none_or(|at| self.now.since(at) >= retry_micros);
+        let is_request_due = self.pending_configs.is_empty()
+            && self.config_requested_at.is_none_or(|at| self.now.since(at) >= retry_micros);
+
         match &self.phase {
-            Phase::Waiting if due && self.pending_configs.is_empty() => {
+            Phase::Waiting if is_request_due => {
                 self.config_requested_at = Some(self.now);
                 out.push(Action::ReadConfig);
             }
-            Phase::ProposingEpoch(proposed) if due && self.pending_configs.is_empty() => {
+            Phase::ProposingEpoch(proposed) if is_request_due => {
                 // A retry repeats the same epoch and version. If the first attempt succeeded, the
                 // answer shows that.
                 if let Some(config) = &self.config {
@@ -55,6 +60,7 @@ impl ReplicaCore {
         }
     }
 
+    /// S5: adopts the tails of in-sync replicas until none of them is ahead of this one.
     fn poll_tail_collection(&mut self, out: &mut Vec<Action>) {
         if self.poll_tail_adoption(out) {
             return;
@@ -80,7 +86,7 @@ impl ReplicaCore {
         // A truncation may have outdated its own durable floor. So that floor decides only if this
         // is the sole in-sync replica.
         let me = self.instance();
-        let is_alone = config.in_sync_set().all(|at| at == me);
+        let is_alone = config.in_sync_set().all(|instance| instance == me);
         let floor = self.recorded_floor(&config);
         if checks_floors && is_alone && self.log.end() < floor {
             out.push(Action::Event(Event::BelowDurableFloor { end: self.log.end(), floor }));
@@ -88,20 +94,21 @@ impl ReplicaCore {
             return;
         }
 
-        if let Phase::CollectingTails(mut collection) =
-            std::mem::replace(&mut self.phase, Phase::Follower(FollowerState::default()))
-        {
-            collection.peers.finish_collecting(&skipped);
-            self.phase = Phase::Promoting(Promotion {
-                epoch: collection.epoch,
-                generation: collection.generation,
-                peers: collection.peers,
-                was_mirror: false,
-            });
+        self.finish_tail_collection(&skipped, out);
+    }
 
-            if self.log.is_drained() {
-                self.become_primary(out);
-            }
+    fn finish_tail_collection(&mut self, skipped: &[InstanceId], out: &mut Vec<Action>) {
+        let Phase::CollectingTails(mut collection) = self.phase.take() else { return };
+        collection.peers.finish_collecting(skipped);
+        self.phase = Phase::Promoting(Promotion {
+            epoch: collection.epoch,
+            generation: collection.generation,
+            peers: collection.peers,
+            was_mirror: false,
+        });
+
+        if self.log.is_drained() {
+            self.become_primary(out);
         }
     }
 
@@ -110,11 +117,11 @@ impl ReplicaCore {
     fn begin_tail_adoption(&mut self, from: InstanceId, out: &mut Vec<Action>) {
         let mine = self.history();
         let Phase::CollectingTails(collection) = &mut self.phase else { return };
-        let Some(up) = collection.peers.connected(from) else { return };
+        let Some(connection) = collection.peers.connected(from) else { return };
 
-        let link = up.link();
-        let Some(theirs) = up.history().cloned() else { return };
-        let truncation = match compare(&theirs, &mine) {
+        let link = connection.link();
+        let Some(theirs) = connection.history().cloned() else { return };
+        let truncate_to = match compare(&theirs, &mine) {
             Verdict::Continue { .. } => None,
             Verdict::Truncate { to } | Verdict::ReplicaAhead { at: to } => Some(to),
             _ => {
@@ -126,7 +133,7 @@ impl ReplicaCore {
             }
         };
 
-        if truncation.is_some() && self.history.is_truncated_for(self.control.epoch) {
+        if truncate_to.is_some() && self.history.is_truncated_for(self.control.epoch) {
             // A log is truncated at most once per epoch. A second truncation would withdraw what
             // was reported since the first one, and a late report would then look valid (S6).
             self.step_down("the local log was already truncated for this epoch", out);
@@ -136,12 +143,14 @@ impl ReplicaCore {
             return;
         }
 
-        // No hash is needed here: the first adopted block proves by its running hash that the logs
-        // agree before it.
-        let truncation = truncation.map(|to| {
+        let mut truncation = None;
+        if let Some(to) = truncate_to {
+            // No hash is needed here: the first adopted block proves by its running hash that the
+            // logs agree before it.
             self.control.truncation = Some(Truncation { to, hash: None });
-            (to, self.control_writer.persist())
-        });
+            truncation = Some(MarkedTruncation { to, generation: self.control_writer.persist() });
+        }
+
         let adoption =
             TailAdoption { from, link, end: theirs.end, truncation, is_requested: false };
         if let Phase::CollectingTails(collection) = &mut self.phase {
@@ -150,37 +159,41 @@ impl ReplicaCore {
         self.poll_tail_adoption(out);
     }
 
-    /// Continues the adoption of a tail. Returns false if there is none.
+    /// Continues the adoption of a tail. Returns whether one is still in progress.
     fn poll_tail_adoption(&mut self, out: &mut Vec<Action>) -> bool {
         let end = self.log.end();
         let mut output = self.output(out);
         let Phase::CollectingTails(collection) = &mut self.phase else { return false };
         let Some(adoption) = collection.adoption.as_mut() else { return false };
-        if let Some((at, generation)) = adoption.truncation {
+
+        if let Some(MarkedTruncation { to, generation }) = adoption.truncation {
             let epoch = collection.epoch;
             if self.control_writer.is_persisted(generation) {
-                self.begin_truncation(epoch, at, None, out);
+                self.begin_truncation(epoch, to, None, out);
             }
             return true;
         }
 
         if end >= adoption.end {
-            let is_complete = self.log.is_drained();
-            if is_complete {
-                collection.adoption = None;
+            // The whole tail has arrived, but it counts only once it is on disk.
+            if !self.log.is_drained() {
+                return true;
             }
-            return !is_complete;
+            collection.adoption = None;
+            return false;
         }
 
-        let up = collection.peers.connected(adoption.from);
-        let Some(up) = up.filter(|up| up.link() == adoption.link) else {
+        let connection = collection.peers.connected(adoption.from);
+        let Some(connection) = connection.filter(|connection| connection.link() == adoption.link)
+        else {
             // The connection was lost. Keep the received blocks and request the rest again.
             collection.adoption = None;
             return false;
         };
 
-        if !std::mem::replace(&mut adoption.is_requested, true) {
-            up.send(Message::Fetch { from: end, to: adoption.end }, &mut output);
+        if !adoption.is_requested {
+            adoption.is_requested = true;
+            connection.send(Message::Fetch { from: end, to: adoption.end }, &mut output);
         }
         true
     }
@@ -191,34 +204,37 @@ impl ReplicaCore {
         link: LinkId,
         start: Lsn,
         lens: &[(u32, u32)],
-        body: &bytes::Bytes,
+        body: &Bytes,
         out: &mut Vec<Action>,
     ) {
-        let is_expected = matches!(&self.phase, Phase::CollectingTails(collection)
-            if collection.adoption.is_some_and(|adoption| adoption.link == link && adoption.is_requested));
-        if !is_expected {
+        let Phase::CollectingTails(collection) = &self.phase else { return };
+        let Some(adoption) = collection.adoption else { return };
+        if adoption.link != link || !adoption.is_requested {
             return;
         }
 
-        let blocks = outrigger_net::frame::split_blocks(start, lens, body.clone(), self.log.id());
-        let received = blocks.map_err(|error| error.to_string()).and_then(|blocks| {
-            blocks.into_iter().try_for_each(|block| {
-                self.log.receive(self.now, block).map_err(|error| error.to_string())
-            })
-        });
-
-        if let Err(text) = received {
-            out.push(Action::Event(Event::Refused { text }));
-            out.push(Action::Hangup(link));
-            self.on_closed(link);
+        if let Err(reason) = self.append_tail_blocks(start, lens, body) {
+            self.drop_connection(link, &reason, out);
         }
+    }
+
+    fn append_tail_blocks(
+        &mut self,
+        start: Lsn,
+        lens: &[(u32, u32)],
+        body: &Bytes,
+    ) -> Result<(), String> {
+        let blocks = split_blocks(start, lens, body.clone(), self.log.id())
+            .map_err(|error| error.to_string())?;
+        for block in blocks {
+            self.log.receive(self.now, block).map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
 
     /// Becomes primary: seals an `EpochBegin` block after everything in the log.
     fn become_primary(&mut self, out: &mut Vec<Action>) {
-        let Phase::Promoting(promotion) =
-            std::mem::replace(&mut self.phase, Phase::Follower(FollowerState::default()))
-        else {
+        let Phase::Promoting(promotion) = self.phase.take() else {
             return;
         };
 
@@ -242,8 +258,8 @@ impl ReplicaCore {
         // Replicas may have truncated their logs since an earlier epoch. Only the common retention
         // point is certain.
         self.control.slots.clear();
-
         let generation = self.control_writer.persist();
+
         let mut peers = promotion.peers;
         if promotion.was_mirror {
             peers.restart_grace(self.now);

@@ -30,7 +30,7 @@ impl ReplicaCore {
     /// first block is committed and applied, and until the primary steps down.
     #[must_use]
     pub fn serving_epoch(&self) -> Option<Epoch> {
-        self.committing_epoch().filter(|_| !self.phase.has_stepped_down())
+        if self.phase.has_stepped_down() { None } else { self.committing_epoch() }
     }
 
     /// Returns the epoch whose waiting writers are told about commits. Unlike

@@ -127,8 +127,12 @@ pub fn millis_left(
     let bytes = millis_to_grow(budget.max_bytes.saturating_sub(need.behind_bytes));
     let disk_space =
         free_bytes.and_then(|free| millis_to_grow(free.saturating_sub(budget.min_free_bytes)));
-    let age = (budget.max_age_millis < u64::MAX && need.away_micros > 0)
-        .then(|| budget.max_age_millis.saturating_sub(need.away_micros / 1000));
+    let age = if budget.max_age_millis < u64::MAX && need.away_micros > 0 {
+        Some(budget.max_age_millis.saturating_sub(need.away_micros / 1000))
+    } else {
+        None
+    };
+
     [bytes, disk_space, age].into_iter().flatten().min()
 }
 
@@ -261,9 +265,13 @@ impl Slots {
         let recent = end.0.saturating_sub(if is_disk_low { 0 } else { recent_bytes });
         let held = self.holds.retain_from(end, max_hold_bytes.min(self.spare_bytes_for_holds()));
 
-        let is_within_budget =
-            |from: &Lsn| !is_disk_low && end.since(*from) <= self.budget.max_bytes;
-        self.archive.filter(is_within_budget).unwrap_or(held).min(held).min(Lsn(recent))
+        let retained = held.min(Lsn(recent));
+        match self.archive {
+            Some(from) if !is_disk_low && end.since(from) <= self.budget.max_bytes => {
+                retained.min(from)
+            }
+            _ => retained,
+        }
     }
 
     /// Returns the LSN from which each mirror needs the log, except those without a slot.
@@ -286,8 +294,8 @@ impl Slots {
 
     /// Returns whether log is retained for a replica.
     ///
-    /// After its slot was dropped, this is so again once the replica is connected. If disk space
-    /// was the cause, it is not so while the replica streams.
+    /// A replica whose slot was dropped gets it back while it is connected. If the slot was dropped
+    /// for lack of disk space, that lasts only until the replica begins to stream.
     fn has_slot(&self, replica: InstanceId, peer: Option<&Peer>) -> bool {
         let Some(limit) = self.dropped.get(&replica) else { return true };
         match peer.and_then(Peer::connection).map(ConnectedPeer::stage) {
@@ -326,11 +334,11 @@ impl Slots {
         control: &ControlFile,
         out: &mut Vec<Action>,
     ) -> Vec<LinkId> {
-        let (at, upto) = self.last_check;
+        let (checked_at, checked_end) = self.last_check;
         let end = log.end();
         let segment_bytes = log.segment_bytes();
         let mut dropped_links = Vec::new();
-        if now.since(at) < CHECK_MICROS && end.since(upto) < segment_bytes {
+        if now.since(checked_at) < CHECK_MICROS && end.since(checked_end) < segment_bytes {
             return dropped_links;
         }
 
@@ -357,16 +365,19 @@ impl Slots {
             let is_spared = is_streaming
                 && self.budget.at_limit == AtLimit::Drop
                 && limit != Some(Limit::DiskSpace);
-            let limit = limit.filter(|_| !is_spared);
+            let limit = if is_spared { None } else { limit };
             if is_streaming && limit.is_none() {
                 self.dropped.remove(&instance);
             }
 
+            let Some(limit) = limit else { continue };
+
             // After a rebuild the replica must catch up with what was written meanwhile. If its
             // slot were dropped now, it would need the next rebuild.
-            let is_rebuilding = limit == Some(Limit::Lag) && self.holds.has_rebuild(instance);
-            let is_new = !is_rebuilding && !self.dropped.contains_key(&instance);
-            let Some(limit) = limit.filter(|_| is_new) else { continue };
+            let is_rebuilding = limit == Limit::Lag && self.holds.has_rebuild(instance);
+            if is_rebuilding || self.dropped.contains_key(&instance) {
+                continue;
+            }
 
             match self.budget.at_limit {
                 AtLimit::PauseWrites => {
@@ -379,7 +390,10 @@ impl Slots {
                     self.dropped.insert(instance, limit);
                     // A streaming replica continues for as long as the log that it lacks still
                     // exists.
-                    dropped_links.extend(peer.filter(|_| !is_streaming).and_then(Peer::link));
+                    if !is_streaming && let Some(link) = peer.and_then(Peer::link) {
+                        dropped_links.push(link);
+                    }
+
                     let needs = Lsn(end.0.saturating_sub(need.behind_bytes));
                     out.push(Action::Event(Event::SlotDropped { replica: instance, needs, limit }));
                 }
@@ -403,15 +417,17 @@ impl Slots {
         let need = self.need(replica, in_sync, Some(peer), control, now, end);
         let dropped = self.dropped.get(&replica).copied();
         let rate = self.growth.bytes_per_second();
-        let left = millis_left(&need, &self.budget, self.free_bytes, rate);
-        let left_millis = left.filter(|_| dropped.is_none());
+        let left_millis = match dropped {
+            Some(_) => None,
+            None => millis_left(&need, &self.budget, self.free_bytes, rate),
+        };
         SlotStatus { behind_bytes: need.behind_bytes, left_millis, dropped }
     }
 }
 
 /// Returns the LSN from which a replica needed the log when it was last connected.
 fn recorded_need(control: &ControlFile, instance: InstanceId) -> Lsn {
-    let known = control.slots.iter().find(|(at, _)| *at == instance);
+    let known = control.slots.iter().find(|(replica, _)| *replica == instance);
     known.map_or(control.retain_from, |(_, needs)| *needs)
 }
 

@@ -165,7 +165,9 @@ impl ReplicaCore {
             }
             _ => self.begin_switchover(request, requesters, out),
         };
-        out.extend(result.err().map(|reason| requesters.failure(request.to, reason)));
+        if let Err(reason) = result {
+            out.push(requesters.failure(request.to, reason));
+        }
     }
 
     /// Forwards a request to the primary.
@@ -269,8 +271,10 @@ impl ReplicaCore {
                     // its next acknowledgement.
                     let delay = self.options.commit_notice_micros;
                     let mut output = self.output(out);
-                    if let Some(up) = self.phase.peers_mut().and_then(|peers| peers.connected(to)) {
-                        up.notify_commit(delay, delay, &mut output);
+                    if let Some(connection) =
+                        self.phase.peers_mut().and_then(|peers| peers.connected(to))
+                    {
+                        connection.notify_commit(delay, delay, &mut output);
                     }
                 }
             }
@@ -326,10 +330,12 @@ impl ReplicaCore {
             out.push(Action::SteppedDown { epoch, at });
         }
 
-        let Some(primary) = self.phase.primary().filter(|_| requesters.mirror) else { return };
-        let successor = primary.switchover.as_ref().and_then(|one| primary.peers.get(one.to));
-        if let Some(up) = successor.and_then(Peer::connection) {
-            up.send(Message::SteppedDown { epoch, at }, &mut self.output(out));
+        if requesters.mirror
+            && let Some(primary) = self.phase.primary()
+            && let Some(switchover) = &primary.switchover
+            && let Some(connection) = primary.peers.get(switchover.to).and_then(Peer::connection)
+        {
+            connection.send(Message::SteppedDown { epoch, at }, &mut self.output(out));
         }
     }
 }
@@ -357,9 +363,13 @@ fn check_successor(
     config: Option<&ShardConfig>,
     peers: Option<&Peers>,
 ) -> Result<(), String> {
-    let mut mirrors =
-        config.zip(peers).into_iter().flat_map(|(config, peers)| peers.others(config));
-    if !mirrors.any(|replica| replica.instance == to && replica.in_sync) {
+    let is_in_sync_mirror = match (config, peers) {
+        (Some(config), Some(peers)) => {
+            peers.others(config).any(|replica| replica.instance == to && replica.in_sync)
+        }
+        _ => false,
+    };
+    if !is_in_sync_mirror {
         return Err(format!("instance {to} is not an in-sync mirror"));
     }
     if !peers.and_then(|peers| peers.get(to)).is_some_and(Peer::is_streaming) {

@@ -65,7 +65,7 @@ impl Queue {
 
         loop {
             let is_due = state.is_closed || !state.blocks.is_empty();
-            if let Some(worker) = state.idle_worker.take_if(|_| is_due) {
+            if is_due && let Some(worker) = state.idle_worker.take() {
                 state.may_batch = !std::mem::take(&mut state.is_awaited);
                 return (worker, std::mem::take(&mut state.blocks));
             }
@@ -79,7 +79,8 @@ impl Queue {
     fn wake(&self, is_awaited: bool) {
         let mut state = self.state.lock();
         state.is_awaited |= is_awaited;
-        if state.is_closed || (!state.blocks.is_empty() && (state.is_awaited || state.is_parked)) {
+        let wants_blocks = state.is_awaited || state.is_parked;
+        if state.is_closed || (wants_blocks && !state.blocks.is_empty()) {
             drop(state);
             self.changed.notify_one();
         }
@@ -109,18 +110,18 @@ impl Applier {
     pub(super) fn start(
         store: Arc<dyn StateStore>,
         checkpoint_bytes: u64,
-        home: Arc<OnceLock<Weak<Shared>>>,
+        shared_cell: Arc<OnceLock<Weak<Shared>>>,
         lock: Arc<DirLock>,
     ) -> std::io::Result<Self> {
         let queue = Arc::new(Queue::default());
         let thread_queue = Arc::clone(&queue);
         let checkpointer =
-            Checkpointer::start(Arc::clone(&store), Arc::clone(&home), Arc::clone(&lock))?;
+            Checkpointer::start(Arc::clone(&store), Arc::clone(&shared_cell), Arc::clone(&lock))?;
         let work = move || {
             let run = || {
                 let worker = Worker {
                     store: Arc::clone(&store),
-                    shared: Arc::clone(&home),
+                    shared: Arc::clone(&shared_cell),
                     replay: Replay::new(),
                     checkpointer,
                     checkpoint_bytes,
@@ -133,7 +134,7 @@ impl Applier {
             let result = panic::catch(run)
                 .unwrap_or_else(|text| Err(ReplicaError::Down(format!("it panicked: {text}"))));
             if let Err(error) = &result
-                && let Some(shared) = home.get().and_then(Weak::upgrade)
+                && let Some(shared) = shared_cell.get().and_then(Weak::upgrade)
             {
                 shared.fail(format!("the store failed: {error}"));
             }
@@ -205,14 +206,16 @@ impl Claim {
     pub(super) fn apply(self) {
         let mut state = self.queue.state.lock();
         let bytes: usize = state.blocks.iter().map(|block| block.stored().len()).sum();
-        let may_borrow = |it: &mut Worker| it.writers_error.is_none() && bytes <= MAX_CLAIMED_BYTES;
+        let may_borrow =
+            |worker: &mut Worker| worker.writers_error.is_none() && bytes <= MAX_CLAIMED_BYTES;
         let Some(mut worker) = state.idle_worker.take_if(may_borrow) else { return };
 
         let blocks = std::mem::take(&mut state.blocks);
         drop(state);
-        worker.writers_error = panic::catch(|| worker.apply(&blocks))
-            .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))))
-            .err();
+        worker.writers_error = match panic::catch(|| worker.apply(&blocks)) {
+            Ok(applied) => applied.err(),
+            Err(text) => Some(StoreError::other(format_args!("it panicked: {text}"))),
+        };
 
         let mut state = self.queue.state.lock();
         if worker.writers_error.is_some() {
@@ -258,7 +261,8 @@ impl Worker {
                     return Err(error.into());
                 }
 
-                if !std::mem::replace(&mut is_logged, true) {
+                if !is_logged {
+                    is_logged = true;
                     tracing::error!(%error, "committed records cannot be applied");
                 }
 

@@ -97,8 +97,7 @@ impl Callbacks {
             other => {
                 tracing::error!(
                     action = ?other,
-                    "this action is not a call into the embedder; it is dropped, report this \
-                     defect"
+                    "this action is not a call into the embedder; it is dropped, report this defect"
                 )
             }
         }

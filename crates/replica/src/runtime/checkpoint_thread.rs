@@ -2,7 +2,7 @@
 //!
 //! One checkpoint is written at a time. The next one is requested once enough log has been applied
 //! since the last. So a restart replays at most about twice that amount. If the disk is full, the
-//! thread waits for free space. Any other error or a panic of the store ends the replica, with one
+//! thread waits for free space. Any other error or a panic of the store fails the replica, with one
 //! exception: a checkpoint that cannot be read back. Every replica has that same state, so failing
 //! would stop the whole shard although nothing is lost. The replica keeps its log instead.
 
@@ -34,6 +34,17 @@ struct State {
 struct Signal {
     state: Mutex<State>,
     changed: Condvar,
+}
+
+impl Signal {
+    /// Returns false if the replica was closed instead.
+    fn wait_until_due(&self) -> bool {
+        let mut state = self.state.lock();
+        while !state.is_due && !state.is_closed {
+            self.changed.wait(&mut state);
+        }
+        !state.is_closed
+    }
 }
 
 /// Handle to the checkpoint thread.
@@ -94,14 +105,8 @@ impl Drop for Checkpointer {
 
 fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Signal) {
     loop {
-        {
-            let mut state = signal.state.lock();
-            while !state.is_due && !state.is_closed {
-                signal.changed.wait(&mut state);
-            }
-            if state.is_closed {
-                return;
-            }
+        if !signal.wait_until_due() {
+            return;
         }
 
         let result = panic::catch(|| store.checkpoint().map(|_| store.checkpointed()))

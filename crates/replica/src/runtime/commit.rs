@@ -53,8 +53,10 @@ impl LevelMarks {
         let marks =
             [(&self.local, to.local), (&self.received, to.received), (&self.applied, to.applied)];
         // This runs in every step, and the levels rarely change.
-        for (mark, to) in marks.into_iter().filter(|(mark, to)| mark.reached() < *to) {
-            mark.advance(to);
+        for (mark, to) in marks {
+            if mark.reached() < to {
+                mark.advance(to);
+            }
         }
     }
 }
@@ -219,7 +221,8 @@ impl PendingCommit {
         }
 
         let applied = handle.shared.upgrade().ok_or(ReplicaError::NotPrimary)?.applied.wait(end);
-        applied.await.map(drop).map_err(|error| ReplicaError::Down(error.to_string()))
+        applied.await.map_err(|error| ReplicaError::Down(error.to_string()))?;
+        Ok(())
     }
 
     /// As [`PendingCommit::applied`], but the polling thread itself syncs and applies a small write
@@ -239,9 +242,15 @@ impl PendingCommit {
         let claim = self.handle.shared.upgrade().map(|shared| shared.applier.claim(self.range.end));
         self.flush_with(Shared::drive_and_write);
         let is_committed = self.handle.commit.wait(self.range.end).await.is_ok();
-        if let Some(claim) = claim.filter(|_| is_committed) {
-            claim.apply();
+        if let Some(claim) = claim {
+            if is_committed {
+                claim.apply();
+            } else {
+                // Dropping the claim leaves the blocks to the apply thread.
+                drop(claim);
+            }
         }
+
         self.applied().await
     }
 

@@ -27,7 +27,7 @@ pub trait ConfigStore: Send + Sync {
 
     /// Replaces the configuration if its version is still `expected`. The configuration recorded
     /// afterwards is sent to the sink in either case.
-    fn compare_and_swap(&self, seen: ConfigVersion, new: ShardConfig);
+    fn compare_and_swap(&self, expected: ConfigVersion, new: ShardConfig);
 
     /// Reports the highest coordinator epoch that the replica has durably accepted. Called before
     /// each [`ConfigStore::report`]. Ignored by default.
@@ -74,41 +74,31 @@ impl ConfigSink {
     /// Tells the replica that `config` is recorded. `coordinator_epoch` is the epoch of the
     /// coordinator that says so.
     pub fn config_recorded(&self, config: ShardConfig, coordinator_epoch: u64) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.push(Input::Config { config, coordinator_epoch });
-        }
+        self.push(Input::Config { config, coordinator_epoch });
     }
 
     /// Requests a switchover (S9), from the primary or from the mirror that takes over. The answer
     /// is [`ConfigStore::report_step_down`] or [`ConfigStore::report_switchover_failed`]. The
     /// request may be repeated.
     pub fn request_switchover(&self, request: SwitchoverRequest) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.push(Input::Switchover(request));
-        }
+        self.push(Input::Switchover(request));
     }
 
     /// Requests that the primary steps down in favour of a replica that may lack commits (S10). The
     /// answer is the same as for a switchover.
     pub fn request_step_down(&self, request: SwitchoverRequest) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.push(Input::StepDown(request));
-        }
+        self.push(Input::StepDown(request));
     }
 
     /// Tells a primary that the disk of a mirror fails or hangs. If commits wait for that mirror,
     /// the primary asks for its removal from the in-sync set. The call may be repeated.
     pub fn mirror_disk_failed(&self, mirror: InstanceId) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.push(Input::MirrorDiskFailed(mirror));
-        }
+        self.push(Input::MirrorDiskFailed(mirror));
     }
 
     /// Makes the primary of this epoch step down, because no majority of the voters answers it.
     pub fn quorum_lost(&self, epoch: Epoch) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.push(Input::QuorumLost(epoch));
-        }
+        self.push(Input::QuorumLost(epoch));
     }
 
     /// Returns the replica's status, if the replica still exists.
@@ -127,5 +117,11 @@ impl ConfigSink {
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.0.strong_count() > 0
+    }
+
+    fn push(&self, input: Input) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.push(input);
+        }
     }
 }

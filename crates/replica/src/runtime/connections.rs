@@ -65,6 +65,10 @@ struct Table {
 }
 
 impl Table {
+    fn entry_of(&self, link: LinkId) -> Option<&ConnectionEntry> {
+        self.connections.get(self.by_link.get(&link)?)
+    }
+
     /// Records whether a dialled peer had answered when its connection closed.
     fn on_link_closed(&mut self, link: LinkId, entry: &ConnectionEntry) {
         let Some(peer) = self.peers.get(&link) else { return };
@@ -107,10 +111,9 @@ impl Connections {
         let addresses = listen.to_vec();
         let listener_settings = settings.clone();
         let stopped = Arc::clone(&stop);
-        let replica = shared_cell;
 
         let (timer_start, timer_started) = oneshot::channel();
-        let unpark_target = Arc::clone(&replica);
+        let unpark_target = Arc::clone(&shared_cell);
         let work = move || {
             let mut builder = tokio::runtime::Builder::new_current_thread();
             builder.enable_all().on_thread_unpark(move || {
@@ -130,7 +133,7 @@ impl Connections {
             let handle = runtime.handle().clone();
             runtime.block_on(async move {
                 let on_event: OnEvent = Arc::new(move |event| {
-                    if let Some(shared) = replica.get().and_then(Weak::upgrade) {
+                    if let Some(shared) = shared_cell.get().and_then(Weak::upgrade) {
                         shared.links.on_event(&shared, None, event);
                     } else if let PeerEvent::Connected { outbox, .. } = event {
                         // The replica is not complete yet, so nobody would ever answer. The peer
@@ -167,21 +170,17 @@ impl Connections {
             .map_err(|error| failed("starting the network", error.to_string()))?
             .map_err(|cause| failed(&format!("listening on {}", listen.join(", ")), cause))?;
 
-        let table = Mutex::default();
-        let timer_start = Mutex::new(Some(timer_start));
-        let service = RwLock::new(service);
-        let thread = Mutex::new(Some(thread));
         Ok(Self {
             handle,
             is_open: RwLock::new(true),
             stop,
-            timer_start,
+            timer_start: Mutex::new(Some(timer_start)),
             local,
             settings,
             identity,
-            table,
-            service,
-            thread,
+            table: Mutex::default(),
+            service: RwLock::new(service),
+            thread: Mutex::new(Some(thread)),
         })
     }
 
@@ -222,7 +221,9 @@ impl Connections {
         let thread = self.thread.lock().take();
 
         // The caller may be the network thread itself, which then exits after this.
-        if let Some(thread) = thread.filter(|thread| thread.thread().id() != current().id()) {
+        if let Some(thread) = thread
+            && thread.thread().id() != current().id()
+        {
             // A panic of the thread was reported already.
             drop(thread.join());
         }
@@ -251,8 +252,9 @@ impl Connections {
     ) {
         let mut table = self.table.lock();
         table.peers.insert(link, peer);
-        let avoided = avoid.and_then(|avoid| table.connections.get(table.by_link.get(&avoid)?));
-        addresses.retain(|address| avoided.is_none_or(|avoided| avoided.remote != *address));
+        if let Some(avoided) = avoid.and_then(|avoid| table.entry_of(avoid)) {
+            addresses.retain(|address| *address != avoided.remote);
+        }
 
         let unresponsive = table.unresponsive.get(&peer);
         addresses.sort_by_key(|address| Some(address) == unresponsive);
@@ -340,18 +342,14 @@ impl Connections {
             *sent = sent.saturating_add(bytes as u64);
         }
 
-        let outbox = table
-            .by_link
-            .get(&link)
-            .and_then(|id| table.connections.get(id))
-            .map(|entry| entry.outbox.clone());
-
+        let outbox = table.entry_of(link).map(|entry| entry.outbox.clone());
         drop(table);
+
         let Some(outbox) = outbox else { return };
         if matches!(message, Message::Welcome { .. }) {
             outbox.open(Limits::open(Capabilities::CURRENT.max_block_bytes));
-            if let Ok(receipt) = encode(envelope, &Message::Keepalive) {
-                outbox.set_progress_keepalive(receipt);
+            if let Ok(keepalive) = encode(envelope, &Message::Keepalive) {
+                outbox.set_progress_keepalive(keepalive);
             }
         }
 
@@ -377,8 +375,8 @@ impl Connections {
                 if let Some(link) = dialled {
                     table.by_link.insert(link, id);
                 }
-
                 drop(table);
+
                 if let Some(link) = dialled {
                     shared.push(Input::Connected(link));
                 }
@@ -391,14 +389,14 @@ impl Connections {
 
                 let mut table = self.table.lock();
                 let closed = table.connections.remove(&id);
-                if let Some(link) = &closed
-                    && let Kind::Replication(link_id) = link.kind
+                if let Some(entry) = &closed
+                    && let Kind::Replication(link) = entry.kind
                 {
-                    table.by_link.remove(&link_id);
-                    table.on_link_closed(link_id, link);
+                    table.by_link.remove(&link);
+                    table.on_link_closed(link, entry);
                 }
-
                 drop(table);
+
                 match closed.map(|closed| closed.kind) {
                     Some(Kind::Replication(link)) => shared.push(Input::Closed(link)),
                     Some(Kind::Connection(_)) => {
@@ -424,9 +422,9 @@ impl Connections {
     ) {
         let Frame { envelope, message, body } = frame;
         let mut table = self.table.lock();
-        let Some(link) = table.connections.get_mut(&id) else { return };
+        let Some(entry) = table.connections.get_mut(&id) else { return };
 
-        match &link.kind {
+        match &entry.kind {
             Kind::Client(client) => {
                 let client = client.clone();
                 drop(table);
@@ -441,54 +439,58 @@ impl Connections {
                     handler.message(&connection, envelope, message);
                 }
             }
-            Kind::Replication(link_id) => {
-                let link_id = *link_id;
+            Kind::Replication(link) => {
+                let link = *link;
                 if matches!(message, Message::Welcome { .. }) {
-                    link.is_welcomed = true;
-                    link.outbox.open(Limits::open(Capabilities::CURRENT.max_block_bytes));
+                    entry.is_welcomed = true;
+                    entry.outbox.open(Limits::open(Capabilities::CURRENT.max_block_bytes));
                 }
                 drop(table);
-                shared.push_frame(Input::Frame { link: link_id, envelope, message, body }, permit);
+                shared.push_frame(Input::Frame { link, envelope, message, body }, permit);
             }
             Kind::Unidentified => {
-                let primary = matches!(&message, Message::Hello { role: Role::Primary, .. });
-                if let (ClientService::Connections(handler), false) = (self.service(), primary) {
-                    let connection = ConnectionHandle::new(link.outbox.clone());
-                    link.kind = Kind::Connection(connection.clone());
+                let is_primary = matches!(&message, Message::Hello { role: Role::Primary, .. });
+                if !is_primary && let ClientService::Connections(handler) = self.service() {
+                    let connection = ConnectionHandle::new(entry.outbox.clone());
+                    entry.kind = Kind::Connection(connection.clone());
                     drop(table);
                     handler.message(&connection, envelope, message);
                     return;
                 }
 
                 if let Message::Hello { role: Role::Client | Role::Operator, .. } = &message {
-                    let outbox = link.outbox.clone();
-                    let is_served = matches!(*self.service.read(), ClientService::Requests(_));
-                    let client = if is_served {
-                        ClientHandle::welcome(&self.identity.into(), &outbox, &envelope, &message)
-                    } else {
-                        let text = "this replica serves no clients".to_owned();
-                        ConnectionHandle::new(outbox).refuse(
-                            &self.identity.into(),
-                            &envelope,
-                            RefusalReason::NotReady,
-                            text,
-                        );
-                        None
-                    };
-                    if let Some(client) = client {
-                        link.kind = Kind::Client(client);
+                    if let Some(client) = self.welcome_client(&entry.outbox, &envelope, &message) {
+                        entry.kind = Kind::Client(client);
                     }
                     return;
                 }
 
                 // Incoming connections get even numbers.
-                let link_id = LinkId(id.0.wrapping_mul(2));
-                link.kind = Kind::Replication(link_id);
-                table.by_link.insert(link_id, id);
+                let link = LinkId(id.0.wrapping_mul(2));
+                entry.kind = Kind::Replication(link);
+                table.by_link.insert(link, id);
                 drop(table);
-                shared.push_frame(Input::Frame { link: link_id, envelope, message, body }, permit);
+                shared.push_frame(Input::Frame { link, envelope, message, body }, permit);
             }
         }
+    }
+
+    /// Answers the `Hello` of a client. Returns `None` if the client is refused.
+    fn welcome_client(
+        &self,
+        outbox: &Outbox,
+        envelope: &Envelope,
+        hello: &Message,
+    ) -> Option<ClientHandle> {
+        let local = self.identity.into();
+        if matches!(*self.service.read(), ClientService::Requests(_)) {
+            return ClientHandle::welcome(&local, outbox, envelope, hello);
+        }
+
+        let connection = ConnectionHandle::new(outbox.clone());
+        let text = "this replica serves no clients".to_owned();
+        connection.refuse(&local, envelope, RefusalReason::NotReady, text);
+        None
     }
 
     fn on_request(&self, client: &ClientHandle, message: Message) {

@@ -62,7 +62,9 @@ impl Convoy {
 
     /// Returns whether a step that begins now has to hold the open block.
     pub(super) fn before_step(&mut self, now: Micros) -> bool {
-        self.deadline.take_if(|deadline| now >= *deadline);
+        if self.deadline.is_some_and(|deadline| now >= deadline) {
+            self.deadline = None;
+        }
         self.is_held()
     }
 
@@ -71,7 +73,7 @@ impl Convoy {
         if sealed > self.sealed {
             self.holding_after = std::mem::replace(&mut self.sealed, sealed);
             self.holding = self.unsealed.extract_if(.., |end| *end <= sealed).count();
-            self.deadline = (self.holding > 0).then(|| now.plus(MAX_HOLD_MICROS));
+            self.deadline = if self.holding > 0 { Some(now.plus(MAX_HOLD_MICROS)) } else { None };
             self.starter = None;
         }
         self.deadline

@@ -25,9 +25,11 @@ impl CorruptionState {
     /// Replaces the ranges. Returns those that were not known before.
     pub(super) fn replace(&self, ranges: Vec<UnrepairedRange>) -> Vec<UnrepairedRange> {
         let mut list = self.ranges.lock();
-        let known = |new: &&UnrepairedRange| !list.iter().any(|old| old.from == new.from);
-        let new = ranges.iter().filter(known).cloned().collect();
-        self.is_read_only.store(ranges.iter().any(|at| at.is_lost_everywhere), Ordering::Relaxed);
+        let is_new = |range: &&UnrepairedRange| !list.iter().any(|old| old.from == range.from);
+        let new = ranges.iter().filter(is_new).cloned().collect();
+
+        let is_any_lost = ranges.iter().any(|range| range.is_lost_everywhere);
+        self.is_read_only.store(is_any_lost, Ordering::Relaxed);
         *list = ranges;
         new
     }

@@ -47,7 +47,8 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> s
             std::thread::sleep(INTERVAL);
         }
     };
-    std::thread::Builder::new().name("disk-space".to_owned()).spawn(run).map(drop)
+    std::thread::Builder::new().name("disk-space".to_owned()).spawn(run)?;
+    Ok(())
 }
 
 fn report_status(status: &Status, labels: &[Label]) {
@@ -55,8 +56,9 @@ fn report_status(status: &Status, labels: &[Label]) {
     let in_sync = status.config.as_ref().map_or(0, |config| config.in_sync_set().count());
     gauge!("outrigger_replica_in_sync_replicas", labels()).set(number(in_sync as u64));
     gauge!("outrigger_replica_epoch", labels()).set(number(status.epoch.number));
-    gauge!("outrigger_replica_primary", labels())
-        .set(f64::from(u8::from(status.role == Role::Primary)));
+    let is_primary = status.role == Role::Primary;
+    gauge!("outrigger_replica_primary", labels()).set(if is_primary { 1.0 } else { 0.0 });
+
     counter!("outrigger_replica_log_bytes_total", labels()).absolute(status.durable.0);
     counter!("outrigger_replica_writes_total", labels()).absolute(status.writes);
     gauge!("outrigger_replica_uncommitted_bytes", labels())

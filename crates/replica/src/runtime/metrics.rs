@@ -42,7 +42,8 @@ impl SyncTimer {
     }
 
     pub(super) fn stop(&mut self, op: OpId, now: Micros) -> Option<Duration> {
-        let at = self.0.iter().position(|(started, _)| *started == op)?;
-        Some(Duration::from_micros(now.since(self.0.swap_remove(at).1)))
+        let index = self.0.iter().position(|(running, _)| *running == op)?;
+        let (_, started_at) = self.0.swap_remove(index);
+        Some(Duration::from_micros(now.since(started_at)))
     }
 }

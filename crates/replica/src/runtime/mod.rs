@@ -3,8 +3,7 @@
 //! One lock protects the core. A thread that has an event for it, such as a writer or a disk
 //! thread, puts the event into the inbox. Then it steps the core, unless another thread is already
 //! doing that. There are at least three disk threads, one for the network, one that applies
-//! records, and one for checkpoints. None of them waits for another. Stores that support it get
-//! helper threads for applying.
+//! records, and one for checkpoints. None of them waits for another.
 //!
 //! A commit ends as [`CommitOutcome::Committed`] only by the commit LSN of the epoch in which it
 //! was appended. If that epoch ends first, the outcome is [`CommitOutcome::InDoubt`].
@@ -362,9 +361,8 @@ impl Replica {
     /// [`PendingCommit::reached`].
     ///
     /// Records that are written together share a block of at least 4 KiB. The record is written and
-    /// replicated when someone waits for it, when the [`PendingCommit`]
-    /// is dropped, or when its block is full. This happens within [`ReplicaOptions::tick_millis`]
-    /// at the latest.
+    /// replicated when someone waits for it, when the [`PendingCommit`] is dropped, or when its
+    /// block is full. This happens within [`ReplicaOptions::tick_millis`] at the latest.
     pub fn append(&self, record: impl AsRef<[u8]>) -> Result<PendingCommit, ReplicaError> {
         self.append_batch_in(None, &[record.as_ref()])
     }
@@ -391,12 +389,11 @@ impl Replica {
         records: &[&[u8]],
     ) -> Result<PendingCommit, ReplicaError> {
         self.shared.corruption.check_writable()?;
-        let handle = self.shared.serving_handle();
-        let handle = handle.filter(|handle| epoch.is_none_or(|epoch| epoch == handle.epoch));
-        let handle = handle.ok_or_else(|| match self.status().failed {
-            Some(cause) => ReplicaError::Down(cause),
-            None => ReplicaError::NotPrimary,
-        })?;
+        let handle = match self.shared.serving_handle() {
+            Some(handle) if epoch.is_none_or(|epoch| epoch == handle.epoch) => handle,
+            _ => return Err(self.not_serving_error()),
+        };
+
         let (range, is_due) = handle
             .appender
             .append_batch_in_with_hint(handle.append_epoch, records)
@@ -405,6 +402,13 @@ impl Replica {
             self.shared.drive();
         }
         Ok(PendingCommit::new(handle, range))
+    }
+
+    fn not_serving_error(&self) -> ReplicaError {
+        match self.status().failed {
+            Some(cause) => ReplicaError::Down(cause),
+            None => ReplicaError::NotPrimary,
+        }
     }
 
     /// Requests a switchover to the mirror `to` (S9). It may be called on the primary, or on that

@@ -166,13 +166,16 @@ pub(super) fn open(
 ) -> Result<Arc<Shared>, ReplicaError> {
     let data_dir = options.data_dir.clone();
     check_not_rebuilding(&data_dir)?;
+
     // ORDER: the directory is locked before write methods are tried in it.
     let mut disk = log_disk(&data_dir, options.disk_threads, options.disk)?;
     options.core.log.max_writes_in_flight = disk.method().in_flight;
+
     // ORDER: the control file is durable in both slots before anything acts on it.
     let (generation, mut control) =
         ControlFile::open(&mut disk.blocking()).map_err(control_error(&data_dir))?;
     let identity = control.identity;
+
     let applied = store.checkpointed();
     let progress = options.recovery_progress.as_ref();
     let recovered = recover_log(&mut disk, &mut control, applied, Rules::all(), progress)?
@@ -180,6 +183,7 @@ pub(super) fn open(
     if applied > recovered.end {
         return Err(ReplicaError::StoreAhead { applied, end: recovered.end });
     }
+
     // ORDER: the mark of the last clean shutdown is durably gone before anything is written.
     disk.blocking().remove_clean_mark()?;
 
@@ -210,6 +214,7 @@ pub(super) fn open(
         // ORDER: this happens before a primary can connect.
         core.mark_store_corrupt(text);
     }
+
     let lock = Arc::new(lock);
     let shared_cell = Arc::new(OnceLock::new());
     let applier = Applier::start(
@@ -222,9 +227,11 @@ pub(super) fn open(
         doing: "starting the store's threads".to_owned(),
         cause: error.to_string(),
     })?;
+
     let listen: Vec<String> = std::iter::once(options.listen).chain(options.extra_listen).collect();
     let connections =
         Connections::start(&listen, options.net, identity, service, Arc::clone(&shared_cell))?;
+
     let attached_store = Arc::clone(&config_store);
     let shared = Arc::new(Shared::new(
         identity,
@@ -238,6 +245,7 @@ pub(super) fn open(
         Duration::from_millis(options.tick_millis.max(1)),
         options.metrics,
     ));
+
     let weak = Arc::downgrade(&shared);
     let hook = weak.clone();
     disk.set_on_done(Arc::new(move || {
@@ -253,6 +261,7 @@ pub(super) fn open(
             cause: error.to_string(),
         }
     })?;
+
     attached_store.attach(ConfigSink(weak));
     shared.drive();
     Ok(shared)

@@ -114,15 +114,13 @@ impl Replica {
         }
     }
 
-    async fn wait_for_token(
-        &self,
-        ReadToken { epoch, end }: ReadToken,
-    ) -> Result<Lsn, ReplicaError> {
-        let Shared { applied, epoch_changes: history, .. } = &*self.shared;
+    async fn wait_for_token(&self, token: ReadToken) -> Result<Lsn, ReplicaError> {
+        let ReadToken { epoch, end } = token;
+        let Shared { applied, epoch_changes, .. } = &*self.shared;
         loop {
             // ORDER: read before the commit status, so that no epoch begins unnoticed between the
             // two.
-            let (epoch_changes, last_epoch_start) = self.shared.last_epoch();
+            let (changes_seen, last_epoch_start) = self.shared.last_epoch();
 
             // ORDER: so is this. A write that is applied between the two must not look like one
             // whose status only a later epoch can decide.
@@ -143,15 +141,15 @@ impl Replica {
             // The status is final once the write itself is applied, or the first block of a later
             // epoch. Nothing less needs to wake this reader.
             let after_epoch_start = last_epoch_start.saturating_add(1);
-            let next = Lsn(epoch_changes).saturating_add(1);
+            let next = Lsn(changes_seen).saturating_add(1);
             let target = if reached < after_epoch_start { after_epoch_start } else { end };
             let moved = if reached >= target {
-                history.wait(next).await
+                epoch_changes.wait(next).await
             } else {
                 // A truncation can remove epochs. The awaited LSN may then never be reached.
                 tokio::select! {
                     target = applied.wait(target) => target,
-                    epoch = history.wait(next) => epoch,
+                    epoch = epoch_changes.wait(next) => epoch,
                 }
             };
             moved.map_err(|error| ReplicaError::Down(error.to_string()))?;

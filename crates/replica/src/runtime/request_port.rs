@@ -46,20 +46,29 @@ impl RequestPort {
         let serve = async move {
             let on_event = Arc::new(move |event| clients.on_event(event));
             let listener = Listener::bind(&address, settings, on_event).await;
-            bound.send(listener.as_ref().map(drop).map_err(ToString::to_string)).ok();
+            let result = match &listener {
+                Ok(_) => Ok(()),
+                Err(error) => Err(error.to_string()),
+            };
+            bound.send(result).ok();
             stopped.await.ok();
         };
 
         let work = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.map(|runtime| runtime.block_on(serve)).ok();
+            if let Ok(runtime) = runtime {
+                runtime.block_on(serve);
+            }
         };
         let thread = std::thread::Builder::new().name("network".to_owned()).spawn(work);
         let thread = thread.map_err(|error| failed(error.to_string()))?;
         let port = Self { stop: Some(stop), thread: Some(thread) };
-        let no_runtime = |_| Err("its thread cannot start; check the limit of open files".into());
-        outcome.recv().unwrap_or_else(no_runtime).map_err(failed)?;
-        Ok(port)
+
+        match outcome.recv() {
+            Ok(Ok(())) => Ok(port),
+            Ok(Err(cause)) => Err(failed(cause)),
+            Err(_) => Err(failed("its thread cannot start; check the limit of open files".into())),
+        }
     }
 }
 
@@ -68,7 +77,9 @@ impl Drop for RequestPort {
         drop(self.stop.take());
         // A handler may drop the last handle to the port on the port's own thread.
         let own = std::thread::current().id();
-        if let Some(thread) = self.thread.take().filter(|thread| thread.thread().id() != own) {
+        if let Some(thread) = self.thread.take()
+            && thread.thread().id() != own
+        {
             // A panic of the thread has been reported already.
             drop(thread.join());
         }
@@ -94,12 +105,15 @@ impl Clients {
                 self.connections.lock().insert(outbox.id(), Peer::Unidentified(outbox));
             }
             PeerEvent::Frame { id, frame, .. } => self.on_frame(id, frame),
-            PeerEvent::Closed { id, .. } => drop(self.connections.lock().remove(&id)),
+            PeerEvent::Closed { id, .. } => {
+                self.connections.lock().remove(&id);
+            }
             _ => {}
         }
     }
 
-    fn on_frame(&self, id: ConnectionId, Frame { envelope, message, .. }: Frame) {
+    fn on_frame(&self, id: ConnectionId, frame: Frame) {
+        let Frame { envelope, message, .. } = frame;
         let Some(peer) = self.connections.lock().get(&id).cloned() else { return };
         match (peer, message) {
             (Peer::Client(client), Message::Request { op, service, body }) => {

@@ -48,8 +48,7 @@ pub enum StoreError {
     },
     /// A newer release wrote the store's directory.
     #[error(
-        "{path}: store format {found} is newer than this release supports; upgrade this \
-             replica"
+        "{path}: store format {found} is newer than this release supports; upgrade this replica"
     )]
     NewerFormat {
         /// Directory of the store.

@@ -103,34 +103,34 @@ impl StoreFiles {
         self.at
     }
 
-    /// Returns the next chunk, which has at most `piece_bytes` bytes of one file. An empty file
+    /// Returns the next chunk, which has at most `chunk_bytes` bytes of one file. An empty file
     /// yields one empty chunk.
     ///
     /// # Errors
     /// Fails if a file cannot be read, or if its hash is wrong.
-    pub fn next_chunk(&mut self, piece_bytes: usize) -> Result<Option<FileChunk>, StoreError> {
+    pub fn next_chunk(&mut self, chunk_bytes: usize) -> Result<Option<FileChunk>, StoreError> {
         loop {
-            if let Some(FileChunk { position: place, mut bytes }) = self.pending.take() {
-                let rest = bytes.split_off(bytes.len().min(piece_bytes));
+            if let Some(FileChunk { position, mut bytes }) = self.pending.take() {
+                let rest = bytes.split_off(bytes.len().min(chunk_bytes));
                 if !rest.is_empty() {
-                    let at = place.offset.saturating_add(bytes.len() as u64);
-                    let place = FilePosition { name: place.name.clone(), offset: at };
-                    self.pending = Some(FileChunk { position: place, bytes: rest });
+                    let offset = position.offset.saturating_add(bytes.len() as u64);
+                    let position = FilePosition { name: position.name.clone(), offset };
+                    self.pending = Some(FileChunk { position, bytes: rest });
                 }
-                return Ok(Some(FileChunk { position: place, bytes }));
+                return Ok(Some(FileChunk { position, bytes }));
             }
 
             if let Some(open) = &mut self.open_file {
                 let at = open.at;
-                let bytes = open.read(piece_bytes)?;
-                let place = FilePosition { name: open.name.clone(), offset: at };
+                let bytes = open.read(chunk_bytes)?;
+                let position = FilePosition { name: open.name.clone(), offset: at };
                 if bytes.is_empty() {
                     self.open_file = None;
                 }
 
                 // An empty file yields one chunk, too.
                 if !bytes.is_empty() || at == 0 {
-                    return Ok(Some(FileChunk { position: place, bytes }));
+                    return Ok(Some(FileChunk { position, bytes }));
                 }
             }
 
@@ -165,7 +165,7 @@ impl OpenFile {
 
     /// Returns the next bytes, or none at the end of the file. Verifies the hash of the whole file
     /// at its end.
-    fn read(&mut self, piece_bytes: usize) -> Result<Bytes, StoreError> {
+    fn read(&mut self, chunk_bytes: usize) -> Result<Bytes, StoreError> {
         while self.readahead_end < self.at.saturating_add(READAHEAD_BYTES) {
             // The hint is optional: without it the device uses its own read-ahead.
             fadvise(
@@ -178,9 +178,9 @@ impl OpenFile {
             self.readahead_end = self.readahead_end.saturating_add(READAHEAD_BYTES);
         }
 
-        let mut bytes = Vec::with_capacity(piece_bytes);
+        let mut bytes = Vec::with_capacity(chunk_bytes);
         // `read_to_end` would begin with small reads, and need six calls for a chunk.
-        while bytes.len() < piece_bytes {
+        while bytes.len() < chunk_bytes {
             match rustix::io::read(&self.file, spare_capacity(&mut bytes)) {
                 Ok(0) => break,
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -190,7 +190,7 @@ impl OpenFile {
 
         self.at = self.at.saturating_add(bytes.len() as u64);
         self.hasher.update(&bytes);
-        if bytes.len() < piece_bytes
+        if bytes.len() < chunk_bytes
             && self.hash.is_some_and(|hash| hash != self.hasher.digest128())
         {
             let place = self.path.display().to_string();
@@ -226,8 +226,8 @@ mod tests {
     use super::*;
     use xxhash_rust::xxh3::xxh3_128;
 
-    fn read_all(mut files: StoreFiles, piece_bytes: usize) -> Result<Vec<FileChunk>, StoreError> {
-        std::iter::from_fn(|| files.next_chunk(piece_bytes).transpose()).collect()
+    fn read_all(mut files: StoreFiles, chunk_bytes: usize) -> Result<Vec<FileChunk>, StoreError> {
+        std::iter::from_fn(|| files.next_chunk(chunk_bytes).transpose()).collect()
     }
 
     fn file(path: &Path, hash: Option<u128>) -> StoreFile {

@@ -60,7 +60,10 @@ fn decode(record: &Record) -> Option<Pair> {
 impl StateStore for PairStore {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         let Inner { live, failed, .. } = &mut *self.0.lock();
-        failed.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = failed {
+            return Err(error.clone());
+        }
+
         for batch in run::batches(run, live.applied)? {
             let Some(pairs) = batch.iter().map(decode).collect::<Option<Vec<_>>>() else {
                 let cause = format!("a record after LSN {} sets no pair", live.applied);
@@ -83,7 +86,10 @@ impl StateStore for PairStore {
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
         let Inner { live, saved, failed } = &mut *self.0.lock();
-        failed.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = failed {
+            return Err(error.clone());
+        }
+
         saved.clone_from(live);
         Ok(saved.applied)
     }

@@ -297,7 +297,9 @@ impl Pair {
                 self.due.push_back((at, Input::Connected(link)));
             }
             Action::Send { link, envelope, message, body } => {
-                if let Some((to, link)) = self.ends.get(&(at, link)).filter(|_| !self.cut) {
+                if !self.cut
+                    && let Some((to, link)) = self.ends.get(&(at, link))
+                {
                     let mut bytes = BytesMut::new();
                     body.iter().for_each(|part| bytes.extend_from_slice(part));
                     let to = *to;

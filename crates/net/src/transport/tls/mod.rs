@@ -196,8 +196,10 @@ fn finish_handshake<S>(
         Some((leaf, others)) => identity_of(leaf, own.verifier.without_root(others).first()),
         None => Err("it shows no certificate".to_owned()),
     };
-    let identity = identity.and_then(|peer| own.identity.check_same_group(&peer).map(|()| peer));
-    let identity = identity.map_err(|text| Error::TlsHandshake { text })?;
+    let rejected = |text| Error::TlsHandshake { text };
+    let identity = identity.map_err(rejected)?;
+    own.identity.check_same_group(&identity).map_err(rejected)?;
+
     Ok((stream, identity))
 }
 

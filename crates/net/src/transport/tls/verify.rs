@@ -81,9 +81,13 @@ impl Verifier {
         &self,
         chain: &'a [CertificateDer<'b>],
     ) -> &'a [CertificateDer<'b>] {
-        let is_root =
-            |it| anchor_from_trusted_cert(it).is_ok_and(|it| self.trusted_roots.contains(&it));
-        chain.split_last().filter(|(last, _)| is_root(*last)).map_or(chain, |(_, others)| others)
+        if let Some((last, others)) = chain.split_last()
+            && let Ok(anchor) = anchor_from_trusted_cert(last)
+            && self.trusted_roots.contains(&anchor)
+        {
+            return others;
+        }
+        chain
     }
 
     /// Verifies a certificate and the ones after it, and returns the party that it names.

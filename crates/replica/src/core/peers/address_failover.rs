@@ -12,12 +12,12 @@ use outrigger_net::sender::Stage;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{InstanceId, Micros};
 
-use super::super::event::{Action, LinkId};
-use super::super::links::Links;
-use super::super::options::CoreOptions;
-use super::super::output::Output;
 use super::connections::addresses;
 use super::{ConnectedPeer, Peer, PeerConnection, Peers};
+use crate::core::event::{Action, LinkId};
+use crate::core::links::Links;
+use crate::core::options::CoreOptions;
+use crate::core::output::Output;
 
 impl Peers {
     /// Probes silent replicas, and dials other addresses of those that do not answer.
@@ -34,35 +34,39 @@ impl Peers {
         for (instance, peer) in &mut self.by_instance {
             // Before it streams, a replica finishes its writes and truncates its log. Its silence
             // means nothing then.
-            let PeerConnection::Connected(up) = &mut peer.connection else { continue };
-            if up.stage() != Stage::Streaming {
-                up.path.on_received(now);
+            let PeerConnection::Connected(connection) = &mut peer.connection else { continue };
+            if connection.stage() != Stage::Streaming {
+                connection.path.on_received(now);
                 continue;
             }
 
-            match up.path.next_action(now, &options) {
+            match connection.path.next_action(now, &options) {
                 PathAction::Probe => {
-                    up.path.on_probe_sent(now);
-                    up.notify_commit(0, 0, output);
+                    connection.path.on_probe_sent(now);
+                    connection.notify_commit(0, 0, output);
                 }
                 PathAction::TryAlternative => {
-                    up.path.on_alternative_started();
+                    connection.path.on_alternative_started();
                     let link = links.open();
                     peer.spare_link = Some(link);
                     let addresses = addresses(config, *instance);
-                    let avoid = Some(up.link);
+                    let avoid = Some(connection.link);
                     dials.push(Action::Dial { link, peer: *instance, addresses, avoid });
                 }
                 PathAction::Wait(_) => {}
             }
         }
 
-        dials.into_iter().for_each(|dial| output.push(dial));
+        for dial in dials {
+            output.push(dial);
+        }
     }
 
     fn by_spare_link(&mut self, link: LinkId) -> Option<(InstanceId, &mut Peer)> {
         let mut peers = self.by_instance.iter_mut();
-        peers.find(|(_, peer)| peer.spare_link == Some(link)).map(|(at, peer)| (*at, peer))
+        peers
+            .find(|(_, peer)| peer.spare_link == Some(link))
+            .map(|(instance, peer)| (*instance, peer))
     }
 
     /// Handles a connection to another address. If the current connection is still silent, it is to
@@ -75,9 +79,9 @@ impl Peers {
     ) -> Option<(InstanceId, LinkId)> {
         let (replica, peer) = self.by_spare_link(link)?;
         peer.spare_link = None;
-        let up = peer.connected()?;
-        let fails_over = up.path.on_alternative_finished(now, true, &path_options(options));
-        fails_over.then_some((replica, up.link))
+        let connection = peer.connected()?;
+        let fails_over = connection.path.on_alternative_finished(now, true, &path_options(options));
+        fails_over.then_some((replica, connection.link))
     }
 
     /// Continues with the connection to another address, now that the silent one is closed.
@@ -97,8 +101,8 @@ impl Peers {
     ) -> bool {
         let Some((_, peer)) = self.by_spare_link(link) else { return false };
         peer.spare_link = None;
-        if let Some(up) = peer.connected() {
-            up.path.on_alternative_finished(now, false, &path_options(options));
+        if let Some(connection) = peer.connected() {
+            connection.path.on_alternative_finished(now, false, &path_options(options));
         }
         true
     }

@@ -9,14 +9,14 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_net::transport::backoff_micros;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use super::super::compression_hints::Pace;
-use super::super::event::{Action, LinkId};
-use super::super::levels::Levels;
-use super::super::links::Links;
-use super::super::options::CoreOptions;
-use super::super::output::Output;
 use super::membership::reaches_durable_floor;
 use super::{ConnectedPeer, Peer, PeerConnection, Peers, may_connect};
+use crate::core::compression_hints::Pace;
+use crate::core::event::{Action, LinkId};
+use crate::core::levels::Levels;
+use crate::core::links::Links;
+use crate::core::options::CoreOptions;
+use crate::core::output::Output;
 
 /// Connections that need something from the core.
 #[derive(Default, Debug)]
@@ -58,7 +58,7 @@ impl Peers {
     }
 
     /// Records that a connection has closed, and schedules the next attempt. `end` is the end of
-    /// the log, and `roll` a random number. Returns the replica.
+    /// the log, and `jitter` a random number. Returns the replica.
     ///
     /// `may_forget_join` disables rule S4 in tests.
     pub(in crate::core) fn on_closed(
@@ -67,12 +67,14 @@ impl Peers {
         config: Option<&ShardConfig>,
         end: Lsn,
         now: Micros,
-        roll: u64,
+        jitter: u64,
         may_forget_join: bool,
     ) -> Option<InstanceId> {
         let (instance, peer) = self.by_link(link)?;
-        peer.is_incomplete |=
-            peer.connection().is_some_and(|up| up.stage() == Stage::NeedsBaseBackup);
+        if peer.connection().is_some_and(|connection| connection.stage() == Stage::NeedsBaseBackup)
+        {
+            peer.is_incomplete = true;
+        }
         if peer.is_streaming() {
             let is_in_sync = config.is_none_or(|config| config.is_in_sync(instance));
             peer.on_stream_lost(now, end, is_in_sync);
@@ -80,7 +82,7 @@ impl Peers {
 
         peer.failed_attempts = peer.failed_attempts.saturating_add(1);
         peer.connection =
-            PeerConnection::Down(now.plus(backoff_micros(peer.failed_attempts, roll)));
+            PeerConnection::Down(now.plus(backoff_micros(peer.failed_attempts, jitter)));
 
         // S4: a join that was not requested yet is abandoned. After the request, commits keep
         // waiting for the replica.
@@ -101,11 +103,11 @@ impl Peers {
         now: Micros,
     ) -> Option<LinkId> {
         let peer = self.by_instance.get(&instance)?;
-        let up = peer.connection()?;
+        let connection = peer.connection()?;
         let grace = options.replica_grace_millis.saturating_mul(1000);
-        let since = if peer.is_streaming() { up.last_progress } else { peer.lost_at };
+        let since = if peer.is_streaming() { connection.last_progress } else { peer.lost_at };
         let is_behind = peer.blocks_commits(config, instance) && peer.observed_durable < end;
-        (is_behind && now.since(since) >= grace).then_some(up.link)
+        (is_behind && now.since(since) >= grace).then_some(connection.link)
     }
 
     /// Lets a disconnected replica leave the in-sync set at once.
@@ -118,7 +120,8 @@ impl Peers {
 
     /// Returns whether a replica waits to hear where streaming starts.
     pub(in crate::core) fn is_start_due(&self) -> bool {
-        let is_due = |up: &ConnectedPeer| !up.is_start_sent && up.history.is_some();
+        let is_due =
+            |connection: &ConnectedPeer| !connection.is_start_sent && connection.history.is_some();
         !self.is_collecting && self.by_instance.values().filter_map(Peer::connection).any(is_due)
     }
 
@@ -144,8 +147,8 @@ impl Peers {
 
         for (instance, peer) in &mut self.by_instance {
             let is_behind = peer.blocks_commits(config, *instance) && peer.observed_durable < end;
-            let up = match &mut peer.connection {
-                PeerConnection::Connected(up) => up,
+            let connection = match &mut peer.connection {
+                PeerConnection::Connected(connection) => connection,
                 PeerConnection::Down(at) if now >= *at && may_connect(config, *instance) => {
                     let link = links.open();
                     peer.connection = PeerConnection::Dialling(link);
@@ -156,41 +159,52 @@ impl Peers {
                 _ => continue,
             };
 
-            if !is_behind || up.stage() != Stage::Streaming {
-                up.last_progress = now;
-            } else if now.since(up.last_progress) >= stall {
+            if !is_behind || connection.stage() != Stage::Streaming {
+                connection.last_progress = now;
+            } else if now.since(connection.last_progress) >= stall {
                 // The replica is alive but takes nothing, for example because its disk hangs.
                 // Commits wait for it.
-                stalled.push((up.link, "the replica acknowledges nothing new"));
+                stalled.push((connection.link, "the replica acknowledges nothing new"));
                 continue;
             }
 
-            if now.since(up.sender.last_received_at()) >= silence {
-                silent.push((up.link, "the replica does not answer"));
-            } else if let (false, Some(mine), Some(theirs)) =
-                (up.is_start_sent, own_history, &up.history)
+            if now.since(connection.sender.last_received_at()) >= silence {
+                silent.push((connection.link, "the replica does not answer"));
+            } else if !connection.is_start_sent
+                && let Some(mine) = own_history
+                && let Some(theirs) = &connection.history
             {
                 // S6: a replica that was rolled back must not follow while it is in sync, because
                 // its first report in this epoch would replace the floor that keeps it from being
                 // promoted.
                 if peer.is_unchecked && !reaches_durable_floor(config, *instance, theirs) {
                     peer.is_incomplete = true;
-                    silent.push((up.link, "the log of the replica ends below its durable floor"));
+                    silent.push((
+                        connection.link,
+                        "the log of the replica ends below its durable floor",
+                    ));
                     continue;
                 }
 
-                up.is_start_sent = true;
+                connection.is_start_sent = true;
                 peer.is_unchecked = false;
-                match up.sender.on_welcome(mine, theirs) {
-                    WelcomeOutcome::Start(at) => start.push((up.link, at)),
+                match connection.sender.on_welcome(mine, theirs) {
+                    WelcomeOutcome::Start(at) => start.push((connection.link, at)),
                     WelcomeOutcome::NeedsBaseBackup { text, risk } => {
-                        output.send_needs_base_backup(up.link, up.session, text, risk);
+                        output.send_needs_base_backup(
+                            connection.link,
+                            connection.session,
+                            text,
+                            risk,
+                        );
                     }
                 }
             }
         }
 
-        dials.into_iter().for_each(|dial| output.push(dial));
+        for dial in dials {
+            output.push(dial);
+        }
         silent.append(&mut stalled);
         DueConnections { lost: silent, start }
     }
@@ -204,48 +218,63 @@ impl Peers {
         options: &CoreOptions,
         has_stepped_down: bool,
     ) -> Option<Micros> {
-        let millis = |at: Micros, millis: u64| at.plus(millis.saturating_mul(1000));
-        let change = self.change.as_ref().filter(|_| !has_stepped_down);
-        let retry = change.map(|change| millis(change.requested_at, options.config_retry_millis));
+        let change = if has_stepped_down { None } else { self.change.as_ref() };
+        let retry =
+            change.map(|change| after_millis(change.requested_at, options.config_retry_millis));
+
         let peer_deadlines = self.by_instance.iter().flat_map(|(instance, peer)| {
-            let due = match &peer.connection {
-                PeerConnection::Down(at) => Some(*at)
-                    .filter(|_| config.is_some_and(|config| may_connect(config, *instance))),
-                PeerConnection::Dialling(_) => None,
-                PeerConnection::Connected(up) => {
-                    let silent = millis(up.sender.last_received_at(), options.silence_millis);
-                    let quiet = millis(up.last_sent_at(), options.keepalive_millis);
-                    let quiet = Some(quiet).filter(|at| *at > now);
-                    let commit_notice = up
-                        .sender
-                        .commit_due_since()
-                        .map(|at| at.plus(options.commit_notice_micros));
-                    let path = up.path_deadline(now, options);
-                    [Some(silent), quiet, commit_notice, path].into_iter().flatten().min()
-                }
+            let may_dial = || config.is_some_and(|config| may_connect(config, *instance));
+            let connection_due = match &peer.connection {
+                PeerConnection::Down(redial_at) if may_dial() => Some(*redial_at),
+                PeerConnection::Down(_) | PeerConnection::Dialling(_) => None,
+                PeerConnection::Connected(connection) => connection.deadline(now, options),
             };
 
             let blocks_commits =
                 config.is_some_and(|config| config.is_in_sync(*instance)) || peer.is_joining();
-            let grace = (blocks_commits && peer.connection().is_none() && change.is_none())
-                .then(|| millis(peer.lost_at, options.replica_grace_millis).max(peer.grace_until))
-                .filter(|at| *at > now);
-            let lag = peer.lag.overdue_at(options.replica_lag_micros()).filter(|at| *at > now);
-            [due, grace, lag].into_iter().flatten()
+            let grace_end = if blocks_commits && peer.connection().is_none() && change.is_none() {
+                Some(after_millis(peer.lost_at, options.replica_grace_millis).max(peer.grace_until))
+            } else {
+                None
+            };
+            let overdue_at = peer.lag.overdue_at(options.replica_lag_micros());
+
+            // A replica that cannot leave stays overdue, which must not make the driver spin.
+            let removals =
+                [grace_end, overdue_at].into_iter().flatten().filter(move |at| *at > now);
+            removals.chain(connection_due)
         });
         peer_deadlines.chain(retry).min()
     }
 }
 
+impl ConnectedPeer {
+    /// Returns when this connection counts as silent, or a message is due on it.
+    fn deadline(&self, now: Micros, options: &CoreOptions) -> Option<Micros> {
+        let silent_at = after_millis(self.sender.last_received_at(), options.silence_millis);
+        let keepalive_at = after_millis(self.last_sent_at(), options.keepalive_millis);
+        let keepalive = if keepalive_at > now { Some(keepalive_at) } else { None };
+        let commit_notice =
+            self.sender.commit_due_since().map(|since| since.plus(options.commit_notice_micros));
+        let path = self.path_deadline(now, options);
+
+        [Some(silent_at), keepalive, commit_notice, path].into_iter().flatten().min()
+    }
+}
+
+fn after_millis(start: Micros, millis: u64) -> Micros {
+    start.plus(millis.saturating_mul(1000))
+}
+
 impl Peer {
     /// Judges a stream that ended. `end` is the end of the log.
     fn on_stream_lost(&mut self, now: Micros, end: Lsn, is_in_sync: bool) {
-        let PeerConnection::Connected(up) = &self.connection else { return };
-        let start = up.sender.stream_start();
-        let shipped_bytes = up.sender.shipped_bytes();
+        let PeerConnection::Connected(connection) = &self.connection else { return };
+        let start = connection.sender.stream_start();
+        let shipped_bytes = connection.sender.shipped_bytes();
         let is_caught_up = self.observed_durable >= self.catch_up_target;
 
-        if is_caught_up || up.sender.durable() > start {
+        if is_caught_up || connection.sender.durable() > start {
             self.failed_attempts = 0;
             self.failed_streams = 0;
         } else {

@@ -7,10 +7,10 @@ use outrigger_net::message::{Capabilities, History, Message, RebuildRisk, Sessio
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{Error, InstanceId, Lsn, Micros, RunningHash};
 
-use super::super::event::LinkId;
-use super::super::output::Output;
 use super::membership::reaches_durable_floor;
 use super::{ConnectedPeer, Peer, Peers};
+use crate::core::event::LinkId;
+use crate::core::output::Output;
 
 /// The in-sync replica with the most advanced log: the highest last epoch, then the highest end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,18 +39,19 @@ impl Peers {
                 continue;
             }
 
-            let history = peer.connection().and_then(ConnectedPeer::history);
-            // A replica whose log ends below its durable floor does not count. Like one that does
-            // not answer, it leaves the in-sync set (S2).
-            let Some(history) = history.filter(|history| {
-                !checks_floors || reaches_durable_floor(config, *instance, history)
-            }) else {
+            let Some(history) = peer.connection().and_then(ConnectedPeer::history) else {
                 return MostAdvanced::Unknown;
             };
 
-            let last = history.epochs.last().map_or(0, |entry| entry.epoch.number);
-            if (last, history.end) > best {
-                best = (last, history.end);
+            // A replica whose log ends below its durable floor does not count. Like one that does
+            // not answer, it leaves the in-sync set (S2).
+            if checks_floors && !reaches_durable_floor(config, *instance, history) {
+                return MostAdvanced::Unknown;
+            }
+
+            let last_epoch = history.epochs.last().map_or(0, |entry| entry.epoch.number);
+            if (last_epoch, history.end) > best {
+                best = (last_epoch, history.end);
                 most_advanced = MostAdvanced::Peer(*instance);
             }
         }
@@ -75,8 +76,8 @@ impl Peers {
         // incomplete write.
         let in_sync = config.is_some_and(|config| config.is_in_sync(instance))
             || peer.join.is_some_and(|join| join.is_requested());
-        if let Some(up) = peer.connected() {
-            up.send(Message::Start { from, hash, in_sync }, output);
+        if let Some(connection) = peer.connected() {
+            connection.send(Message::Start { from, hash, in_sync }, output);
         }
     }
 
@@ -88,10 +89,13 @@ impl Peers {
         output: &mut Output<'_>,
     ) {
         let connection = self.by_link(link).and_then(|(_, peer)| peer.connected());
-        let session = connection.map_or_else(SessionId::default, |up| {
-            up.require_base_backup();
-            up.session
-        });
+        let session = match connection {
+            Some(connection) => {
+                connection.require_base_backup();
+                connection.session
+            }
+            None => SessionId::default(),
+        };
         output.send_needs_base_backup(link, session, text, RebuildRisk::None);
     }
 
@@ -104,10 +108,10 @@ impl Peers {
         output: &mut Output<'_>,
     ) {
         let Some((instance, peer)) = self.by_link(link) else { return };
-        let Some(up) = peer.connected() else { return };
-        up.require_base_backup();
+        let Some(connection) = peer.connected() else { return };
+        connection.require_base_backup();
         let text = format!("replica {instance} cannot continue from the end of its log: {error}");
-        output.send_needs_base_backup(link, up.session, text, risk);
+        output.send_needs_base_backup(link, connection.session, text, risk);
     }
 
     /// Counts an acknowledgement of a closed session. Only tests without rule S1 do that.
@@ -139,7 +143,7 @@ impl Peer {
     ) -> Result<(), String> {
         let observed = self.observed_durable;
         let blocks_commits = in_sync || self.join.is_some();
-        let Some(up) = self.connected() else { return Ok(()) };
+        let Some(connection) = self.connected() else { return Ok(()) };
 
         match message {
             Message::Welcome { history, capabilities, .. } => {
@@ -154,7 +158,7 @@ impl Peer {
                     ));
                 }
 
-                up.on_welcome(history, &capabilities);
+                connection.on_welcome(history, &capabilities);
                 if !blocks_commits {
                     self.observed_durable = Lsn::ZERO;
                 }
@@ -168,7 +172,7 @@ impl Peer {
                 ));
             }
             Message::Ready { at } => {
-                up.sender.on_ready(at).map_err(|error| error.to_string())?;
+                connection.sender.on_ready(at).map_err(|error| error.to_string())?;
                 self.observed_durable = observed.max(at);
                 // It is reachable again. The next time it disconnects, it gets the usual grace
                 // period.
@@ -177,11 +181,11 @@ impl Peer {
                 self.grace_until = Micros(0);
             }
             Message::Ack { received, durable, hash, applied } => {
-                let result = up.sender.on_ack(received, durable, hash, applied, is_checked);
+                let result = connection.sender.on_ack(received, durable, hash, applied, is_checked);
                 result.map_err(|error| error.to_string())?;
-                up.has_acked = true;
+                connection.has_acked = true;
                 if durable > observed {
-                    up.last_progress = now;
+                    connection.last_progress = now;
                 }
                 self.observed_durable = observed.max(durable);
             }
@@ -191,13 +195,15 @@ impl Peer {
                 }
             }
             // Ignore answers to a request of an earlier connection.
-            Message::ReadIndexAck { last_read } if up.pending_read_index == Some(last_read) => {
-                up.pending_read_index = None;
+            Message::ReadIndexAck { last_read }
+                if connection.pending_read_index == Some(last_read) =>
+            {
+                connection.pending_read_index = None;
                 self.confirmed_reads = self.confirmed_reads.max(last_read);
             }
             // More of a large block has arrived there. That counts as progress, however slow the
             // link is.
-            Message::Keepalive => up.last_progress = now,
+            Message::Keepalive => connection.last_progress = now,
             _ => {}
         }
 

@@ -6,9 +6,9 @@
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Block;
 
-use super::super::event::LinkId;
-use super::super::output::Output;
 use super::{ConnectedPeer, Peer, Peers};
+use crate::core::event::LinkId;
+use crate::core::output::Output;
 
 /// Approximate size of one message, in bytes.
 pub(in crate::core) const SHIP_BYTES: u64 = 256 << 10;
@@ -17,7 +17,10 @@ impl Peers {
     /// Returns the connections over which log up to `end` can be sent now.
     pub(in crate::core) fn links_to_ship(&self, end: Lsn) -> Vec<LinkId> {
         let connected = self.by_instance.values().filter_map(Peer::connection);
-        connected.filter(|up| up.sender.next_read(end).is_some()).map(|up| up.link).collect()
+        connected
+            .filter(|connection| connection.sender.next_read(end).is_some())
+            .map(|connection| connection.link)
+            .collect()
     }
 
     /// Returns the next LSN to send on this connection, and how many bytes fit into its window.
@@ -27,13 +30,14 @@ impl Peers {
 
     /// Records that the next blocks for this connection are being read from a file.
     pub(in crate::core) fn set_reading(&mut self, link: LinkId) {
-        if let Some(up) = self.connection_on(link) {
-            up.sender.set_reading(true);
+        if let Some(connection) = self.connection_on(link) {
+            connection.sender.set_reading(true);
         }
     }
 
     fn connection_on(&mut self, link: LinkId) -> Option<&mut ConnectedPeer> {
-        self.by_link(link)?.1.connected()
+        let (_, peer) = self.by_link(link)?;
+        peer.connected()
     }
 
     /// Sends blocks that were read for one replica, also to all others that need them next.
@@ -44,23 +48,24 @@ impl Peers {
         end: Lsn,
         output: &mut Output<'_>,
     ) {
-        if let Some(up) = self.connection_on(link) {
-            up.ship_in_frames(blocks, output);
+        if let Some(connection) = self.connection_on(link) {
+            connection.ship_in_frames(blocks, output);
         }
 
         let connected = self.by_instance.values_mut().filter_map(Peer::connected);
-        for up in connected.filter(|up| up.link != link) {
-            let Some((from, mut room)) = up.sender.next_read(end) else { continue };
-            let wanted = blocks.iter().skip_while(|block| block.lsn() < from);
-            let wanted = wanted.take_while(|block| {
-                let fits = room > 0;
+        for connection in connected.filter(|connection| connection.link != link) {
+            let Some((from, mut room)) = connection.sender.next_read(end) else { continue };
+            let mut wanted = Vec::new();
+            for block in blocks.iter().skip_while(|block| block.lsn() < from) {
+                if room == 0 {
+                    break;
+                }
                 room = room.saturating_sub(block.stored().len() as u64);
-                fits
-            });
+                wanted.push(block.clone());
+            }
 
-            let wanted: Vec<_> = wanted.cloned().collect();
             if wanted.first().is_some_and(|block| block.lsn() == from) {
-                up.ship_in_frames(&wanted, output);
+                connection.ship_in_frames(&wanted, output);
             }
         }
     }
@@ -72,8 +77,8 @@ impl Peers {
         blocks: &[Block],
         output: &mut Output<'_>,
     ) {
-        if let Some(up) = self.connection_on(link) {
-            up.ship(blocks, output);
+        if let Some(connection) = self.connection_on(link) {
+            connection.ship(blocks, output);
         }
     }
 }

@@ -12,10 +12,10 @@ use outrigger_net::shard_config::{ConfigVersion, ReplicaKind, ShardConfig};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use super::super::event::{Action, Event, LinkId};
-use super::super::options::CoreOptions;
-use super::super::output::Output;
 use super::{CatchUpProgress, Peer, PeerConnection, Peers, may_connect, others};
+use crate::core::event::{Action, Event, LinkId};
+use crate::core::options::CoreOptions;
+use crate::core::output::Output;
 use crate::rules::{Rule, Rules};
 
 /// Reason to close the connection of a replica that left the in-sync set.
@@ -80,6 +80,14 @@ pub(in crate::core) struct MembershipChanges {
     pub(in crate::core) outdated: Vec<(LinkId, &'static str)>,
 }
 
+impl MembershipChanges {
+    fn close_connection(&mut self, peer: &Peer, reason: &'static str) {
+        if let Some(link) = peer.link() {
+            self.outdated.push((link, reason));
+        }
+    }
+}
+
 impl Peers {
     /// Measures which mirrors delay commits. Returns the connections of those that do so while they
     /// join: closing one abandons a join that was not requested yet.
@@ -110,7 +118,7 @@ impl Peers {
 
             let wait_from = peer.join.map_or(Lsn::ZERO, |join| join.wait_from);
             peer.lag.observe(now, peer.observed_durable.max(wait_from), committable, limit);
-            let may_abandon = !is_join_needed && peer.join.is_some_and(|it| !it.is_requested());
+            let may_abandon = !is_join_needed && peer.join.is_some_and(|join| !join.is_requested());
             if may_abandon && peer.is_lagging(options, now) {
                 peer.lag.defer_rejoin(now);
                 slow_joins.extend(peer.link());
@@ -120,7 +128,7 @@ impl Peers {
         slow_joins
     }
 
-    /// Returns the LSN that `count` mirrors hold durably which are in sync or could join.
+    /// Returns the highest LSN that is durable on `count` mirrors that are in sync or could join.
     fn durable_on_mirrors(&self, config: &ShardConfig, count: usize) -> Lsn {
         let mirrors = self.by_instance.iter().filter(|(instance, _)| may_join(config, **instance));
         let durable = mirrors.map(|(_, peer)| peer.observed_durable);
@@ -140,10 +148,10 @@ impl Peers {
             is_copy(config, **instance)
                 && (!peer.is_streaming()
                     || peer.is_lagging(options, now)
-                    || peer.apply_lag(own.applied) > Some(options.max_apply_lag_bytes))
+                    || peer.exceeds_apply_lag(own.applied, options.max_apply_lag_bytes))
         };
-        config.copies()
-            < config.required_copies() + self.by_instance.iter().filter(is_unfit).count()
+        let unfit = self.by_instance.iter().filter(is_unfit).count();
+        config.copies() < config.required_copies() + unfit
     }
 
     /// Returns whether writes have to wait until an in-sync mirror has applied more, or has left.
@@ -154,7 +162,7 @@ impl Peers {
         applied: Lsn,
     ) -> bool {
         self.by_instance.iter().any(|(instance, peer)| {
-            peer.apply_lag(applied) > Some(options.max_apply_lag_bytes)
+            peer.exceeds_apply_lag(applied, options.max_apply_lag_bytes)
                 && config.is_in_sync(*instance)
         })
     }
@@ -172,23 +180,24 @@ impl Peers {
         own: OwnProgress,
         output: &mut Output<'_>,
     ) {
-        let requires_reach = rules.enforces(Rule::S4Reach);
-        let end = own.end;
-        let now = output.now;
-        let mut candidate = None;
         if config.replicas.iter().all(|replica| replica.in_sync) {
             return;
         }
 
+        let requires_reach = rules.enforces(Rule::S4Reach);
+        let end = own.end;
+        let now = output.now;
+        let mut candidate = None;
+
         let is_needed = self.is_join_needed(config, options, own, now);
         for (instance, peer) in &mut self.by_instance {
-            let PeerConnection::Connected(up) = &peer.connection else { continue };
+            let PeerConnection::Connected(connection) = &peer.connection else { continue };
             let is_outside = may_join(config, *instance) && !config.is_in_sync(*instance);
-            if !is_outside || up.stage() != Stage::Streaming {
+            if !is_outside || connection.stage() != Stage::Streaming {
                 continue;
             }
 
-            let apply_lag = own.applied.since(up.applied());
+            let apply_lag = own.applied.since(connection.applied());
             let is_fit = peer.lag.may_rejoin(now) && apply_lag <= options.max_apply_lag_bytes / 2;
             let is_near = end.since(peer.observed_durable) <= options.join_lag_bytes
                 && apply_lag <= options.max_apply_lag_bytes
@@ -208,8 +217,11 @@ impl Peers {
                         && (peer.observed_durable >= join.wait_from || !requires_reach) =>
                 {
                     join.is_join_sent = true;
-                    join.is_join_acked |= !requires_reach;
-                    up.send(Message::Join, output);
+                    if !requires_reach {
+                        // Seeded bug: the join is requested without the replica's answer.
+                        join.is_join_acked = true;
+                    }
+                    connection.send(Message::Join, output);
                 }
                 Some(join)
                     if join.is_join_acked && !join.is_requested() && self.change.is_none() =>
@@ -221,7 +233,8 @@ impl Peers {
         }
 
         if let Some(instance) = candidate {
-            if let Some(join) = self.by_instance.get_mut(&instance).and_then(|at| at.join.as_mut())
+            if let Some(peer) = self.by_instance.get_mut(&instance)
+                && let Some(join) = &mut peer.join
             {
                 join.requested_on = Some(config.version);
             }
@@ -240,8 +253,10 @@ impl Peers {
         output: &mut Output<'_>,
     ) {
         let now = output.now;
-        let lost = self.last_lost(config, options, rules, own, now);
-        let lost = lost.filter(|at| own.is_complete || self.is_floor_covered_without(*at, config));
+        let lost = self.next_to_remove(config, options, rules, own, now);
+        let lost = lost
+            .filter(|instance| own.is_complete || self.is_floor_covered_without(*instance, config));
+
         if let Some(change) = &mut self.change {
             // The answer may be lost. Repeat the request, or replace it by a removal that overrides
             // it.
@@ -249,11 +264,9 @@ impl Peers {
             if now.since(change.requested_at) < retry_micros {
                 return;
             }
-            if !lost.is_some_and(|at| change.new.is_in_sync(at)) {
+            if !lost.is_some_and(|instance| change.new.is_in_sync(instance)) {
                 change.requested_at = now;
-                let expected = change.base;
-                let new = change.new.clone();
-                output.push(Action::SwapConfig { expected, new });
+                output.push(Action::SwapConfig { expected: change.base, new: change.new.clone() });
                 return;
             }
         }
@@ -263,10 +276,10 @@ impl Peers {
         }
     }
 
-    /// Returns the last replica, by instance, for which commits wait although they should not, and
-    /// which the floor lets go. Lost replicas leave before slow ones, since there may be room for
-    /// only one.
-    fn last_lost(
+    /// Returns a replica that commits should no longer wait for, and that the floor lets go. Lost
+    /// replicas leave before slow ones, since there may be room for only one. Among equals it is
+    /// the one with the highest id.
+    fn next_to_remove(
         &mut self,
         config: &ShardConfig,
         options: &CoreOptions,
@@ -285,7 +298,7 @@ impl Peers {
             let is_lost = self.is_lost(*instance, config, options, rules, now)
                 || (in_sync && !is_copy(config, *instance));
             let is_slow = peer.is_lagging(options, now)
-                || peer.apply_lag(own.applied) > Some(options.max_apply_lag_bytes);
+                || peer.exceeds_apply_lag(own.applied, options.max_apply_lag_bytes);
             let may_leave = || {
                 peer.is_incomplete
                     || !is_held_by_floor(config, *instance)
@@ -300,7 +313,8 @@ impl Peers {
         }
 
         if !rules.enforces(Rule::S2Shrink)
-            && let Some(instance) = lost.filter(|at| config.is_in_sync(*at))
+            && let Some(instance) = lost
+            && config.is_in_sync(instance)
             && let Some(peer) = self.by_instance.get_mut(&instance)
         {
             // Seeded bug: commits stop waiting for the replica before its removal is recorded.
@@ -319,19 +333,23 @@ impl Peers {
         now: Micros,
     ) -> bool {
         let Some(peer) = self.get(instance) else { return false };
-        let is_alive = peer.connection().is_some_and(|up| match &up.history {
+        let is_alive = peer.connection().is_some_and(|connection| match &connection.history {
             // S6: a replica whose log ends below its durable floor does not count.
             Some(history) if self.is_collecting && rules.enforces(Rule::S6Floor) => {
                 reaches_durable_floor(config, instance, history)
             }
             // The host of a suspended process still accepts connections.
             None if has_spare_copy(config) => peer.failed_attempts == 0 && !peer.was_silent,
-            _ => up.stage() != Stage::NeedsBaseBackup,
+            _ => connection.stage() != Stage::NeedsBaseBackup,
         });
 
-        let grace = options.replica_grace_millis.saturating_mul(1000);
-        let is_gone = || has_spare_copy(config) && peer.failed_attempts > 0;
-        !is_alive && peer.is_grace_over(now, if is_gone() { 0 } else { grace })
+        if is_alive {
+            return false;
+        }
+
+        let is_gone = has_spare_copy(config) && peer.failed_attempts > 0;
+        let grace = if is_gone { 0 } else { options.replica_grace_millis.saturating_mul(1000) };
+        peer.is_grace_over(now, grace)
     }
 
     /// S5: returns the lost replicas without whose answers a restarted primary goes on, because the
@@ -344,10 +362,10 @@ impl Peers {
         own: OwnProgress,
         now: Micros,
     ) -> Vec<InstanceId> {
-        let is_dispensable = |at: &InstanceId| {
-            is_held_by_floor(config, *at)
-                && self.is_lost(*at, config, options, rules, now)
-                && (own.is_complete || self.is_floor_covered_without(*at, config))
+        let is_dispensable = |instance: &InstanceId| {
+            is_held_by_floor(config, *instance)
+                && self.is_lost(*instance, config, options, rules, now)
+                && (own.is_complete || self.is_floor_covered_without(*instance, config))
         };
         self.by_instance.keys().copied().filter(is_dispensable).collect()
     }
@@ -368,7 +386,7 @@ impl Peers {
     fn is_floor_covered_without(&self, excluded: InstanceId, config: &ShardConfig) -> bool {
         self.is_collecting
             && self.by_instance.iter().any(|(instance, peer)| {
-                let history = peer.connection().and_then(|up| up.history.as_ref());
+                let history = peer.connection().and_then(|connection| connection.history.as_ref());
                 *instance != excluded
                     && config.is_in_sync(*instance)
                     && history
@@ -440,15 +458,17 @@ impl Peers {
             let instance = replica.instance;
             let peer = self.by_instance.entry(instance).or_insert_with(|| Peer::new(now));
             let was_in_sync = previous.is_some_and(|previous| previous.is_in_sync(instance));
-            if peer.join.and_then(|join| join.requested_on).is_some_and(|at| at < config.version) {
+            let requested_on = peer.join.and_then(|join| join.requested_on);
+
+            if requested_on.is_some_and(|version| version < config.version) {
                 peer.join = None;
                 if !replica.in_sync {
-                    changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
+                    changes.close_connection(peer, LEFT);
                 }
             }
 
             if replica.kind == ReplicaKind::ReadReplica && peer.join.take().is_some() {
-                changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
+                changes.close_connection(peer, LEFT);
             }
 
             if replica.in_sync && !was_in_sync {
@@ -463,7 +483,7 @@ impl Peers {
 
                 peer.join = None;
                 peer.observed_durable = Lsn::ZERO;
-                changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
+                changes.close_connection(peer, LEFT);
                 changes.left.push(instance);
                 out.push(Action::Event(Event::LeftInSync { replica: instance }));
             }
@@ -475,8 +495,11 @@ impl Peers {
                 continue;
             }
 
-            let link = peer.link().filter(|link| changes.outdated.iter().all(|(at, _)| at != link));
-            changes.outdated.extend(link.map(|link| (link, "the replica was removed or excluded")));
+            let is_closing = changes.outdated.iter().any(|(link, _)| peer.link() == Some(*link));
+            if !is_closing {
+                changes.close_connection(peer, "the replica was removed or excluded");
+            }
+
             peer.join = None;
             if config.replica(*instance).is_none() {
                 peer.observed_durable = Lsn::ZERO;
@@ -504,13 +527,15 @@ impl Peer {
     }
 
     pub(super) fn is_apply_overdue(&self) -> bool {
-        self.connection().is_some_and(|up| self.overdue_applied > Some(up.applied()))
+        self.connection()
+            .is_some_and(|connection| self.overdue_applied > Some(connection.applied()))
     }
 
     fn observe_applied(&mut self, now: Micros, awaited: Option<Lsn>, limit: u64) {
-        let applied = self.connection().map(|up| up.applied());
+        let applied = self.connection().map(|connection| connection.applied());
         let Some((applied, awaited)) = applied.zip(awaited) else {
-            return self.apply_delay.reset();
+            self.apply_delay.reset();
+            return;
         };
 
         self.apply_delay.observe(now, applied, awaited, limit);
@@ -530,7 +555,7 @@ impl Peer {
 
     fn joined_event(&mut self, replica: InstanceId) -> Event {
         let earlier = std::mem::take(&mut self.earlier_streams);
-        let sender = self.connection().map(|up| &up.sender);
+        let sender = self.connection().map(|connection| &connection.sender);
         let from = sender.map_or(Lsn::ZERO, |sender| sender.stream_start());
         let shipped_bytes = sender.map_or(0, |sender| sender.shipped_bytes());
         Event::JoinedInSync {
@@ -550,7 +575,9 @@ fn has_spare_copy(config: &ShardConfig) -> bool {
 }
 
 pub(super) fn is_copy(config: &ShardConfig, instance: InstanceId) -> bool {
-    config.replica(instance).is_some_and(|it| it.in_sync && it.kind == ReplicaKind::Full)
+    config
+        .replica(instance)
+        .is_some_and(|replica| replica.in_sync && replica.kind == ReplicaKind::Full)
 }
 
 fn is_held_by_floor(config: &ShardConfig, instance: InstanceId) -> bool {

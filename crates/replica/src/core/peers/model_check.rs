@@ -7,9 +7,9 @@ use outrigger_net::sender::Stage;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::Micros;
 
-use super::super::event::LinkId;
-use super::super::model_check::EXPIRED;
 use super::{ConnectedPeer, Peer, PeerConnection, Peers};
+use crate::core::event::LinkId;
+use crate::core::model_check::EXPIRED;
 
 impl Peers {
     /// Lets the next attempts to dial replicas become due. Returns false if there are none.
@@ -35,8 +35,9 @@ impl Peers {
         for (instance, peer) in &mut self.by_instance {
             let blocks_commits =
                 peer.join.is_some() || config.is_some_and(|config| config.is_in_sync(*instance));
-            let is_connected =
-                peer.connection().is_some_and(|up| up.stage() != Stage::NeedsBaseBackup);
+            let is_connected = peer
+                .connection()
+                .is_some_and(|connection| connection.stage() != Stage::NeedsBaseBackup);
 
             if blocks_commits && !is_connected && peer.lost_at > EXPIRED {
                 peer.lost_at = EXPIRED;
@@ -51,8 +52,13 @@ impl Peers {
     /// Lets the next repetition of a request to the configuration store become due. Returns false
     /// if nothing was requested.
     pub(in crate::core) fn expire_change(&mut self) -> bool {
-        let change = self.change.as_mut().filter(|change| change.requested_at > EXPIRED);
-        change.map(|change| change.requested_at = EXPIRED).is_some()
+        match &mut self.change {
+            Some(change) if change.requested_at > EXPIRED => {
+                change.requested_at = EXPIRED;
+                true
+            }
+            _ => false,
+        }
     }
 
     pub(in crate::core) fn sessions(&self) -> impl Iterator<Item = SessionId> {
@@ -99,16 +105,18 @@ impl Peer {
 
         (self.observed_durable < self.catch_up_target).hash(into);
         self.join
-            .map(|one| (one.wait_from, one.is_join_sent, one.is_join_acked, one.requested_on))
+            .map(|join| (join.wait_from, join.is_join_sent, join.is_join_acked, join.requested_on))
             .hash(into);
 
         match &self.connection {
             PeerConnection::Down(at) => (0u8, *at > EXPIRED).hash(into),
             PeerConnection::Dialling(_) => 1u8.hash(into),
-            PeerConnection::Connected(up) => {
-                (2u8, up.session, up.is_start_sent).hash(into);
-                up.sender.fingerprint(into);
-                if let Some(history) = up.history.as_ref().filter(|_| !up.is_start_sent) {
+            PeerConnection::Connected(connection) => {
+                (2u8, connection.session, connection.is_start_sent).hash(into);
+                connection.sender.fingerprint(into);
+                if !connection.is_start_sent
+                    && let Some(history) = &connection.history
+                {
                     let start = history.start;
                     let end = history.end;
                     let hash = history.hash.0;

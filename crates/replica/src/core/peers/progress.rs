@@ -5,10 +5,10 @@ use outrigger_net::sender::Stage;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{Lsn, Micros};
 
-use super::super::levels::Levels;
-use super::super::output::Output;
 use super::membership::{is_copy, may_join};
 use super::{ConnectedPeer, Peer, Peers, others};
+use crate::core::levels::Levels;
+use crate::core::output::Output;
 use crate::rules::{Rule, Rules};
 
 impl Peers {
@@ -40,15 +40,19 @@ impl Peers {
         durable
     }
 
-    /// Returns whether the in-sync set has reached its floor, and every replica answers for which
-    /// commits wait.
+    /// Returns whether the in-sync set has reached its floor, and all replicas that commits wait
+    /// for are answering.
     pub(in crate::core) fn can_commit(&self, config: &ShardConfig) -> bool {
-        config.missing_copies() == 0
-            && self.by_instance.iter().all(|(instance, peer)| {
-                (peer.connection().is_some_and(|up| up.history.is_some())
-                    && !peer.is_apply_overdue())
-                    || !peer.blocks_commits(config, *instance)
-            })
+        if config.missing_copies() > 0 {
+            return false;
+        }
+
+        self.by_instance.iter().all(|(instance, peer)| {
+            let has_answered =
+                peer.connection().is_some_and(|connection| connection.history.is_some());
+            let keeps_up = has_answered && !peer.is_apply_overdue();
+            keeps_up || !peer.blocks_commits(config, *instance)
+        })
     }
 
     /// Returns whether a mirror for which `is_better` holds could take over.
@@ -58,14 +62,14 @@ impl Peers {
         is_better: impl Fn(&Peer) -> bool,
     ) -> bool {
         let mut streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
-        streaming.any(|(at, peer)| is_better(peer) && is_copy(config, *at))
+        streaming.any(|(instance, peer)| is_better(peer) && is_copy(config, *instance))
     }
 
     /// Returns whether the mirrors could take over and reach the floor without this replica.
     pub(in crate::core) fn can_commit_without_me(&self, config: &ShardConfig) -> bool {
         let streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
-        streaming.filter(|(at, _)| may_join(config, **at)).count() >= config.promised_copies()
-            && self.has_successor(config, |_| true)
+        let mirrors = streaming.filter(|(instance, _)| may_join(config, **instance)).count();
+        mirrors >= config.promised_copies() && self.has_successor(config, |_| true)
     }
 
     /// Announces the commit LSN to replicas that have not learned it within `delay` microseconds,
@@ -76,8 +80,8 @@ impl Peers {
         quiet: u64,
         output: &mut Output<'_>,
     ) {
-        for up in self.by_instance.values_mut().filter_map(Peer::connected) {
-            up.notify_commit(delay, quiet, output);
+        for connection in self.by_instance.values_mut().filter_map(Peer::connected) {
+            connection.notify_commit(delay, quiet, output);
         }
     }
 
@@ -96,14 +100,17 @@ impl Peers {
         }
 
         for replica in others(self.me, config).filter(|replica| replica.in_sync) {
-            let peer = self.by_instance.get_mut(&replica.instance);
-            let (received, applied) = peer.map_or((Lsn::ZERO, Lsn::ZERO), |peer| {
-                let durable = peer.observed_durable;
-                peer.connected().map_or((durable, Lsn::ZERO), |up| {
-                    up.request_levels(awaited, output);
-                    (durable.max(up.sender.received()), up.applied())
-                })
-            });
+            let mut received = Lsn::ZERO;
+            let mut applied = Lsn::ZERO;
+            if let Some(peer) = self.by_instance.get_mut(&replica.instance) {
+                received = peer.observed_durable;
+                if let Some(connection) = peer.connected() {
+                    connection.request_levels(awaited, output);
+                    received = received.max(connection.sender.received());
+                    applied = connection.applied();
+                }
+            }
+
             reached.received = reached.received.min(received);
             reached.applied = reached.applied.min(applied);
         }
@@ -122,7 +129,9 @@ impl Peers {
         let mut confirmed_by_all = received;
         for replica in others(self.me, config) {
             let Some(peer) = self.by_instance.get_mut(&replica.instance) else {
-                confirmed_by_all = if replica.in_sync { 0 } else { confirmed_by_all };
+                if replica.in_sync {
+                    confirmed_by_all = 0;
+                }
                 continue;
             };
             if !replica.in_sync && peer.join.is_none() {
@@ -131,13 +140,13 @@ impl Peers {
 
             confirmed_by_all = confirmed_by_all.min(peer.confirmed_reads);
             if peer.confirmed_reads < received
-                && let Some(up) = peer.connected()
-                && up.stage() == Stage::Streaming
-                && up.supports_read_index
-                && up.pending_read_index.is_none()
+                && let Some(connection) = peer.connected()
+                && connection.stage() == Stage::Streaming
+                && connection.supports_read_index
+                && connection.pending_read_index.is_none()
             {
-                up.pending_read_index = Some(received);
-                up.send(Message::ReadIndex { last_read: received }, output);
+                connection.pending_read_index = Some(received);
+                connection.send(Message::ReadIndex { last_read: received }, output);
             }
         }
 
@@ -153,10 +162,10 @@ impl Peers {
     ) -> bool {
         let mut is_any_slow = false;
         for (instance, peer) in &mut self.by_instance {
-            if let Some(up) = peer.connected().filter(|_| config.is_in_sync(*instance)) {
-                let in_flight = up.sender.unacked_bytes();
-                let acked = up.sender.shipped_bytes().saturating_sub(in_flight);
-                is_any_slow |= up.pace.measure(now, acked, in_flight, window);
+            if let Some(connection) = peer.connected().filter(|_| config.is_in_sync(*instance)) {
+                let in_flight = connection.sender.unacked_bytes();
+                let acked = connection.sender.shipped_bytes().saturating_sub(in_flight);
+                is_any_slow |= connection.pace.measure(now, acked, in_flight, window);
             }
         }
         is_any_slow

@@ -4,8 +4,8 @@
 use outrigger_net::sender::Stage;
 use outrigger_wal::{InstanceId, Lsn};
 
-use super::super::slots::SlotStatus;
 use super::{Peer, PeerConnection, Peers};
+use crate::core::slots::SlotStatus;
 
 /// State of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -71,27 +71,31 @@ fn stream_status(
     slot: SlotStatus,
 ) -> StreamStatus {
     let attempts = peer.failed_attempts;
-    let PeerConnection::Connected(up) = &peer.connection else {
-        let sent = Lsn::ZERO;
-        let received = Lsn::ZERO;
-        let durable = peer.observed_durable;
-        let applied = Lsn::ZERO;
-        let state = StreamState::Down;
-        return StreamStatus { replica, state, sent, received, durable, applied, attempts, slot };
+    let PeerConnection::Connected(connection) = &peer.connection else {
+        return StreamStatus {
+            replica,
+            state: StreamState::Down,
+            sent: Lsn::ZERO,
+            received: Lsn::ZERO,
+            durable: peer.observed_durable,
+            applied: Lsn::ZERO,
+            attempts,
+            slot,
+        };
     };
 
     StreamStatus {
         replica,
-        state: match up.sender.stage() {
+        state: match connection.sender.stage() {
             Stage::Probing | Stage::Starting => StreamState::Startup,
             Stage::Streaming if in_sync => StreamState::InSync,
             Stage::Streaming => StreamState::Catchup,
             Stage::NeedsBaseBackup => StreamState::NeedsBaseBackup,
         },
-        sent: up.sender.shipped_to(),
-        received: up.sender.received(),
-        durable: up.sender.durable(),
-        applied: up.sender.applied(),
+        sent: connection.sender.shipped_to(),
+        received: connection.sender.received(),
+        durable: connection.sender.durable(),
+        applied: connection.sender.applied(),
         attempts,
         slot,
     }

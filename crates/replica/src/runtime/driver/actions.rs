@@ -11,10 +11,10 @@ use outrigger_wal::recover::{RecoverOptions, recover};
 use outrigger_wal::{Error, Lsn, RunningHash, ShardId, Watermark};
 use parking_lot::Mutex;
 
-use super::super::commit::{EpochHandle, LevelMarks};
-use super::super::{BaseBackupNeed, Join};
 use super::{CallerWrite, DriverState, Shared};
 use crate::core::{Action, Event, Fitness, Input, Role};
+use crate::runtime::commit::{EpochHandle, LevelMarks};
+use crate::runtime::{BaseBackupNeed, Join};
 
 /// Largest write that a waiting caller performs itself. A caller with more data can append the next
 /// records meanwhile.
@@ -23,8 +23,9 @@ pub(super) const MAX_CALLER_WRITE_BYTES: usize = 64 << 10;
 /// Returns whether this is a durable write that a waiting caller completes as fast as a disk
 /// thread.
 fn is_small(io: &DiskOp) -> bool {
-    matches!(io, DiskOp::Write { dsync: true, parts, .. }
-        if parts.iter().map(Bytes::len).fold(0, usize::saturating_add) <= MAX_CALLER_WRITE_BYTES)
+    let DiskOp::Write { dsync: true, parts, .. } = io else { return false };
+    let bytes = parts.iter().map(Bytes::len).fold(0, usize::saturating_add);
+    bytes <= MAX_CALLER_WRITE_BYTES
 }
 
 impl Shared {
@@ -50,9 +51,7 @@ impl Shared {
                 state.apply_end = blocks.last().map(Block::end);
                 self.applier.queue(blocks);
             }
-            Action::TruncateLog { at: truncated_at, hash } => {
-                self.truncate_log(state, truncated_at, hash)
-            }
+            Action::TruncateLog { at, hash } => self.truncate_log(state, at, hash),
             Action::Event(event) => {
                 self.on_event(state, &event);
                 state.has_callbacks = true;
@@ -93,8 +92,8 @@ impl Shared {
             shared.drive();
         };
 
-        if let Err(error) = std::thread::Builder::new().name("truncate".to_owned()).spawn(truncate)
-        {
+        let thread = std::thread::Builder::new().name("truncate".to_owned());
+        if let Err(error) = thread.spawn(truncate) {
             let fault = DiskError::Failed {
                 file: "thread".to_owned(),
                 operation: "spawn",
@@ -151,12 +150,13 @@ impl Shared {
                 );
             }
             Event::JoinedInSync { replica, from, to, shipped_bytes, .. } => {
-                let wire_bytes = self.links.take_sent_bytes(*replica);
-                let replica = *replica;
-                let from = *from;
-                let to = *to;
-                let stored_bytes = *shipped_bytes;
-                let join = Join { replica, from, to, stored_bytes, wire_bytes };
+                let join = Join {
+                    replica: *replica,
+                    from: *from,
+                    to: *to,
+                    stored_bytes: *shipped_bytes,
+                    wire_bytes: self.links.take_sent_bytes(*replica),
+                };
                 tracing::info!(%shard, ?join, "a replica joined the in-sync set");
                 state.status_update.last_join = Some(join);
             }
@@ -176,8 +176,10 @@ impl Shared {
             Event::SlotDropped { replica, needs, limit } => {
                 let advice = "if the replica does not return before that log is recycled, \
                               it will need a rebuild";
-                tracing::warn!(%shard, %replica, %needs, %limit, advice, "the log that a replica lacks \
-                    is no longer retained");
+                tracing::warn!(
+                    %shard, %replica, %needs, %limit, advice,
+                    "the log that a replica lacks is no longer retained"
+                );
             }
             Event::WritesPaused { replica, limit } => {
                 let advice = "bring the replica back, or remove it from the configuration";
@@ -227,17 +229,19 @@ fn log_event(shard: ShardId, event: &Event) {
             tracing::info!(%shard, %epoch, %at, %to, "this primary has switched over to a mirror");
         }
         Event::Rerouted { replica } => {
-            tracing::info!(%shard, %replica, "the stream to a replica continues at another address");
+            tracing::info!(
+                %shard, %replica,
+                "the stream to a replica continues at another address"
+            );
         }
         Event::ForcedStepDown { epoch, at } => tracing::warn!(
             %shard, %epoch, %at,
-            "an administrator has promoted another replica by force; commits that it lacks are \
-             lost"
+            "an administrator has promoted another replica by force; commits that it lacks are lost"
         ),
         Event::InvalidAck { text } => tracing::warn!(
             %shard, %text,
-            "a mirror's acknowledgement contradicts its log, and does not count; compare that mirror \
-             with its primary"
+            "a mirror's acknowledgement contradicts its log, and does not count; compare that \
+             mirror with its primary"
         ),
         Event::BelowDurableFloor { end, floor } => tracing::warn!(
             %shard, %end, %floor,

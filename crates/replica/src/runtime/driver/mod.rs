@@ -60,9 +60,10 @@ pub(super) struct DriverState {
     apply_end: Option<Lsn>,
     /// Since when the log up to this LSN has been waiting to become durable.
     unsynced: Option<(Micros, Lsn)>,
-    /// Number of the last epoch in the log, and how often the last epoch has changed. A truncation
-    /// may remove epochs.
-    last_epoch: (u64, u64),
+    /// Number of the last epoch in the log. A truncation may lower it.
+    last_epoch: u64,
+    /// How often `last_epoch` has changed.
+    epoch_changes: u64,
     /// A small durable write that the stepping thread performs itself, because it waits for the
     /// commit next.
     caller_write: CallerWrite,
@@ -84,6 +85,17 @@ enum CallerWrite {
     None,
     Wanted,
     Taken(OpId, DiskOp),
+}
+
+/// What a step leaves to be done after the lock is released.
+struct AfterStep {
+    progress: Option<EpochProgress>,
+    /// End of the blocks that the step queued for the apply thread.
+    apply_end: Option<Lsn>,
+    /// Whether the core waits for those blocks to be applied.
+    is_store_awaited: bool,
+    has_callbacks: bool,
+    has_more_events: bool,
 }
 
 /// Parts of the status that the core does not know.
@@ -166,7 +178,8 @@ impl DriverState {
             syncs: SyncTimer::default(),
             apply_end: None,
             unsynced: None,
-            last_epoch: (0, 0),
+            last_epoch: 0,
+            epoch_changes: 0,
             caller_write: CallerWrite::None,
             status_update: StatusUpdate::default(),
             has_callbacks: false,
@@ -275,38 +288,46 @@ impl Shared {
 
             // Relaxed suffices, because only the change matters.
             self.steps.fetch_add(1, Ordering::Relaxed);
-            let apply = state.apply_end.take().map(|end| (end, state.core.is_store_awaited()));
-
-            // A caller that performs a write does so first, and comes back for the other events.
-            let has_more = state.has_more_events && taken.is_none();
-            (progress, apply, std::mem::take(&mut state.has_callbacks), has_more)
+            let apply_end = state.apply_end.take();
+            AfterStep {
+                progress,
+                apply_end,
+                is_store_awaited: apply_end.is_some() && state.core.is_store_awaited(),
+                has_callbacks: std::mem::take(&mut state.has_callbacks),
+                // A caller that performs a write does so first, and comes back for other events.
+                has_more_events: state.has_more_events && taken.is_none(),
+            }
         };
 
         let mut has_more = true;
         while has_more {
             has_more = false;
-            self.state.drive(&mut step, |(progress, apply, has_callbacks, has_more_events)| {
-                has_more = has_more_events;
-
-                // Writers that wait for a commit are woken first. They have waited for a disk and a
-                // round trip.
-                if let Some(progress) = &progress {
-                    progress.notify();
-                }
-
-                if let Some((end, is_awaited)) = apply {
-                    let has_writer = progress.is_some_and(|it| it.handle.applied.is_awaited(end));
-                    let is_awaited = is_awaited || has_writer || self.applied.is_awaited(end);
-                    self.applier.wake_for(end, is_awaited);
-                }
-
-                if has_callbacks {
-                    self.callbacks.run();
-                }
+            self.state.drive(&mut step, |after| {
+                has_more = after.has_more_events;
+                self.finish_step(after);
             });
         }
 
         taken
+    }
+
+    fn finish_step(&self, after: AfterStep) {
+        // Writers that wait for a commit are woken first. They have waited for a disk and a round
+        // trip.
+        if let Some(progress) = &after.progress {
+            progress.notify();
+        }
+
+        if let Some(end) = after.apply_end {
+            let has_writer =
+                after.progress.is_some_and(|progress| progress.handle.applied.is_awaited(end));
+            let is_awaited = after.is_store_awaited || has_writer || self.applied.is_awaited(end);
+            self.applier.wake_for(end, is_awaited);
+        }
+
+        if after.has_callbacks {
+            self.callbacks.run();
+        }
     }
 
     fn process_events(self: &Arc<Self>, state: &mut DriverState) -> Option<EpochProgress> {
@@ -330,7 +351,7 @@ impl Shared {
         }
 
         let handle = self.epoch_handle.lock().clone();
-        let convoy = || handle.as_ref().map(|handle| handle.convoy.lock());
+        let convoy = handle.as_ref().map(|handle| &handle.convoy);
         let mut hold_deadline = None;
         for event in events.drain(..) {
             if let Input::Closed(link) = &event {
@@ -347,9 +368,12 @@ impl Shared {
             }
 
             let mut actions = std::mem::take(&mut state.actions);
-            state.core.hold_open_block(convoy().is_some_and(|mut it| it.before_step(now)));
+            let is_held = convoy.is_some_and(|convoy| convoy.lock().before_step(now));
+            state.core.hold_open_block(is_held);
             state.core.step(now, event, &mut actions);
-            hold_deadline = convoy().and_then(|mut it| it.after_step(now, state.core.log().end()));
+            if let Some(convoy) = convoy {
+                hold_deadline = convoy.lock().after_step(now, state.core.log().end());
+            }
 
             // Messages to peers go first, because they take longer than the local disk.
             actions.sort_by_key(|action| !matches!(action, Action::Send { .. }));
@@ -373,22 +397,22 @@ impl Shared {
         self.applied.advance(state.core.applied());
 
         let last = state.core.log().epochs().last().map_or(0, |entry| entry.epoch.number);
-        if state.last_epoch.0 != last {
-            state.last_epoch = (last, state.last_epoch.1.saturating_add(1));
-            self.epoch_changes.advance(Lsn(state.last_epoch.1));
+        if state.last_epoch != last {
+            state.last_epoch = last;
+            state.epoch_changes = state.epoch_changes.saturating_add(1);
+            self.epoch_changes.advance(Lsn(state.epoch_changes));
         }
 
         let update = std::mem::take(&mut state.status_update);
         {
             let mut status = self.status.lock();
             let fresh = status_of(&state.core);
-            let durable = fresh.durable;
-            let end = fresh.end;
-            let before = state.unsynced;
-            state.unsynced = match before {
-                Some((since, upto)) if durable < upto => Some((since, upto)),
-                _ => (durable < end).then(|| (self.now(), end)),
+            state.unsynced = match state.unsynced {
+                Some((since, end)) if fresh.durable < end => Some((since, end)),
+                _ if fresh.durable < fresh.end => Some((self.now(), fresh.end)),
+                _ => None,
             };
+
             *status = Status {
                 unsynced_since_micros: state.unsynced.map(|(since, _)| since.0),
                 last_join: update.last_join.or_else(|| status.last_join.take()),
@@ -402,15 +426,18 @@ impl Shared {
 
         self.notify_status();
 
-        // This includes an epoch that is ending. All of its records are committed, and the writers
-        // must learn that.
-        let committing_epoch = state.core.committing_epoch();
-        let handle = committing_epoch.and_then(|_| self.epoch_handle.lock().clone())?;
-        let DriverState { core, .. } = state;
-        let commit = core.commit();
-        let levels = core.levels();
-        let confirmed = core.confirmed_reads();
-        Some(EpochProgress { handle, commit, applied: core.applied(), levels, confirmed })
+        // Only a committing epoch has progress. That includes one that is ending: all of its
+        // records are committed, and the writers must learn that.
+        let core = &state.core;
+        core.committing_epoch()?;
+        let handle = self.epoch_handle.lock().clone()?;
+        Some(EpochProgress {
+            handle,
+            commit: core.commit(),
+            applied: core.applied(),
+            levels: core.levels(),
+            confirmed: core.confirmed_reads(),
+        })
     }
 
     fn notify_status(&self) {
@@ -547,8 +574,7 @@ impl Shared {
                 .map_err(ReplicaError::Disk)
         } else {
             Err(ReplicaError::Down(
-                "the shutdown did not complete within 30 s; the next start \
-                                    recovers the log"
+                "the shutdown did not complete within 30 s; the next start recovers the log"
                     .to_owned(),
             ))
         };

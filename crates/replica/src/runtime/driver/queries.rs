@@ -8,12 +8,12 @@ use outrigger_wal::disk::plain::InlineDisk;
 use outrigger_wal::disk::{DiskError, DiskExt, FileId};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
-use super::super::ReplicaError;
 use super::{DriverState, Shared};
 use crate::commit_status::{CommitStatus, commit_status};
 use crate::core::{
     BackupGrant, BackupRefused, Input, PauseAt, RetainReason, StreamStatus, SwitchoverRequest,
 };
+use crate::runtime::ReplicaError;
 
 impl Shared {
     pub(in crate::runtime) fn write_method(self: &Arc<Self>) -> WriteMethod {
@@ -34,7 +34,7 @@ impl Shared {
     pub(in crate::runtime) fn last_epoch(self: &Arc<Self>) -> (u64, Lsn) {
         self.with_state(|state| {
             let last = state.core.log().epochs().last();
-            (state.last_epoch.1, last.map_or(Lsn::ZERO, |entry| entry.start))
+            (state.epoch_changes, last.map_or(Lsn::ZERO, |entry| entry.start))
         })
     }
 

@@ -10,10 +10,10 @@ use outrigger_net::shard_config::{
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
-use super::super::{ClientService, ConfigSink, Replica, ReplicaOptions};
 use super::actions::MAX_CALLER_WRITE_BYTES;
 use super::*;
 use crate::core::Event;
+use crate::runtime::{ClientService, ConfigSink, Replica, ReplicaOptions};
 use crate::store::PairStore;
 
 /// Configuration store in memory that accepts every valid compare-and-swap.
