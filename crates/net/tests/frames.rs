@@ -291,10 +291,12 @@ fn blocks_that_contradict_their_frame_are_refused() {
         Err(Error::BodyLength { .. })
     ));
     assert!(matches!(split(4096, &lens[..1], &body, LOG), Err(Error::BodyLength { .. })));
+
     let other_true_len = [(lens[0].0 + 1, lens[0].1), lens[1]];
     assert!(matches!(split(4096, &other_true_len, &body, LOG), Err(Error::BlockLengths { .. })));
     let moved = [(lens[0].0, lens[0].1 + 1), (lens[1].0, lens[1].1 - 1)];
     assert!(split(4096, &moved, &body, LOG).is_err());
+
     for bit in 0..body.len() * 8 {
         let mut bad = body.clone();
         bad[bit / 8] ^= 1 << (bit % 8);

@@ -126,6 +126,7 @@ fn protocols_need_one_in_common_and_the_highest_is_taken() {
         refused(|hello| hello.capabilities.protocols = (2, 1)),
         RefusalReason::NoCommonVersion
     );
+
     for (range, best) in [((0, 1), 1), ((2, 9), 2), ((1, 1), 1)] {
         let negotiated =
             judge(&identity(REPLICA), |hello| hello.capabilities.protocols = range).unwrap();

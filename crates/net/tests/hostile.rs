@@ -252,6 +252,7 @@ async fn clients_cannot_use_reserved_connections() {
         assert_eq!(acceptor.frame().await.0.message, hello);
         clients.push(client);
     }
+
     let mut third = TcpStream::connect(listener.local_addr()).await.unwrap();
     third.write_all(&head(&hello)).await.unwrap();
     assert!(until_dropped(&mut third).await.is_empty());
@@ -326,11 +327,13 @@ async fn a_listener_on_two_networks_serves_both_within_one_limit() {
     let (on_event, mut acceptor) = events();
     let listener = Listener::bind_all(&networks, settings.clone(), on_event).await.unwrap();
     assert_eq!(listener.local_addr().to_string(), networks[0]);
+
     let mut open = Vec::new();
     for network in &networks {
         let (dialer, mut dialler) = dial_one(network.parse().unwrap(), &settings);
         open.push((shake_hands(&mut dialler, &mut acceptor).await, dialer, dialler));
     }
+
     for network in &networks {
         let mut third = TcpStream::connect(network).await.unwrap();
         assert!(until_dropped(&mut third).await.is_empty());

@@ -179,6 +179,7 @@ async fn invalid_certificates_are_refused_before_any_event() {
         let text = refusal_for(&listener, Some(credentials)).await;
         assert!(text.contains("alert"), "{what}: {text}");
     }
+
     let text = refusal_for(&listener, None).await;
     assert!(text.contains("CertificateRequired"), "{text}");
     assert!(acceptor.try_next().is_none());
@@ -337,6 +338,7 @@ async fn plaintext_and_tls_refuse_each_other_and_report_the_cause() {
     let error = error.expect("it was refused").to_string();
     assert!(error.contains("accepts no connection without a certificate"), "{error}");
     assert!(acceptor.try_next().is_none());
+
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xFF; 64]] {
         let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
         stream.write_all(bytes).await.unwrap();

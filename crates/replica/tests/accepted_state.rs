@@ -49,7 +49,7 @@ fn hello_from_peer(world: &mut World, link: u64, number: u64) -> Message {
 }
 
 fn last_answer(world: &World, link: LinkId) -> Message {
-    let last = world.actions.iter().rev().find_map(|out| match out {
+    let last = world.actions.iter().rev().find_map(|action| match action {
         Action::Send { link: on, message, .. } if *on == link => Some(message.clone()),
         _ => None,
     });
@@ -70,8 +70,8 @@ const fn envelope(link: LinkId, number: u64) -> Envelope {
 /// The primary starts the stream at the end of the log. Returns whether the replica is ready.
 fn start_stream(world: &mut World, link: u64, number: u64, in_sync: bool) -> bool {
     let link = LinkId(link);
-    let from = world.member.log().end();
-    let hash = world.member.log().hash();
+    let from = world.core.log().end();
+    let hash = world.core.log().hash();
     world.hear(link, envelope(link, number), Message::Start { from, hash, in_sync });
     let ready = |action: &Action| match action {
         Action::Send { link: sent_on, message: Message::Ready { .. }, .. } => *sent_on == link,
@@ -122,8 +122,7 @@ fn a_restarted_mirror_refuses_the_previous_primary() {
     );
 
     // It learns the reason: a primary ends its epoch when a replica has accepted a higher one.
-    let told =
-        |out: &Action| matches!(out, Action::Send { envelope, .. } if envelope.epoch == epoch(5));
+    let told = |action: &Action| matches!(action, Action::Send { envelope, .. } if envelope.epoch == epoch(5));
     assert!(world.actions.iter().any(told));
     assert!(matches!(hello_from_peer(&mut world, 2, 5), Message::Welcome { .. }));
 }
@@ -141,8 +140,8 @@ fn newly_accepted_state_is_durable_before_the_answer() {
     assert_eq!(world.slots_written, before + 4, "both slots");
 
     let world = world.restarted();
-    assert_eq!(world.member.control().epoch, epoch(6));
-    assert!(!world.member.control().in_sync);
+    assert_eq!(world.core.control().epoch, epoch(6));
+    assert!(!world.core.control().in_sync);
 }
 
 /// A promoted replica serves as soon as its acceptance is durable, which takes one write of each
@@ -153,7 +152,7 @@ fn a_promotion_waits_for_one_write_of_each_control_slot() {
     assert!(matches!(hello_from_peer(&mut world, 1, 4), Message::Welcome { .. }));
     let before = world.slots_written;
     world.give(config_event(5, ME));
-    assert_eq!(world.member.role(), Role::Primary);
+    assert_eq!(world.core.role(), Role::Primary);
 
     let became_primary =
         |action: &Action| matches!(action, Action::Event(Event::BecamePrimary { .. }));
@@ -164,7 +163,7 @@ fn a_promotion_waits_for_one_write_of_each_control_slot() {
     let mut world = world.restarted();
     world.give(config_event(5, ME));
 
-    let asked = world.actions.iter().find_map(|out| match out {
+    let asked = world.actions.iter().find_map(|action| match action {
         Action::SwapConfig { new, .. } => Some(new.epoch),
         _ => None,
     });
@@ -178,18 +177,18 @@ fn replica_with_marked_truncation() -> (World, Lsn) {
     world.give(config_event(4, PEER));
     world.give(config_event(5, ME));
 
-    let begin = world.member.log().end();
-    let hash = world.member.log().hash();
-    assert!(world.member.appender().append_batch(&[&[7; 9_000]]).is_ok());
+    let begin = world.core.log().end();
+    let hash = world.core.log().hash();
+    assert!(world.core.appender().append_batch(&[&[7; 9_000]]).is_ok());
 
     world.give(Input::Tick);
-    let end = world.member.log().end();
+    let end = world.core.log().end();
     assert!(end > begin && matches!(hello_from_peer(&mut world, 1, 8), Message::Welcome { .. }));
 
     world.delays_slots = true;
     let start = Message::Start { from: begin, hash, in_sync: true };
     world.hear(LinkId(1), envelope(LinkId(1), 8), start);
-    assert!(world.member.control().truncation.is_some(), "{:?}", last_answer(&world, LinkId(1)));
+    assert!(world.core.control().truncation.is_some(), "{:?}", last_answer(&world, LinkId(1)));
     (world, end)
 }
 
@@ -201,7 +200,7 @@ fn a_replica_about_to_truncate_its_log_shuts_down_on_request() {
     let (mut world, _) = replica_with_marked_truncation();
     world.give(Input::Close);
     world.release();
-    assert_eq!(world.member.role(), Role::Down);
+    assert_eq!(world.core.role(), Role::Down);
 }
 
 /// A truncation was marked, and the connection closed before anything was truncated. The primary
@@ -217,7 +216,7 @@ fn a_truncation_mark_is_cleared_before_the_log_end_is_reported() {
 
     world.release();
     assert!(matches!(last_answer(&world, LinkId(2)), Message::Welcome { .. }));
-    assert_eq!(world.restarted().member.log().end(), end);
+    assert_eq!(world.restarted().core.log().end(), end);
 }
 
 #[test]
@@ -233,22 +232,22 @@ fn a_forced_catalog_with_another_configuration_under_the_same_version_is_not_fol
     let by_its_primary =
         Envelope { version: config.version, coordinator_epoch: 5, ..envelope(LinkId(2), 3) };
     world.hear(LinkId(2), by_its_primary, world::hello());
-    assert_eq!(world.member.control().coordinator_epoch, 1);
+    assert_eq!(world.core.control().coordinator_epoch, 1);
 
     for config in [promotion, removal] {
         world.give(Input::Config { config, coordinator_epoch: 5 });
-        assert_eq!(world.member.control().coordinator_epoch, 1);
+        assert_eq!(world.core.control().coordinator_epoch, 1);
         world = world.restarted();
     }
 
     world.give(Input::Config { config, coordinator_epoch: 5 });
-    assert_eq!(world.member.control().coordinator_epoch, 5);
+    assert_eq!(world.core.control().coordinator_epoch, 5);
 }
 
 #[test]
 fn version_zero_from_a_forced_catalog_announces_only_its_coordinator() {
     let mut world = World::started();
     world.give(config_event(0, ME));
-    let control = world.member.control();
+    let control = world.core.control();
     assert_eq!((control.coordinator_epoch, &control.config), (1, &None));
 }

@@ -12,7 +12,7 @@ use crate::world::{PEER, World};
 
 /// Returns the latest connection that was dialled, and the one that it is an alternative to.
 fn last_dial(world: &World) -> (LinkId, Option<LinkId>) {
-    let dials = world.actions.iter().rev().find_map(|out| match out {
+    let dials = world.actions.iter().rev().find_map(|action| match action {
         Action::Dial { link, avoid, .. } => Some((*link, *avoid)),
         _ => None,
     });
@@ -20,7 +20,7 @@ fn last_dial(world: &World) -> (LinkId, Option<LinkId>) {
 }
 
 fn last_sent(world: &World, on: LinkId, is: fn(&Message) -> bool) -> Option<(Envelope, Message)> {
-    world.actions.iter().rev().find_map(|out| match out {
+    world.actions.iter().rev().find_map(|action| match action {
         Action::Send { link, envelope, message, .. } if *link == on && is(message) => {
             Some((*envelope, message.clone()))
         }
@@ -36,7 +36,7 @@ fn is_hello(message: &Message) -> bool {
 fn start_stream(world: &mut World, link: LinkId, end: Lsn) -> Envelope {
     world.give(Input::Connected(link));
     let (envelope, _) = last_sent(world, link, is_hello).unwrap();
-    let history = History { hash: world.member.log().hash(), ..world.history(end) };
+    let history = History { hash: world.core.log().hash(), ..world.history(end) };
     let protocol = Capabilities::CURRENT.protocols.1;
     let abilities = Capabilities::CURRENT;
     world.hear(
@@ -56,8 +56,8 @@ fn start_stream(world: &mut World, link: LinkId, end: Lsn) -> Envelope {
 
 /// Acknowledges the whole log of the primary as durable.
 fn ack(world: &World) -> Message {
-    let end = world.member.log().end();
-    let hash = world.member.log().hash();
+    let end = world.core.log().end();
+    let hash = world.core.log().hash();
     Message::Ack { received: end, durable: end, hash, applied: Lsn::ZERO }
 }
 
@@ -68,21 +68,21 @@ fn in_sync_primary() -> (World, LinkId, Envelope) {
     let (link, beside) = last_dial(&world);
     assert_eq!(beside, None);
 
-    let end = world.member.log().end();
+    let end = world.core.log().end();
     let envelope = start_stream(&mut world, link, end);
     world.hear(link, envelope, ack(&world));
 
-    let durable = world.member.log().end();
+    let durable = world.core.log().end();
     world.hear(link, envelope, Message::Joined { durable });
-    let asked = world.actions.iter().rev().find_map(|out| match out {
+    let asked = world.actions.iter().rev().find_map(|action| match action {
         Action::SwapConfig { new, .. } if new.is_in_sync(PEER) => Some(new.clone()),
         _ => None,
     });
     world.give(Input::Config { config: asked.unwrap(), coordinator_epoch: 1 });
-    assert!(world.member.appender().append_batch(&[b"who has it?"]).is_ok());
+    assert!(world.core.appender().append_batch(&[b"who has it?"]).is_ok());
 
     world.give(Input::Tick);
-    assert!(world.member.commit() < world.member.log().end());
+    assert!(world.core.commit() < world.core.log().end());
     (world, link, envelope)
 }
 
@@ -95,7 +95,7 @@ fn silence(world: &mut World, millis: u64) {
 }
 
 fn reroutes(world: &World) -> usize {
-    let is = |out: &&Action| matches!(out, Action::Event(Event::Rerouted { replica: PEER }));
+    let is = |action: &&Action| matches!(action, Action::Event(Event::Rerouted { replica: PEER }));
     world.actions.iter().filter(is).count()
 }
 
@@ -108,41 +108,42 @@ fn a_stream_moves_to_the_other_address_and_late_acks_commit_nothing() {
     assert_eq!(beside, Some(link));
     // The replica reports its position again, because the record was lost with the first
     // connection.
-    let before = world.member.commit();
+    let before = world.core.commit();
     let other = start_stream(&mut world, spare, before);
     assert_eq!(reroutes(&world), 1);
     assert_ne!(other.session, envelope.session);
 
     // The first connection recovers, and messages that were in flight arrive.
-    let refusals = world.member.counters().refusals;
+    let refusals = world.core.counters().refusals;
     world.hear(link, envelope, late.clone());
-    assert_eq!(world.member.commit(), before, "an ended session has committed something");
-    assert!(world.member.counters().refusals > refusals);
+    assert_eq!(world.core.commit(), before, "an ended session has committed something");
+    assert!(world.core.counters().refusals > refusals);
     let shipped = last_sent(&world, spare, |message| matches!(message, Message::Data { .. }));
     assert!(shipped.is_some(), "the record is sent again");
-    let end = world.member.log().end();
+    let end = world.core.log().end();
     world.hear(spare, other, ack(&world));
-    assert_eq!(world.member.commit(), end);
+    assert_eq!(world.core.commit(), end);
 }
 
 #[test]
 fn a_replica_with_a_hung_disk_keeps_its_connection() {
     let (mut world, link, envelope) = in_sync_primary();
-    let held = world.member.commit();
-    let hash = world.member.log().hash_at(held).unwrap();
+    let held = world.core.commit();
+    let hash = world.core.log().hash_at(held).unwrap();
     for round in 0..300 {
         let asked = world.actions.len();
         world.pass(10_000);
 
         // Blocks keep arriving, so the replica gets messages all the time, but has nothing new to
         // acknowledge.
-        assert!(world.member.appender().append_batch(&[b"more"]).is_ok());
+        assert!(world.core.appender().append_batch(&[b"more"]).is_ok());
 
         world.give(Input::Tick);
-        let asks =
-            |out: &Action| matches!(out, Action::Send { message: Message::Commit { .. }, .. });
+        let asks = |action: &Action| {
+            matches!(action, Action::Send { message: Message::Commit { .. }, .. })
+        };
         if world.actions.iter().skip(asked).any(asks) {
-            let received = world.member.log().end();
+            let received = world.core.log().end();
             let ack = Message::Ack { received, durable: held, hash, applied: Lsn::ZERO };
             world.hear(link, envelope, ack);
         }
@@ -150,7 +151,7 @@ fn a_replica_with_a_hung_disk_keeps_its_connection() {
     }
 
     assert_eq!(reroutes(&world), 0);
-    assert_eq!(world.member.commit(), held);
+    assert_eq!(world.core.commit(), held);
 }
 
 /// A row of 16 MiB takes more than a second at 100 Mbit/s. The replica used to be silent until all
@@ -165,10 +166,12 @@ fn a_replica_receiving_a_large_block_keeps_its_connection() {
         assert_eq!(last_dial(&world).0, link, "round {round}");
     }
 
-    assert!(!world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == link)));
-    let end = world.member.log().end();
+    assert!(
+        !world.actions.iter().any(|action| matches!(action, Action::Hangup(at) if *at == link))
+    );
+    let end = world.core.log().end();
     world.hear(link, envelope, ack(&world));
-    assert_eq!(world.member.commit(), end);
+    assert_eq!(world.core.commit(), end);
 }
 
 #[test]
@@ -178,7 +181,9 @@ fn a_connection_that_recovers_before_the_other_answers_is_kept() {
     let (spare, _) = last_dial(&world);
     world.hear(link, envelope, ack(&world));
     world.give(Input::Connected(spare));
-    assert!(world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == spare)));
+    assert!(
+        world.actions.iter().any(|action| matches!(action, Action::Hangup(at) if *at == spare))
+    );
     assert_eq!((reroutes(&world), last_sent(&world, spare, is_hello)), (0, None));
 
     // The connection is silent again, so the other address is tried again.
@@ -195,7 +200,7 @@ fn without_another_address_the_connection_is_kept_until_its_timeout() {
     world.give(Input::Closed(spare));
 
     let hung_up = |world: &World| {
-        world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == link))
+        world.actions.iter().any(|action| matches!(action, Action::Hangup(at) if *at == link))
     };
     silence(&mut world, 100);
     assert!(!hung_up(&world));

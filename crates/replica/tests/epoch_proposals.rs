@@ -15,7 +15,7 @@ fn record_config(world: &mut World, config: ShardConfig) {
 }
 
 fn next_config(world: &World, change: impl FnOnce(&mut ShardConfig)) -> ShardConfig {
-    let config = world.member.config().unwrap();
+    let config = world.core.config().unwrap();
     let mut new = ShardConfig { version: config.version.next(), ..ShardConfig::clone(config) };
     change(&mut new);
     new
@@ -26,12 +26,12 @@ fn next_config(world: &World, change: impl FnOnce(&mut ShardConfig)) -> ShardCon
 #[test]
 fn a_proposal_recorded_under_a_higher_epoch_number_wins() {
     let mut world = World::started();
-    let mut asked = world.propose_epoch();
-    asked.epoch.number += 5;
-    record_config(&mut world, asked.clone());
-    assert_eq!(world.member.role(), Role::Primary);
-    assert_eq!(world.member.epoch(), asked.epoch);
-    assert_eq!(world.member.serving_epoch(), Some(asked.epoch));
+    let mut proposed = world.propose_epoch();
+    proposed.epoch.number += 5;
+    record_config(&mut world, proposed.clone());
+    assert_eq!(world.core.role(), Role::Primary);
+    assert_eq!(world.core.epoch(), proposed.epoch);
+    assert_eq!(world.core.serving_epoch(), Some(proposed.epoch));
 }
 
 /// Another nonce belongs to another proposer, and a lower number to an older proposal. So the
@@ -40,17 +40,17 @@ fn a_proposal_recorded_under_a_higher_epoch_number_wins() {
 fn a_proposal_recorded_with_another_nonce_or_a_lower_number_loses() {
     for (number, nonce) in [(0, 1), (5, 1), (-1, 0)] {
         let mut world = World::started();
-        let mut asked = world.propose_epoch();
-        asked.epoch.number = asked.epoch.number.saturating_add_signed(number);
-        asked.epoch.nonce ^= nonce;
-        record_config(&mut world, asked.clone());
-        assert_eq!(world.member.role(), Role::Promoting, "{number} {nonce}");
+        let mut proposed = world.propose_epoch();
+        proposed.epoch.number = proposed.epoch.number.saturating_add_signed(number);
+        proposed.epoch.nonce ^= nonce;
+        record_config(&mut world, proposed.clone());
+        assert_eq!(world.core.role(), Role::Promoting, "{number} {nonce}");
 
-        let again = world.actions.iter().rev().find_map(|out| match out {
+        let again = world.actions.iter().rev().find_map(|action| match action {
             Action::SwapConfig { new, .. } => Some(new.epoch),
             _ => None,
         });
-        assert!(again.unwrap() != asked.epoch && again.unwrap().number > asked.epoch.number);
+        assert!(again.unwrap() != proposed.epoch && again.unwrap().number > proposed.epoch.number);
     }
 }
 
@@ -59,16 +59,16 @@ fn a_proposal_recorded_with_another_nonce_or_a_lower_number_loses() {
 #[test]
 fn an_excluded_replica_is_not_dialled() {
     let mut world = World::started();
-    let mut asked = world.propose_epoch();
-    asked.replicas[1].excluded = true;
-    record_config(&mut world, asked);
-    assert_eq!(world.member.role(), Role::Primary);
+    let mut proposed = world.propose_epoch();
+    proposed.replicas[1].excluded = true;
+    record_config(&mut world, proposed);
+    assert_eq!(world.core.role(), Role::Primary);
 
     let calls = |world: &World| {
         world
             .actions
             .iter()
-            .filter(|out| matches!(out, Action::Dial { peer, .. } if *peer == PEER))
+            .filter(|action| matches!(action, Action::Dial { peer, .. } if *peer == PEER))
             .count()
     };
     assert_eq!(calls(&world), 0);
@@ -88,15 +88,15 @@ fn an_excluded_replica_is_not_dialled() {
         world.give(Input::Tick);
     }
     assert_eq!(calls(&world), 1);
-    assert!(world.member.serving_epoch().is_some());
+    assert!(world.core.serving_epoch().is_some());
     assert!(
-        world.member.deadline().is_some_and(|at| at.0 > 0),
+        world.core.deadline().is_some_and(|at| at.0 > 0),
         "a deadline in the past would cause a busy loop"
     );
 }
 
 fn hello(world: &World, version: ConfigVersion) -> (Envelope, Message) {
-    let epoch = Epoch { number: world.member.epoch().number + 1, nonce: 9 };
+    let epoch = Epoch { number: world.core.epoch().number + 1, nonce: 9 };
     let envelope = Envelope {
         cluster: CLUSTER,
         shard: SHARD,
@@ -121,9 +121,9 @@ fn calls_of_an_excluded_replica_are_refused_unless_its_configuration_is_newer() 
 
         let (envelope, message) = hello(&world, version);
         world.hear(LinkId(2), envelope, message);
-        let refused = world.actions.iter().any(|out| {
+        let refused = world.actions.iter().any(|action| {
             matches!(
-                out,
+                action,
                 Action::Send {
                     message: Message::Refuse { reason: RefusalReason::NotInConfiguration, .. },
                     ..
@@ -131,7 +131,7 @@ fn calls_of_an_excluded_replica_are_refused_unless_its_configuration_is_newer() 
             )
         });
         assert_eq!(refused, !newer);
-        assert_eq!(world.member.role() == Role::Mirror, newer);
+        assert_eq!(world.core.role() == Role::Mirror, newer);
     }
 }
 
@@ -142,7 +142,7 @@ fn calls_of_an_excluded_replica_are_refused_unless_its_configuration_is_newer() 
 fn an_accepted_data_loss_lowers_the_durable_floor() {
     let mut world = World::started();
     let mut config = world.propose_epoch();
-    let end = world.member.log().end();
+    let end = world.core.log().end();
     config.primary = PEER;
     config.version = config.version.next();
     config.replicas[1].in_sync = true;
@@ -153,15 +153,15 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
     config.replicas[0].durable = DurableMark { epoch: 6, lsn: Lsn(1 << 20) };
     record_config(&mut world, config.clone());
 
-    let below = |out: &Action| matches!(out, Action::Event(Event::BelowDurableFloor { .. }));
-    assert!(world.actions.iter().any(below) && world.member.role() == Role::Mirror);
+    let below = |action: &Action| matches!(action, Action::Event(Event::BelowDurableFloor { .. }));
+    assert!(world.actions.iter().any(below) && world.core.role() == Role::Mirror);
     config.epoch = Epoch { number: 8, nonce: 8 };
     config.version = config.version.next();
     config.accepted_loss = Some(AcceptedDataLoss { instance: ME, epoch: 8, end });
     config.replicas[1].in_sync = false;
     config.replicas[1].excluded = true;
     record_config(&mut world, config.clone());
-    assert_eq!(world.member.serving_epoch(), Some(config.epoch), "{:?}", world.actions.last());
+    assert_eq!(world.core.serving_epoch(), Some(config.epoch), "{:?}", world.actions.last());
 
     // The accepted loss does not limit marks of the new epoch, or of another replica.
     assert_eq!(config.accepted_loss_end(ME, 7), Some(end));
@@ -170,7 +170,7 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
 }
 
 fn refusals(world: &World) -> usize {
-    world.actions.iter().filter(|out| matches!(out, Action::SwitchoverFailed { .. })).count()
+    world.actions.iter().filter(|action| matches!(action, Action::SwitchoverFailed { .. })).count()
 }
 
 /// Impossible switchovers: the replica does not serve, the epoch or version is wrong, or the
@@ -206,10 +206,10 @@ fn an_impossible_switchover_is_refused_and_writes_continue() {
         right,
     ];
     record_config(&mut world, both);
-    for (refused, asked) in wrong.into_iter().enumerate() {
-        world.give(Input::Switchover(asked));
-        assert_eq!(refusals(&world), refused + 1, "{asked:?}");
-        assert_eq!(world.member.switchover_target(), None);
-        assert!(world.member.appender().append_batch(&[b"it goes on"]).is_ok());
+    for (refused, proposed) in wrong.into_iter().enumerate() {
+        world.give(Input::Switchover(proposed));
+        assert_eq!(refusals(&world), refused + 1, "{proposed:?}");
+        assert_eq!(world.core.switchover_target(), None);
+        assert!(world.core.appender().append_batch(&[b"it goes on"]).is_ok());
     }
 }

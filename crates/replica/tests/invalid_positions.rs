@@ -12,14 +12,14 @@ use crate::world::{CLUSTER, PEER, SHARD, World};
 #[test]
 fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
     let mut world = World::primary_with_blocks();
-    let link = world.actions.iter().rev().find_map(|out| match out {
+    let link = world.actions.iter().rev().find_map(|action| match action {
         Action::Dial { link, .. } => Some(*link),
         _ => None,
     });
     let link = link.unwrap();
     world.give(Input::Connected(link));
 
-    let envelope = world.actions.iter().rev().find_map(|out| match out {
+    let envelope = world.actions.iter().rev().find_map(|action| match action {
         Action::Send { envelope, message: Message::Hello { .. }, .. } => Some(*envelope),
         _ => None,
     });
@@ -31,16 +31,16 @@ fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
     };
     world.hear(link, envelope.unwrap(), welcome);
 
-    let refused = |out: &Action| {
-        matches!(out, Action::Event(Event::NeedsBaseBackup { risk: RebuildRisk::Unproven, .. }))
+    let refused = |action: &Action| {
+        matches!(action, Action::Event(Event::NeedsBaseBackup { risk: RebuildRisk::Unproven, .. }))
     };
     assert!(world.actions.iter().any(refused), "{:?}", world.actions.last());
-    assert_eq!(world.member.role(), Role::Primary);
+    assert_eq!(world.core.role(), Role::Primary);
 
-    let commit = world.member.commit();
-    assert!(world.member.appender().append_batch(&[b"it goes on"]).is_ok());
+    let commit = world.core.commit();
+    assert!(world.core.appender().append_batch(&[b"it goes on"]).is_ok());
     world.give(Input::Tick);
-    assert!(world.member.commit() > commit && world.member.serving_epoch().is_some());
+    assert!(world.core.commit() > commit && world.core.serving_epoch().is_some());
 }
 
 /// A restarted primary requests the tail of a log from a position inside a block, or after its
@@ -49,7 +49,7 @@ fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
 fn a_fetch_from_inside_a_block_is_refused_and_the_replica_keeps_running() {
     for after in [0, 1 << 30] {
         let mut world = World::primary_with_blocks();
-        let config = world.member.config().unwrap();
+        let config = world.core.config().unwrap();
         let mut envelope = Envelope {
             cluster: CLUSTER,
             shard: SHARD,
@@ -75,9 +75,9 @@ fn a_fetch_from_inside_a_block_is_refused_and_the_replica_keeps_running() {
             let from = Lsn(world.within().0 + after);
             world.hear(link, envelope, Message::Fetch { from, to: Lsn(u64::MAX) });
 
-            let hung_up = |out: &Action| matches!(out, Action::Hangup(at) if *at == link);
+            let hung_up = |action: &Action| matches!(action, Action::Hangup(at) if *at == link);
             assert!(world.actions.iter().any(hung_up), "call {call}: {:?}", world.actions.last());
-            assert_eq!(world.member.role(), Role::Mirror);
+            assert_eq!(world.core.role(), Role::Mirror);
         }
     }
 }

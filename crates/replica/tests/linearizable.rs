@@ -11,12 +11,12 @@ use crate::pair::{A, B, Pair};
 
 /// This number of reads has arrived at A.
 fn submit_reads(pair: &mut Pair, reads: u64) {
-    let epoch = pair.sides[A].member.serving_epoch().unwrap();
+    let epoch = pair.sides[A].core.serving_epoch().unwrap();
     pair.give(A, Input::LinearizableReads { epoch, count: reads });
 }
 
 fn confirmed(pair: &Pair) -> u64 {
-    pair.sides[A].member.confirmed_reads()
+    pair.sides[A].core.confirmed_reads()
 }
 
 #[test]
@@ -25,6 +25,7 @@ fn reads_are_confirmed_by_the_mirror_or_at_once_without_one() {
     pair.sides[A].late = true;
     submit_reads(&mut pair, 1);
     assert_eq!(confirmed(&pair), 0);
+
     pair.deliver(A);
     assert_eq!(confirmed(&pair), 1);
     let mut alone = Pair::apart();
@@ -39,13 +40,15 @@ fn a_deposed_primary_confirms_no_reads() {
     pair.sides[A].config_store_unreachable = true;
     pair.promote_b();
     pair.append(B);
-    assert!(pair.sides[A].member.serving_epoch().is_some(), "A does not know that it was deposed");
+    assert!(pair.sides[A].core.serving_epoch().is_some(), "A does not know that it was deposed");
+
     submit_reads(&mut pair, 1);
     pair.pass(2_000);
     assert_eq!(confirmed(&pair), 0);
+
     // They connect again. The epoch of A ends, and so do all reads that wait in it.
     pair.cut = false;
-    pair.until(|pair| pair.sides[A].member.serving_epoch().is_none());
+    pair.until(|pair| pair.sides[A].core.serving_epoch().is_none());
     assert_eq!(confirmed(&pair), 0);
 }
 
@@ -63,7 +66,8 @@ fn a_late_answer_confirms_only_reads_from_before_its_request() {
     pair.config.primary = pair.config.replicas[B].instance;
     pair.tell();
     pair.pass(1);
-    let number = |pair: &Pair, at: usize| pair.sides[at].member.epoch().number;
+
+    let number = |pair: &Pair, at: usize| pair.sides[at].core.epoch().number;
     assert!(number(&pair, B) > number(&pair, A));
     submit_reads(&mut pair, 2);
     pair.deliver(A);
@@ -79,11 +83,13 @@ fn a_replica_proposed_for_the_in_sync_set_must_confirm_reads() {
     pair.sides[A].deaf = true;
     pair.cut = false;
     pair.until(|pair| pair.config.in_sync_set().count() == 2);
-    let known = pair.sides[A].member.config().unwrap();
+
+    let known = pair.sides[A].core.config().unwrap();
     assert_eq!(known.in_sync_set().count(), 1);
     pair.cut = true;
     pair.promote_b();
-    assert!(pair.sides[A].member.serving_epoch().is_some());
+    assert!(pair.sides[A].core.serving_epoch().is_some());
+
     submit_reads(&mut pair, 1);
     pair.pass(100);
     assert_eq!(confirmed(&pair), 0);
@@ -96,9 +102,11 @@ fn reads_during_a_pending_check_share_the_next_one() {
     for read in 1..=5 {
         submit_reads(&mut pair, read);
     }
+
     let asked = pair.sides[B].coming();
     let questions = asked.filter(|message| matches!(message, Message::ReadIndex { .. })).count();
     assert_eq!(questions, 1);
+
     pair.deliver(B);
     assert_eq!(confirmed(&pair), 5);
 }

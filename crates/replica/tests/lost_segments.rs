@@ -22,8 +22,9 @@ const IDENTITY: Identity = Identity {
 /// A log that reaches into its sixth segment, and the control file of a replica that has all of it.
 fn six_segments() -> (MemoryDisk, ControlFile) {
     let mut disk = MemoryDisk::new();
-    let made = CreateOptions { log: IDENTITY.log, shard: IDENTITY.shard, segment_bytes: SEGMENT };
-    create(&mut disk, &made).unwrap();
+    let options =
+        CreateOptions { log: IDENTITY.log, shard: IDENTITY.shard, segment_bytes: SEGMENT };
+    create(&mut disk, &options).unwrap();
 
     let mut control = ControlFile { identity: IDENTITY, ..ControlFile::default() };
     let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();
@@ -59,8 +60,8 @@ fn a_missing_segment_that_the_store_needs_is_corruption() {
     disk.blocking().run(DiskOp::Remove(FileId::Segment(3))).unwrap();
     let before = disk.blocking().list(Dir::Log).unwrap();
 
-    let told = control.recover_options(Lsn(SEGMENT + 8192));
-    let refused = recover(&mut disk, &told).unwrap_err();
+    let options = control.recover_options(Lsn(SEGMENT + 8192));
+    let refused = recover(&mut disk, &options).unwrap_err();
     let Error::Corrupt { lsn, .. } = refused else { panic!("expected corruption, not: {refused}") };
     assert_eq!(lsn, Lsn(3 * SEGMENT));
     assert_eq!(
@@ -71,8 +72,8 @@ fn a_missing_segment_that_the_store_needs_is_corruption() {
 
     // With a checkpoint after it, segment 3 is not needed any more. It counts as recycled, like
     // segments 0 to 2.
-    let told = control.recover_options(Lsn(4 * SEGMENT));
-    let recovered = recover(&mut disk, &told).unwrap().expect("the log is there");
+    let options = control.recover_options(Lsn(4 * SEGMENT));
+    let recovered = recover(&mut disk, &options).unwrap().expect("the log is there");
     assert_eq!(recovered.start, Lsn(4 * SEGMENT));
 }
 
@@ -94,7 +95,7 @@ fn a_truncated_segment_file_fails_the_replica() {
     // The first segment's file is truncated while the replica runs. All of it was durable, so
     // missing bytes are corruption. The new length is 0, a header, inside a block, or after one.
     for len in [0, 96, 8192 + 50, 8192 + 5_000, 8192] {
-        let (mut disk, mut member) = replica_with_unapplied_log();
+        let (mut disk, mut core) = replica_with_unapplied_log();
         let whole = disk.blocking().read(FileId::Segment(0), 0, len).unwrap();
         disk.blocking().run(DiskOp::Create(FileId::Segment(0))).unwrap();
         let write =
@@ -102,12 +103,12 @@ fn a_truncated_segment_file_fails_the_replica() {
         disk.blocking().run(write).unwrap();
 
         let mut out = Vec::new();
-        member.step(Micros(1), Input::Tick, &mut out);
+        core.step(Micros(1), Input::Tick, &mut out);
         let mut reads = 0;
         let failed = loop {
-            let asked = std::mem::take(&mut out);
-            assert!(!asked.is_empty(), "{len}: the replica neither reads nor reports an error");
-            let failed = asked.iter().find_map(|action| match action {
+            let actions = std::mem::take(&mut out);
+            assert!(!actions.is_empty(), "{len}: the replica neither reads nor reports an error");
+            let failed = actions.iter().find_map(|action| match action {
                 Action::Event(Event::Failed { text, .. }) => Some(text.clone()),
                 _ => None,
             });
@@ -115,12 +116,14 @@ fn a_truncated_segment_file_fails_the_replica() {
                 break text;
             }
 
-            for action in asked {
+            for action in actions {
                 let Action::Io(op, io) = action else { continue };
-                reads += u32::from(matches!(io, DiskOp::Read { .. }));
+                if matches!(io, DiskOp::Read { .. }) {
+                    reads += 1;
+                }
                 assert!(reads < 10, "{len}: the same bytes are read again and again");
                 let result: Result<DiskOutput, _> = disk.blocking().run(io);
-                member.step(Micros(1), Input::Io(op, result), &mut out);
+                core.step(Micros(1), Input::Io(op, result), &mut out);
             }
         };
         assert!(failed.contains("0000000000000000.seg is corrupt"), "{len}: {failed}");

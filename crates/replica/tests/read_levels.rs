@@ -59,7 +59,7 @@ fn open(
         segment_bytes: 1 << 20,
     };
     if !home.exists() {
-        Replica::init(home, identity).expect("made");
+        Replica::init(home, identity).expect("the instance is created");
     }
 
     let store = Arc::new(PairStore::default());

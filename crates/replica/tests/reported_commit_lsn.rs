@@ -4,7 +4,6 @@
 //! data loss gave its log other blocks at the same LSNs, because it was promoted or followed a
 //! promoted replica. It used to take these blocks for committed. So it applied blocks that no other
 //! replica had. And a primary that had stepped down committed beyond the LSN that it had reported.
-//! Found by seed 967 of the simulator.
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::message::{Envelope, Message, SessionId};
@@ -35,8 +34,8 @@ fn follow_peer(world: &mut World, link: LinkId, epoch: Epoch) -> Envelope {
 
     let hello = world::hello();
     world.hear(link, envelope, hello);
-    let from = world.member.log().end();
-    let hash = world.member.log().hash();
+    let from = world.core.log().end();
+    let hash = world.core.log().hash();
     world.hear(link, envelope, Message::Start { from, hash, in_sync: false });
 
     let ready = |action: &Action| match action {
@@ -50,20 +49,21 @@ fn follow_peer(world: &mut World, link: LinkId, epoch: Epoch) -> Envelope {
 /// Returns the blocks of another replica that served in `epoch`, from the start of its epoch.
 fn another_history(ahead: u64) -> (Epoch, Message, Bytes) {
     let mut other = World::started_with_tail(8 << 20);
-    let mut asked = other.propose_epoch();
-    asked.epoch.number += ahead;
+    let mut proposed = other.propose_epoch();
+    proposed.epoch.number += ahead;
 
-    let epoch = asked.epoch;
-    let start = other.member.log().end();
-    other.give(Input::Config { config: asked, coordinator_epoch: 1 });
-    assert!(other.member.appender().append_batch(&[&[7; 9_000]]).is_ok());
+    let epoch = proposed.epoch;
+    let start = other.core.log().end();
+    other.give(Input::Config { config: proposed, coordinator_epoch: 1 });
+    assert!(other.core.appender().append_batch(&[&[7; 9_000]]).is_ok());
 
     other.give(Input::Tick);
-    let Ok(Fetch::Blocks(blocks)) = other.member.log().fetch(start, 1 << 20) else {
+    let Ok(Fetch::Blocks(blocks)) = other.core.log().fetch(start, 1 << 20) else {
         panic!("the blocks are in memory")
     };
 
-    let lens = blocks.iter().map(|b| (b.header().true_len, b.header().stored_len)).collect();
+    let lens =
+        blocks.iter().map(|block| (block.header().true_len, block.header().stored_len)).collect();
     let mut body = BytesMut::new();
     blocks.iter().for_each(|block| body.extend_from_slice(block.stored()));
     (epoch, Message::Data { start, commit: start, retain_from: Lsn::ZERO, lens }, body.freeze())
@@ -75,7 +75,7 @@ fn another_history(ahead: u64) -> (Epoch, Message, Bytes) {
 fn a_commit_lsn_counts_only_for_the_blocks_of_its_primary() {
     let (epoch, data, body) = another_history(5);
     let mut world = World::started();
-    let before = world.member.commit();
+    let before = world.core.commit();
     let first = Epoch { number: 1, nonce: 1 };
     let envelope = follow_peer(&mut world, LinkId(1), first);
     world.hear(LinkId(1), envelope, Message::Commit { commit: FAR, retain_from: Lsn::ZERO });
@@ -83,13 +83,13 @@ fn a_commit_lsn_counts_only_for_the_blocks_of_its_primary() {
 
     let envelope = follow_peer(&mut world, LinkId(2), epoch);
     world.give(Input::Frame { link: LinkId(2), envelope, message: data, body });
-    assert!(world.member.log().durable() > before, "{:?}", world.actions.last());
-    assert_eq!(world.member.commit(), before);
+    assert!(world.core.log().durable() > before, "{:?}", world.actions.last());
+    assert_eq!(world.core.commit(), before);
 
     // The commit LSN of that primary itself counts.
-    let durable = world.member.log().durable();
+    let durable = world.core.log().durable();
     world.hear(LinkId(2), envelope, Message::Commit { commit: durable, retain_from: Lsn::ZERO });
-    assert_eq!(world.member.commit(), durable);
+    assert_eq!(world.core.commit(), durable);
 }
 
 /// A replica that knows the commit LSN FAR is promoted, and its peer joins the in-sync set. It
@@ -120,17 +120,17 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         accepted_loss: None,
     };
     world.give(Input::Config { config: known.clone(), coordinator_epoch: 1 });
-    assert_eq!(world.member.role(), Role::Primary);
+    assert_eq!(world.core.role(), Role::Primary);
 
     let mut both = ShardConfig { version: known.version.next(), ..known };
     both.replicas[1].in_sync = true;
     world.give(Input::Config { config: both.clone(), coordinator_epoch: 1 });
 
-    let committed = world.member.commit();
-    assert!(world.member.appender().append_batch(&[&[7; 9_000]]).is_ok());
+    let committed = world.core.commit();
+    assert!(world.core.appender().append_batch(&[&[7; 9_000]]).is_ok());
     world.give(Input::Tick);
-    assert!(world.member.log().durable() > committed);
-    assert_eq!(world.member.commit(), committed, "the peer does not have it");
+    assert!(world.core.log().durable() > committed);
+    assert_eq!(world.core.commit(), committed, "the peer does not have it");
 
     world.give(Input::StepDown(SwitchoverRequest {
         to: PEER,
@@ -140,9 +140,9 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         coordinator_epoch: 1,
     }));
 
-    assert_eq!(world.member.role(), Role::Mirror);
-    assert_eq!(world.member.commit(), committed);
+    assert_eq!(world.core.role(), Role::Mirror);
+    assert_eq!(world.core.commit(), committed);
     let is_step_down =
-        |out: &Action| matches!(out, Action::SteppedDown { at, .. } if *at == committed);
+        |action: &Action| matches!(action, Action::SteppedDown { at, .. } if *at == committed);
     assert!(world.actions.iter().any(is_step_down), "{:?}", world.actions.last());
 }

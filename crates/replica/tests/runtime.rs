@@ -50,7 +50,7 @@ fn open(dir: &Path, port: &str, register: &Arc<Register>) -> (Replica, Arc<PairS
 fn homes(dir: &Path) -> [PathBuf; 2] {
     let homes = [dir.join("a"), dir.join("b")];
     for (at, home) in homes.iter().enumerate() {
-        Replica::init(home, identity(at as u128 + 1)).expect("made");
+        Replica::init(home, identity(at as u128 + 1)).expect("the instance is created");
     }
     homes
 }
@@ -274,6 +274,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
     stop.store(true, Ordering::SeqCst);
     let taken = writer.join().expect("writes");
     assert!(taken.len() > 60, "{} writes", taken.len());
+
     let end = a.status().end.max(b.status().end);
     for (replica, rows) in [(&a, &a_rows), (&b, &b_rows)] {
         assert!(replica.wait_until(TIMEOUT, |status| status.applied >= end));
@@ -282,6 +283,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
         }
         assert_eq!(replica.status().counters.truncations, 0, "no log was truncated");
     }
+
     b.close().expect("closes");
     a.close().expect("closes");
     let home = &homes[1];
@@ -321,6 +323,7 @@ fn catching_up_over_several_connections_is_counted_in_full() {
     assert!(b.wait_until(TIMEOUT, |status| status.durable.0 > end.0 / 4), "{:?}", b.status());
     b.close().expect("closes");
     drop(b);
+
     // If the mirror has joined before it was stopped, a second join may replace this one.
     let early_join = a.status().last_join;
     let (b, _) = open(&homes[1], &port, &register);
@@ -329,11 +332,13 @@ fn catching_up_over_several_connections_is_counted_in_full() {
         both && status.last_join.is_some()
     };
     assert!(a.wait_until(TIMEOUT, joined), "{:?}", a.status());
+
     let join = early_join.or(a.status().last_join).expect("seen");
     assert_eq!((join.replica, join.from), (InstanceId(2), Lsn::ZERO), "{join:?}");
     assert!(join.to >= end, "{join:?}");
     assert!(join.stored_bytes >= stored, "{join:?}");
     assert!(join.wire_bytes >= join.stored_bytes, "{join:?}");
+
     // Otherwise these figures could be taken for those of the mirror's next return.
     b.close().expect("closes");
     assert!(a.wait_until(TIMEOUT, |status| status.last_join.is_none()), "{:?}", a.status());

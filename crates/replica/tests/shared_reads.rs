@@ -17,7 +17,7 @@ const THIRD: InstanceId = InstanceId(3);
 /// A primary with two mirrors that are not connected yet. Nothing of its log is in memory.
 fn primary_with_two_mirrors() -> World {
     let mut world = World::primary_with_blocks();
-    let config = ShardConfig::clone(world.member.config().unwrap());
+    let config = ShardConfig::clone(world.core.config().unwrap());
     let mut replicas = config.replicas.clone();
     let addresses = vec!["10.0.0.3:1".to_owned()];
     replicas.push(ReplicaInfo {
@@ -36,14 +36,14 @@ fn primary_with_two_mirrors() -> World {
 
 /// A replica with an empty log answers on its connection, up to the start of the stream.
 fn reconnect(world: &mut World, replica: InstanceId) -> (LinkId, Envelope) {
-    let dialled = world.actions.iter().rev().find_map(|out| match out {
+    let dialled = world.actions.iter().rev().find_map(|action| match action {
         Action::Dial { link, peer, .. } if *peer == replica => Some(*link),
         _ => None,
     });
     let link = dialled.unwrap();
     world.give(Input::Connected(link));
 
-    let greeted = world.actions.iter().find_map(|out| match out {
+    let greeted = world.actions.iter().find_map(|action| match action {
         Action::Send { link: on, envelope, message: Message::Hello { .. }, .. } if *on == link => {
             Some(*envelope)
         }
@@ -52,13 +52,9 @@ fn reconnect(world: &mut World, replica: InstanceId) -> (LinkId, Envelope) {
 
     let envelope = greeted.unwrap();
     let history = History::default();
-    let abilities = Capabilities::CURRENT;
-    let protocol = abilities.protocols.1;
-    world.hear(
-        link,
-        envelope,
-        Message::Welcome { from: replica, protocol, capabilities: abilities, history },
-    );
+    let capabilities = Capabilities::CURRENT;
+    let protocol = capabilities.protocols.1;
+    world.hear(link, envelope, Message::Welcome { from: replica, protocol, capabilities, history });
     world.hear(link, envelope, Message::Ready { at: Lsn::ZERO });
     (link, envelope)
 }
@@ -66,8 +62,8 @@ fn reconnect(world: &mut World, replica: InstanceId) -> (LinkId, Envelope) {
 /// Returns the blocks that were sent on a connection.
 fn sent_blocks(world: &World, link: LinkId) -> Vec<Bytes> {
     let mut blocks = Vec::new();
-    for out in &world.actions {
-        if let Action::Send { link: on, message: Message::Data { .. }, body, .. } = out
+    for action in &world.actions {
+        if let Action::Send { link: on, message: Message::Data { .. }, body, .. } = action
             && *on == link
         {
             blocks.extend(body.iter().cloned());

@@ -58,7 +58,7 @@ fn primary_without_mirror(
             log: LogId(77),
             segment_bytes: SEGMENT,
         };
-        Replica::init(&dir.join(name), identity).expect("made");
+        Replica::init(&dir.join(name), identity).expect("the instance is created");
     }
 
     let primary = open(&dir.join("a"), 0, &register, slots);
@@ -122,6 +122,7 @@ fn an_absent_mirror_never_fills_the_disk_of_its_primary_and_is_told_to_rebuild()
         let is_bounded = primary.wait_until(TIMEOUT, |_| used() <= 40 * SEGMENT);
         assert!(is_bounded, "{} bytes of log at a budget of {}", used(), budget.max_bytes);
     }
+
     let end = primary.status().end;
     assert!(end.0 > 90 * SEGMENT, "{end}");
     let dropped = told.try_iter().find_map(|event| match event {
@@ -204,7 +205,9 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
     }
 
     // The writes before the pause may all commit. This one is held, unless others fill the memory.
-    sequence += u64::from(try_append(&primary, sequence + 1).is_some());
+    if try_append(&primary, sequence + 1).is_some() {
+        sequence += 1;
+    }
     assert!(matches!(primary.close(), Err(ReplicaError::InDoubt { .. })));
 
     drop(primary);

@@ -140,7 +140,7 @@ fn open_with(
         log: LogId(77),
         segment_bytes: 1 << 20,
     };
-    Replica::init(home, identity).expect("made");
+    Replica::init(home, identity).expect("the instance is created");
 
     let store = Arc::new(GatedStore {
         inner: PairStore::default(),
@@ -192,6 +192,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
             && config.is_some_and(|config| config.in_sync_set().count() == 2)
     };
     assert!(a.wait_until(TIMEOUT, both), "{:?}", a.status());
+
     let (tell, events) = std::sync::mpsc::channel();
     a.on_event(move |event| match event {
         Event::SteppedDown { .. } => tell.send("stepped down").is_ok(),
@@ -245,6 +246,7 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
     });
     register.push();
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
+
     store.set(Gate::Full);
     let first = a.append(put(1)).expect("serves");
     let end = first.end();
@@ -382,10 +384,12 @@ fn a_panic_of_the_store_takes_the_replica_down() {
         let end = a.append(put(1)).map(|pending| pending.end());
 
         // A checkpoint that began before the defect is followed by another one only after more log.
-        for sequence in (2..10_000).filter(|_| gate == Gate::PanicInCheckpoint) {
-            let Ok(pending) = a.append(put(sequence)) else { break };
-            if !pending.wait().is_committed() {
-                break;
+        if gate == Gate::PanicInCheckpoint {
+            for sequence in 2..10_000 {
+                let Ok(pending) = a.append(put(sequence)) else { break };
+                if !pending.wait().is_committed() {
+                    break;
+                }
             }
         }
 
@@ -424,7 +428,7 @@ async fn a_failure_on_a_writers_thread_counts_as_one_on_the_apply_thread() {
 
         let is_retried = gate == Gate::Full;
         let applied = store.snapshot(&KeyRange::all()).unwrap();
-        assert_eq!(applied.count(), written - usize::from(!is_retried));
+        assert_eq!(applied.count(), if is_retried { written } else { written - 1 });
         assert_eq!((outcome.is_ok(), a.close().is_ok()), (is_retried, is_retried));
         assert_eq!(Arc::strong_count(&store), 1, "the store is still in use");
     }

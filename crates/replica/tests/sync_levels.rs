@@ -9,25 +9,25 @@ use crate::pair::{A, B, Pair};
 
 /// A caller waits for `end` on A.
 fn wait(pair: &mut Pair, level: SyncLevel, end: Lsn) -> Epoch {
-    let epoch = pair.sides[A].member.serving_epoch().unwrap();
+    let epoch = pair.sides[A].core.serving_epoch().unwrap();
     pair.give(A, Input::AwaitLevel { epoch, level, end });
     epoch
 }
 
 fn reached(pair: &Pair, level: SyncLevel) -> Lsn {
-    let member = &pair.sides[A].member;
+    let core = &pair.sides[A].core;
     match level {
-        SyncLevel::Local => member.levels().local,
-        SyncLevel::Received => member.levels().received,
-        SyncLevel::Durable => member.commit(),
-        SyncLevel::Applied => member.levels().applied,
+        SyncLevel::Local => core.levels().local,
+        SyncLevel::Received => core.levels().received,
+        SyncLevel::Durable => core.commit(),
+        SyncLevel::Applied => core.levels().applied,
     }
 }
 
 /// Returns the commit status at B, once B is the primary.
 fn status_at_b(pair: &Pair, epoch: Epoch, end: Lsn) -> CommitStatus {
-    let member = &pair.sides[B].member;
-    commit_status(member.log().epochs(), member.commit(), epoch, end)
+    let core = &pair.sides[B].core;
+    commit_status(core.log().epochs(), core.commit(), epoch, end)
 }
 
 #[test]
@@ -40,8 +40,8 @@ fn local_waits_for_no_mirror_and_a_failover_may_lose_it() {
     let end = pair.append(A);
     let epoch = wait(&mut pair, SyncLevel::Local, end);
     assert!(reached(&pair, SyncLevel::Local) >= end);
-    assert!(pair.sides[A].member.commit() < end, "it is not committed");
-    assert!(pair.sides[A].member.applied() < end, "an uncommitted write is not applied");
+    assert!(pair.sides[A].core.commit() < end, "it is not committed");
+    assert!(pair.sides[A].core.applied() < end, "an uncommitted write is not applied");
 
     pair.promote_b();
     assert_eq!(status_at_b(&pair, epoch, end), CommitStatus::Lost);
@@ -70,7 +70,7 @@ fn received_waits_for_the_mirrors_memory_and_not_for_its_disk() {
         reached(&pair, SyncLevel::Received) >= end,
         "reported at once, not with the next keepalive"
     );
-    assert!(pair.sides[A].member.commit() < end, "it is not committed");
+    assert!(pair.sides[A].core.commit() < end, "it is not committed");
 
     // The primary dies. The mirror writes what it has received before it serves.
     pair.cut = true;
@@ -104,7 +104,7 @@ fn durable_waits_for_the_mirrors_disk_and_a_failover_keeps_it() {
 
     pair.resume(B);
     assert!(reached(&pair, SyncLevel::Durable) >= end);
-    let epoch = pair.sides[A].member.epoch();
+    let epoch = pair.sides[A].core.epoch();
     pair.cut = true;
     pair.sides[A].config_store_unreachable = true;
     pair.promote_b();
@@ -124,7 +124,7 @@ fn applied_waits_for_the_mirrors_store_and_is_told_when_it_is_there() {
     // It is reported at once, without the next commit or keepalive.
     pair.resume(B);
     assert!(reached(&pair, SyncLevel::Applied) >= end);
-    assert!(pair.sides[B].member.applied() >= end);
+    assert!(pair.sides[B].core.applied() >= end);
 }
 
 #[test]

@@ -35,7 +35,7 @@ const fn instance(at: usize) -> InstanceId {
 
 /// A replica, and the state of its environment.
 pub(crate) struct Side {
-    pub(crate) member: ReplicaCore,
+    pub(crate) core: ReplicaCore,
     disk: MemoryDisk,
     /// Completions of its disk are held back.
     pub(crate) disk_stalled: bool,
@@ -105,9 +105,9 @@ fn side(at: usize) -> Side {
     let seed = at as u64 + 3;
     let rules = Rules::all();
     let options = CoreOptions::default();
-    let member = ReplicaCore::new(recovered, control, Lsn::ZERO, seed, rules, options, Micros(1));
+    let core = ReplicaCore::new(recovered, control, Lsn::ZERO, seed, rules, options, Micros(1));
     Side {
-        member,
+        core,
         disk,
         disk_stalled: false,
         store_stalled: false,
@@ -128,7 +128,7 @@ impl Pair {
         pair.cut = false;
         pair.until(|pair| {
             // A knows that B is in sync.
-            let known = pair.sides[A].member.config().cloned();
+            let known = pair.sides[A].core.config().cloned();
             known.is_some_and(|config| config.is_in_sync(instance(B)))
         });
         pair
@@ -164,7 +164,7 @@ impl Pair {
             cut: true,
         };
         pair.tell();
-        pair.until(|pair| pair.sides[A].member.serving_epoch().is_some());
+        pair.until(|pair| pair.sides[A].core.serving_epoch().is_some());
         pair
     }
 
@@ -180,12 +180,12 @@ impl Pair {
         self.config.epoch = Epoch { number: self.config.epoch.number + 1, nonce: 22 };
         self.config.primary = instance(B);
         self.tell();
-        self.until(|pair| pair.sides[B].member.serving_epoch().is_some());
+        self.until(|pair| pair.sides[B].core.serving_epoch().is_some());
     }
 
     /// Appends a record on one side. Returns its end.
     pub(crate) fn append(&mut self, at: usize) -> Lsn {
-        let appended = self.sides[at].member.appender().append_batch(&[&[7; 100]]).unwrap();
+        let appended = self.sides[at].core.appender().append_batch(&[&[7; 100]]).unwrap();
         self.give(at, Input::Tick);
         appended.end
     }
@@ -255,10 +255,10 @@ impl Pair {
         while let Some((at, event)) = self.due.pop_front() {
             self.now += 1;
             let mut out = Vec::new();
-            self.sides[at].member.step(Micros(self.now), event, &mut out);
+            self.sides[at].core.step(Micros(self.now), event, &mut out);
 
-            for out in out {
-                self.carry_out(at, out);
+            for action in out {
+                self.carry_out(at, action);
             }
 
             let side = &mut self.sides[at];
@@ -275,9 +275,9 @@ impl Pair {
         }
     }
 
-    fn carry_out(&mut self, at: usize, out: Action) {
+    fn carry_out(&mut self, at: usize, action: Action) {
         let other = 1 - at;
-        match out {
+        match action {
             Action::Io(op, io) => self.sides[at].disk.submit(op, io),
             Action::Apply(blocks) => {
                 let Some(last) = blocks.last() else { return };
@@ -322,10 +322,8 @@ impl Pair {
                 let config = self.config.clone();
                 self.due.push_back((at, Input::Config { config, coordinator_epoch: 1 }));
             }
-            Action::SwapConfig { expected: seen, new }
-                if !self.sides[at].config_store_unreachable =>
-            {
-                if self.config.version == seen {
+            Action::SwapConfig { expected, new } if !self.sides[at].config_store_unreachable => {
+                if self.config.version == expected {
                     self.config = new;
                 }
                 self.push_config();

@@ -36,7 +36,7 @@ pub(crate) fn hello() -> Message {
 
 /// A replica over a disk in memory. Its actions towards others are recorded.
 pub(crate) struct World {
-    pub(crate) member: ReplicaCore,
+    pub(crate) core: ReplicaCore,
     disk: MemoryDisk,
     now: u64,
     pub(crate) actions: Vec<Action>,
@@ -60,6 +60,7 @@ impl World {
         let mut disk = MemoryDisk::new();
         let segment_bytes = 1 << 20;
         create(&mut disk, &CreateOptions { log: LOG, shard: SHARD, segment_bytes }).unwrap();
+
         let identity =
             Identity { cluster: CLUSTER, shard: SHARD, instance: ME, log: LOG, segment_bytes };
         let control = ControlFile { identity, in_sync: true, ..ControlFile::default() };
@@ -78,10 +79,11 @@ impl World {
         let recovered = recover(&mut disk, &options).unwrap().unwrap();
         let mut options = CoreOptions::default();
         options.log.tail_bytes = tail_bytes;
-        let member =
+
+        let core =
             ReplicaCore::new(recovered, control, Lsn::ZERO, 3, Rules::all(), options, Micros(1));
         Self {
-            member,
+            core,
             disk,
             now: 1,
             actions: Vec::new(),
@@ -107,6 +109,7 @@ impl World {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
+
         let config = ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch::NONE,
@@ -116,6 +119,7 @@ impl World {
             accepted_loss: None,
         };
         self.give(Input::Config { config, coordinator_epoch: 1 });
+
         let asked = self.actions.iter().find_map(|out| match out {
             Action::SwapConfig { new, .. } => Some(new.clone()),
             _ => None,
@@ -128,12 +132,14 @@ impl World {
         let mut world = Self::started();
         let asked = world.propose_epoch();
         world.give(Input::Config { config: asked, coordinator_epoch: 1 });
-        assert_eq!(world.member.role(), Role::Primary);
+        assert_eq!(world.core.role(), Role::Primary);
+
         for _ in 0..4 {
-            assert!(world.member.appender().append_batch(&[&[7; 9_000]]).is_ok());
+            assert!(world.core.appender().append_batch(&[&[7; 9_000]]).is_ok());
             world.give(Input::Tick);
         }
-        assert!(world.member.serving_epoch().is_some());
+
+        assert!(world.core.serving_epoch().is_some());
         world
     }
 
@@ -142,7 +148,7 @@ impl World {
         let mut world = Self::started_with_tail(8 << 20);
         let asked = world.propose_epoch_at(&["10.0.0.2:1", "10.0.1.2:1"]);
         world.give(Input::Config { config: asked, coordinator_epoch: 1 });
-        assert!(world.member.serving_epoch().is_some());
+        assert!(world.core.serving_epoch().is_some());
         world
     }
 
@@ -154,13 +160,15 @@ impl World {
     /// Passes an event to the replica, and performs the resulting work on the disk and in the
     /// store.
     pub(crate) fn give(&mut self, event: Input) {
-        let (mut events, mut steps) = (vec![event], 0);
+        let mut events = vec![event];
+        let mut steps = 0;
         while let Some(event) = events.pop() {
             self.now += 10;
             steps += 1;
             assert!(steps < 10_000, "the replica never becomes idle");
+
             let mut out = Vec::new();
-            self.member.step(Micros(self.now), event, &mut out);
+            self.core.step(Micros(self.now), event, &mut out);
             for out in out {
                 match out {
                     Action::Io(op, io @ DiskOp::Read { .. }) if self.delays_reads => {
@@ -181,6 +189,7 @@ impl World {
                     other => self.actions.push(other),
                 }
             }
+
             let mut done = Vec::new();
             self.disk.reap(None, &mut done);
             events.extend(done.into_iter().map(|(op, result)| Input::Io(op, result)));
@@ -189,7 +198,8 @@ impl World {
 
     /// Performs everything that was held back.
     pub(crate) fn release(&mut self) {
-        (self.delays_reads, self.delays_slots) = (false, false);
+        self.delays_reads = false;
+        self.delays_slots = false;
         self.held.drain(..).for_each(|(op, io)| self.disk.submit(op, io));
         self.give(Input::Tick);
     }
@@ -200,10 +210,10 @@ impl World {
 
     /// Returns a position inside the last block.
     pub(crate) fn within(&self) -> Lsn {
-        Lsn(self.member.log().end().0 - 8192)
+        Lsn(self.core.log().end().0 - 8192)
     }
 
     pub(crate) fn history(&self, end: Lsn) -> History {
-        History { epochs: self.member.log().epochs().to_vec(), end, ..History::default() }
+        History { epochs: self.core.log().epochs().to_vec(), end, ..History::default() }
     }
 }
