@@ -601,6 +601,52 @@ fn a_loss_is_not_accepted_while_a_replica_that_has_everything_is_up() {
 }
 
 #[test]
+fn a_loss_is_not_accepted_while_a_replica_runs_that_is_ahead_of_the_catalog() {
+    for datagrams_are_blocked in [false, true] {
+        let mut fleet = pair();
+        fleet.shrinks = false;
+        fleet.fake(0, true).connects = false;
+        fleet.fake(0, true).silent = datagrams_are_blocked;
+        fleet.restart(4, true);
+        fleet.settle();
+
+        // The mirror was promoted by a configuration that the forced catalog lacks.
+        let before = fleet.config(0);
+        let link = LinkId(9_000);
+        let envelope = Envelope { version: before.version.next(), ..fleet.world.envelope(link) };
+        fleet.world.frame(link, envelope, hello(Role::Instance, instance_of(0, true)));
+
+        let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
+        let text = fleet.denied(&promote);
+        assert!(text.contains("dbid 11") && text.contains("rebuild-catalog"), "{text}");
+        assert_eq!(fleet.config(0), before);
+
+        fleet.kill(dbid_of(0, true));
+        let answer = fleet.ask(&promote);
+        assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
+    }
+}
+
+#[test]
+fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reported() {
+    for is_forced in [false, true] {
+        let mut fleet = if is_forced { pair() } else { with_readmitted_mirror() };
+        fleet.fake(0, false).connects = false;
+        fleet.fake(0, false).disk_hangs = true;
+        fleet.restart(4, is_forced);
+        fleet.settle();
+
+        let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
+        let text = fleet.denied(&promote);
+        assert!(text.contains("dbid 10") && text.contains("where its log"), "{text}");
+
+        fleet.kill(dbid_of(0, false));
+        let answer = fleet.ask(&promote);
+        assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
+    }
+}
+
+#[test]
 fn accepting_a_loss_needs_a_fenced_primary_and_is_recorded() {
     let mut fleet = with_readmitted_mirror();
     fleet.kill(dbid_of(0, false));

@@ -3,6 +3,8 @@
 //! # Guarantees
 //! - A forced promotion is refused while a member of the in-sync set is up, because no data need be
 //!   lost then.
+//! - It is also refused while a replica runs whose log the coordinator could not read, because that
+//!   replica may have every commit.
 //! - The old primary has confirmed that it stepped down, or an administrator guarantees that it is
 //!   fenced.
 //! - The history records how much may be lost.
@@ -22,8 +24,10 @@ use super::connections::Requester;
 use super::event::Action;
 use super::step_down_requests::StepDownRequest;
 use super::{Coordinator, PendingRecord};
-use crate::admin::LossPolicy;
+use crate::admin::{CaveatKind, LossPolicy};
+use crate::agent::ProcessState;
 use crate::catalog::Change;
+use crate::detect::{FailureReason, Health};
 
 impl Coordinator {
     /// Promotes the replica with the most log, even if it lacks data. `stepped_down_at` is the
@@ -39,6 +43,8 @@ impl Coordinator {
         let register =
             self.reports.register(shard, &self.catalog).ok_or_else(|| no_shard(shard))?;
         let config = register.config().ok_or_else(|| no_shard(shard))?;
+        self.check_logs_are_known(shard, config)?;
+
         let primary = config.primary;
         if !self.is_verified(shard) {
             return self.promote_unverified(requester, shard, loss, &register, out);
@@ -70,6 +76,61 @@ impl Coordinator {
             return self.request_step_down(requester, shard, config, to, out);
         }
         self.record_accepted_loss(requester, shard, to, stepped_down_at, &register, out)
+    }
+
+    /// Refuses while a replica may be running that has not reported where its log ends. A promotion
+    /// would exclude that replica, and the next recovery would overwrite its commits.
+    fn check_logs_are_known(&self, shard: ShardId, config: &ShardConfig) -> Result<(), Denial> {
+        for replica in &config.replicas {
+            let instance = replica.instance;
+            if self.reports.log_end(shard, instance).is_some() {
+                continue;
+            }
+
+            let name = self.catalog.name_of(instance);
+            let may_answer = self.may_answer(shard, instance);
+            let was_refused = self.caveats.has(instance, CaveatKind::AheadOfCatalog)
+                || self.caveats.has(instance, CaveatKind::EpochConflict);
+
+            // A refused replica has no connection. Where datagrams are blocked, only its agent can
+            // tell that it still runs.
+            if was_refused && (may_answer || self.agent_reports_running(instance)) {
+                return Err(format!(
+                    "{name} is running and knows changes that this catalog lacks, so it may have \
+                     commits of content {shard} that no other replica has; use `outrigger \
+                     rebuild-catalog` to keep them, or stop that replica to give them up"
+                )
+                .into());
+            }
+            if may_answer {
+                return Err(not_ready(format!(
+                    "{name} is not known to be down, and has not reported yet where its log of \
+                     content {shard} ends; try again, or stop that replica to give up its commits"
+                )));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns whether an instance is connected, answers heartbeats, or still has time to answer.
+    fn may_answer(&self, shard: ShardId, instance: InstanceId) -> bool {
+        use FailureReason::{Exited, Refused, Silent};
+
+        match self.detection.observation(instance).map(|observation| observation.health) {
+            None | Some(Health::Dead { reason: Exited | Refused | Silent, .. }) => {
+                self.is_reachable(shard, instance)
+            }
+            Some(_) => true,
+        }
+    }
+
+    fn agent_reports_running(&self, instance: InstanceId) -> bool {
+        self.catalog.read(|state| {
+            let Some((dbid, row)) = state.row_of(instance) else { return false };
+            let status = self.agents.status(dbid, row);
+            status.is_some_and(|status| matches!(status.process, ProcessState::Running { .. }))
+        })
     }
 
     /// S8: forces a promotion although some replicas have never reported.
