@@ -84,7 +84,8 @@ async fn connect(
 /// Returns `user@host` for this process. The environment is not asked, because it may be empty.
 fn local_user() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let (users, id) = (read("/etc/passwd"), rustix::process::getuid().as_raw().to_string());
+    let users = read("/etc/passwd");
+    let id = rustix::process::getuid().as_raw().to_string();
     let entry = users.lines().find(|line| line.split(':').nth(2) == Some(&id));
     let user = entry.and_then(|line| line.split(':').next()).unwrap_or(&id);
     format!("{user}@{}", read("/proc/sys/kernel/hostname").trim())
@@ -103,6 +104,7 @@ async fn exchange(
         }
         connection.call(request).await
     };
+
     let answer = timeout(max_wait, call).await;
     match (answer.map_err(|_| (Failure::Unanswered, late(max_wait)))?, connection.refusal()) {
         (Ok(answer), _) => Ok(answer),
@@ -133,6 +135,7 @@ pub async fn ask(
     let candidates = address.split(',').map(str::trim).filter(|candidate| !candidate.is_empty());
     let mut waiting = candidates.map(str::to_owned).enumerate();
     let mut dials = JoinSet::new();
+
     loop {
         if let Some((place, candidate)) = waiting.next() {
             let cluster = cluster.clone();
@@ -140,6 +143,7 @@ pub async fn ask(
                 (connect(&cluster, candidate.clone(), max_wait).await, place, candidate)
             });
         }
+
         let Ok(dialled) = timeout(DIAL_DELAY, dials.join_next()).await else { continue };
         let Some(Ok((connection, place, candidate))) = dialled else { break };
         match exchange(cluster, connection, request, max_wait).await {
@@ -150,9 +154,11 @@ pub async fn ask(
             Err((failure, RpcError(cause))) => failures.push((failure, place, candidate, cause)),
         }
     }
+
     if let Some(answer) = first_refusal {
         return Ok(answer);
     }
+
     failures.sort();
     let mut failures = failures.into_iter();
     let none = || (Failure::Unreachable, 0, address.to_owned(), "no address given".to_owned());
@@ -194,6 +200,7 @@ mod tests {
             accepted = accepted => accepted,
             answer = &mut asked => panic!("{answer:?}"),
         };
+
         // The first connection has sent its hello, and has not been given up.
         let mut silent = silent.into_std().unwrap();
         let end = std::io::copy(&mut silent, &mut std::io::sink()).unwrap_err();

@@ -100,6 +100,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         if !exit_report::is_child_of_agent() {
             return None;
         }
+
         let arguments: Vec<_> =
             std::env::args_os().map(|one| one.to_string_lossy().into_owned()).collect();
         let command = Arguments::parse(&arguments)?;
@@ -110,6 +111,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
                 if let Some(report) = exit_report::requested(&error) {
                     print_json(&report);
                 }
+
                 tracing::error!(
                     %error,
                     "the instance has stopped; see `outrigger state -e`"
@@ -205,6 +207,7 @@ impl Arguments {
         let restores = arguments.get(command)? == restore::COMMAND;
         let mut parsed = Self { rebuilds, restores, ..Self::default() };
         let mut rest = arguments.iter().skip(command + 1);
+
         while let Some(option) = rest.next() {
             match option.as_str() {
                 "--init" => parsed.init = true,
@@ -217,6 +220,7 @@ impl Arguments {
                 _ => drop(rest.next()),
             }
         }
+
         Some(parsed)
     }
 
@@ -233,10 +237,12 @@ impl Arguments {
             )
             .map(|()| Stop::Terminated);
         }
+
         let config = InstanceConfig::read(&self.config)?;
         if self.rebuilds {
             return crate::daemon::rebuild::run(&config, &self.rebuild_options::<S>(&config));
         }
+
         let serve: Arc<Mutex<Option<Serve<S>>>> = Arc::new(Mutex::new(Some(Box::new(serve))));
         let open = |directory: &Path, _: &InstanceConfig| {
             let store = Arc::new(S::open_store(directory, &Arc::default())?);
@@ -305,18 +311,22 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
                 Ok(Err(error)) => error.to_string(),
                 Err(text) => format!("the thread that serves clients has panicked: {text}"),
             };
+
             tracing::error!(
                 %cause,
                 "this instance cannot serve clients any more, and exits; a mirror takes over, see \
                  `outrigger state -e`"
             );
+
             let error = Error::new(ErrorKind::Closed, format!("clients cannot be served: {cause}"));
             if let Some(report) = exit_report::requested(&error) {
                 print_json(&report);
             }
+
             // Everything that was acknowledged is durable. A mirror takes over at once.
             std::process::exit(1);
         };
+
         if let Err(error) = thread.spawn(serve) {
             tracing::error!(%error, "the thread that serves clients cannot be started; check the \
                                      process limit (ulimit -u)");
@@ -342,6 +352,7 @@ mod tests {
         let instance = parse("accounts --role instance instance --config a.toml --init").unwrap();
         let expected = Arguments { config: "a.toml".into(), init: true, ..Arguments::default() };
         assert_eq!(instance, expected);
+
         let rebuild = "accounts rebuild --config a.toml --mode full --from a:1,b:2 --progress json \
                        --max-rate 7 --die-with 9";
         let expected = Arguments {

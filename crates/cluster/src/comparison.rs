@@ -27,6 +27,7 @@ pub async fn compare(
         one_line.map_err(|broken| comparison_error(one, broken))?,
         other_line.map_err(|broken| comparison_error(other, broken))?,
     ];
+
     let mut last_progress = Instant::now();
     loop {
         match comparison.next() {

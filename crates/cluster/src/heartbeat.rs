@@ -221,6 +221,7 @@ impl Heartbeat {
             out.put_u64_le(self.incarnation);
             out.put_u8(self.phase.code());
             out.put_u8(u8::from(self.progress.is_some()));
+
             let progress = self.progress.unwrap_or_default();
             out.put_u64_le(progress.epoch.number);
             out.put_u128_le(progress.epoch.nonce);
@@ -232,11 +233,13 @@ impl Heartbeat {
             put_optional(out, self.stream_age_micros);
             put_optional(out, self.probe_age_micros);
             put_optional(out, self.recovering_at.map(|at| at.0));
+
             let flapping =
                 self.flapping.unwrap_or(FlappingReplica { replica: InstanceId(0), attempts: 0 });
             out.put_u128_le(flapping.replica.0);
             out.put_u64_le(u64::from(flapping.attempts));
             out.put_u64_le(self.liveness_counter);
+
             // 0 means unknown.
             out.put_u32_le(self.free_mib.map_or(0, |free| free.saturating_add(1)));
             out.put_u64_le(self.usage.commits);
@@ -254,9 +257,11 @@ impl Heartbeat {
         let cluster = ClusterId(reader.u128()?);
         let shard = ShardId(reader.i32()?);
         let instance = reader.instance()?;
-        let (counter, incarnation) = (reader.u64()?, reader.u64()?);
+        let counter = reader.u64()?;
+        let incarnation = reader.u64()?;
         let unknown = HeartbeatError::Malformed { what: "its phase is unknown here" };
         let phase = InstancePhase::from_code(reader.u8()?).ok_or(unknown)?;
+
         let has_progress = reader.flag()?;
         let progress = ReplicaProgress {
             epoch: reader.epoch()?,
@@ -265,12 +270,14 @@ impl Heartbeat {
             commit: reader.lsn()?,
             applied: reader.lsn()?,
         };
+
         if !has_progress && progress != ReplicaProgress::default() {
             return Err(HeartbeatError::Malformed {
                 what: "it has progress values although it says \
                                                      that it has none",
             });
         }
+
         let heartbeat = Self {
             cluster,
             shard,
@@ -316,6 +323,7 @@ fn encode_datagram(kind: u8, fields: impl FnOnce(&mut BytesMut)) -> [u8; DATAGRA
     fields(&mut out);
     out.resize(DATAGRAM_BYTES.saturating_sub(CRC_BYTES), 0);
     out.put_u32_le(crc32fast::hash(&out));
+
     let mut datagram = [0; DATAGRAM_BYTES];
     for (to, from) in datagram.iter_mut().zip(&out) {
         *to = *from;
@@ -327,10 +335,12 @@ fn encode_datagram(kind: u8, fields: impl FnOnce(&mut BytesMut)) -> [u8; DATAGRA
 fn decode_datagram(kind: u8, datagram: &[u8]) -> Result<FieldReader<'_>, HeartbeatError> {
     let (fields, crc) = datagram.split_last_chunk::<CRC_BYTES>().ok_or(HeartbeatError::Foreign)?;
     let rest = fields.strip_prefix(&MAGIC).ok_or(HeartbeatError::Foreign)?;
+
     // The checksum is verified before the version: it is last in every version.
     if crc32fast::hash(fields) != u32::from_le_bytes(*crc) {
         return Err(HeartbeatError::Checksum);
     }
+
     let mut reader = FieldReader::new(rest);
     let found = reader.u16()?;
     if found != HEARTBEAT_VERSION {
@@ -345,6 +355,7 @@ fn decode_datagram(kind: u8, datagram: &[u8]) -> Result<FieldReader<'_>, Heartbe
                                                  reverse",
         });
     }
+
     if reader.u8()? != 0 {
         return Err(HeartbeatError::Malformed { what: "it has unknown flags" });
     }
@@ -353,7 +364,8 @@ fn decode_datagram(kind: u8, datagram: &[u8]) -> Result<FieldReader<'_>, Heartbe
 
 fn take_flapping(reader: &mut FieldReader<'_>) -> Result<Option<FlappingReplica>, HeartbeatError> {
     let malformed = HeartbeatError::Malformed { what: "a flapping replica has no failed attempts" };
-    let (replica, attempts) = (reader.instance()?, reader.u64()?);
+    let replica = reader.instance()?;
+    let attempts = reader.u64()?;
     match u32::try_from(attempts) {
         Ok(0) if replica == InstanceId(0) => Ok(None),
         Ok(0) | Err(_) => Err(malformed),

@@ -62,7 +62,9 @@ impl Host {
 
     fn with(disk: AgentState) -> Self {
         let agent = Agent::new(disk.clone());
-        let (unsaved, asked, responses) = (Vec::new(), Vec::new(), Vec::new());
+        let unsaved = Vec::new();
+        let asked = Vec::new();
+        let responses = Vec::new();
         Self { agent, disk, unsaved, asked, responses, op: 0 }
     }
 
@@ -156,16 +158,19 @@ fn a_process_is_restarted_once_and_only_by_the_newest_coordinator() {
         dbid: ONE,
         pid: 77,
     };
+
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
     host.step(Input::Started { dbid: ONE, pid: 77 });
     host.ask(restart(2));
     assert_eq!(host.asked(), ["start 2 Up"]);
+
     for event in [ended(true), Input::Started { dbid: ONE, pid: 78 }] {
         host.ask(restart(3));
         host.ask(restart(3));
         host.step(event);
     }
+
     host.ask(restart(3));
     assert_eq!(host.asked(), ["stop 2", "start 2 Up"]);
 }
@@ -193,6 +198,7 @@ fn a_late_order_does_not_undo_a_stop_with_the_same_run_number() {
             catalog_backup: Bytes::from_static(b"catalog"),
         });
     }
+
     assert_eq!(host.disk.specs[&ONE].desired_state, DesiredState::Down);
     assert!(host.asked().is_empty());
 }
@@ -202,6 +208,7 @@ fn a_repeated_order_is_executed_once() {
     let mut host = Host::claimed();
     assert_eq!(host.want(3, DesiredState::New, 1), Some(AgentResponse::Accepted { number: 7 }));
     assert_eq!(host.asked(), ["start 2 New"]);
+
     host.step(Input::Started { dbid: ONE, pid: 77 });
     for _ in 0..3 {
         assert_eq!(host.want(3, DesiredState::New, 1), Some(AgentResponse::Accepted { number: 7 }));
@@ -219,10 +226,12 @@ fn an_exited_instance_is_started_again_after_a_pause_or_by_the_next_order() {
     host.save();
     host.want(3, DesiredState::Up, 1);
     assert_eq!(host.asked(), ["start 2 Up", "pause 2"]);
+
     host.step(Input::StartAgain { dbid: ONE });
     assert_eq!(host.asked(), ["start 2 Up"]);
     host.step(Input::StartAgain { dbid: ONE });
     assert!(host.asked().is_empty(), "it is starting already");
+
     host.step(Input::Started { dbid: ONE, pid: 78 });
     host.step(ended(false));
     assert_eq!(host.asked(), ["pause 2"]);
@@ -230,8 +239,10 @@ fn an_exited_instance_is_started_again_after_a_pause_or_by_the_next_order() {
         host.process(),
         ProcessState::Exited { cause: ExitCause::Interrupted, text: "signal 9".to_owned() }
     );
+
     host.want(3, DesiredState::Up, 2);
     assert_eq!(host.asked(), ["start 2 Up"]);
+
     // It is stopped, and its pause ends later.
     host.step(ended(false));
     host.want(3, DesiredState::Down, 2);
@@ -254,11 +265,13 @@ fn a_dbid_is_reused_only_after_its_instance_was_removed() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 9);
     host.step(Input::Started { dbid: ONE, pid: 77 });
+
     let other = InstanceSpec { instance: InstanceId(0xB), ..order(DesiredState::New, 1) };
     let want = |host: &mut Host| host.ask(want_all(3, vec![(ONE, other.clone())]));
     host.asked();
     want(&mut host);
     assert!(host.asked().is_empty(), "the first instance still has its data there");
+
     host.want(3, DesiredState::Removed, 10);
     host.step(ended(true));
     host.step(Input::Removed { dbid: ONE });
@@ -273,12 +286,15 @@ fn a_coordinator_with_a_lower_epoch_is_refused() {
     let mut host = Host::claimed();
     host.want(5, DesiredState::Up, 1);
     host.asked();
+
     let Some(AgentResponse::Denied(Denial { text, .. })) = host.want(4, DesiredState::Removed, 9)
     else {
         panic!()
     };
+
     assert!(text.contains("epoch 5"), "{text}");
     assert!(host.asked().is_empty());
+
     // The same holds after a restart of the agent.
     let mut host = Host::with(host.disk.clone());
     assert!(matches!(host.want(4, DesiredState::Removed, 9), Some(AgentResponse::Denied(_))));
@@ -289,6 +305,7 @@ fn another_cluster_and_an_unclaimed_agent_are_refused() {
     let mut host = Host::new();
     assert!(matches!(host.want(3, DesiredState::Up, 1), Some(AgentResponse::Denied(_))));
     host.ask(AgentRequest::Claim { cluster: CLUSTER, host: "sdw1".to_owned() });
+
     let orders = vec![(ONE, order(DesiredState::Up, 1))];
     let foreign = AgentRequest::SetDesiredStates {
         number: 7,
@@ -298,6 +315,7 @@ fn another_cluster_and_an_unclaimed_agent_are_refused() {
         catalog_backup: Bytes::new(),
     };
     assert!(matches!(host.ask(foreign), Some(AgentResponse::Denied(_))));
+
     let claim = |cluster, host: &str| AgentRequest::Claim { cluster, host: host.to_owned() };
     assert!(matches!(host.ask(claim(ClusterId(9), "sdw1")), Some(AgentResponse::Denied(_))));
     assert!(matches!(host.ask(claim(CLUSTER, "sdw2")), Some(AgentResponse::Denied(_))));
@@ -322,6 +340,7 @@ fn a_restarted_agent_resumes_from_its_saved_state() {
     host.want(3, DesiredState::Up, 1);
     host.step(Input::Started { dbid: ONE, pid: 77 });
     host.save();
+
     // The instance survived; it is recognized and not started again.
     let mut again = Host::with(host.disk.clone());
     let mut out = Vec::new();
@@ -329,6 +348,7 @@ fn a_restarted_agent_resumes_from_its_saved_state() {
     again.take(out);
     assert!(again.asked().is_empty());
     assert_eq!(again.process(), ProcessState::Running { pid: 77 });
+
     // The host was rebooted.
     let mut again = Host::with(host.disk.clone());
     let mut out = Vec::new();
@@ -342,6 +362,7 @@ fn a_durable_order_is_executed_after_a_restart() {
     let mut host = Host::claimed();
     let orders = vec![(ONE, order(DesiredState::Up, 1))];
     host.ask_unsaved(want_all(3, orders));
+
     let (_, memory) = host.unsaved.remove(0);
     let mut again = Host::with(memory);
     let mut out = Vec::new();
@@ -359,14 +380,17 @@ fn a_running_instance_is_stopped_for_a_rebuild_and_started_afterwards() {
     host.asked();
     host.want(3, DesiredState::Rebuild(Rebuild::Full), 2);
     assert_eq!(host.asked(), ["stop 2"]);
+
     host.step(ended(true));
     host.save();
     assert_eq!(host.asked(), ["start 2 Rebuild(Full)"]);
+
     host.step(Input::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
     assert_eq!(host.process(), ProcessState::Rebuilding { done_bytes: 5, total_bytes: 10 });
     host.step(ended(true));
     host.save();
     assert_eq!(host.asked(), ["start 2 Up"]);
+
     host.step(Input::Started { dbid: ONE, pid: 78 });
     host.save();
     assert_eq!(host.process(), ProcessState::Running { pid: 78 });
@@ -377,6 +401,7 @@ fn a_failed_rebuild_does_not_start_the_instance() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Rebuild(Rebuild::Full), 1);
     assert_eq!(host.asked(), ["start 2 Rebuild(Full)"]);
+
     host.step(Input::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
     host.step(ended(false));
     host.save();
@@ -409,12 +434,14 @@ fn an_interrupted_removal_is_finished_after_a_restart() {
     host.want(3, DesiredState::Removed, 1);
     host.save();
     assert_eq!(host.asked(), ["remove 2"]);
+
     let mut host = Host::with(host.disk.clone());
     let mut out = Vec::new();
     host.agent.start(&[], &mut out);
     host.take(out);
     host.save();
     assert_eq!(host.asked(), ["remove 2"]);
+
     host.step(Input::Removed { dbid: ONE });
     assert_eq!(host.process(), ProcessState::Removed);
 }
@@ -428,10 +455,12 @@ fn a_watcher_is_notified_only_of_changes() {
     else {
         panic!()
     };
+
     assert_eq!(host.ask(AgentRequest::Watch { known_generation: generation }), None);
     host.step(Input::Started { dbid: ONE, pid: 77 });
     let (_, response) = host.responses.pop().unwrap();
     let AgentResponse::Status { generation: later, instances, .. } = response else { panic!() };
+
     assert!(later > generation);
     assert_eq!(instances[0].process, ProcessState::Running { pid: 77 });
 }
@@ -444,6 +473,7 @@ fn an_administrator_may_start_only_coordinators_directly() {
         host.ask(AgentRequest::SetRunning { dbid: ONE, up: false }),
         Some(AgentResponse::Denied(_))
     ));
+
     let orders =
         vec![(Dbid(1), InstanceSpec { shard: ShardId(-1), ..order(DesiredState::Down, 7) })];
     host.ask(want_all(3, orders));
@@ -470,7 +500,8 @@ fn a_removed_standby_never_touches_the_directory_of_its_successor() {
     host.ask(AgentRequest::SetRunning { dbid: ONE, up: true });
     assert_eq!(host.asked(), [""; 0]);
 
-    let (mut restarted, mut out) = (Host::with(host.disk.clone()), Vec::new());
+    let mut restarted = Host::with(host.disk.clone());
+    let mut out = Vec::new();
     restarted.agent.start(&[], &mut out);
     restarted.take(out);
     restarted.save();
@@ -487,6 +518,7 @@ fn only_data_directories_of_stopped_instances_are_checked() {
         host.ask(AgentRequest::CheckDataDirs),
         Some(AgentResponse::DataDirsChecked { unusable: Vec::new() })
     );
+
     host.step(ended(false));
     let unusable = vec![(ONE, "gone".to_owned())];
     assert_eq!(
@@ -506,7 +538,8 @@ fn stored_backup(host: &Host) -> (u64, u64, &'static [u8]) {
 }
 
 fn store_backup(host: &mut Host, coordinator_epoch: u64, number: u64, body: &'static [u8]) {
-    let (orders, kept) = (Vec::new(), Bytes::from_static(body));
+    let orders = Vec::new();
+    let kept = Bytes::from_static(body);
     host.ask_unsaved(AgentRequest::SetDesiredStates {
         number,
         cluster: CLUSTER,
@@ -523,10 +556,12 @@ fn the_newest_catalog_backup_is_kept() {
     store_backup(&mut host, 3, 5, b"one");
     store_backup(&mut host, 3, 4, b"two");
     assert_eq!(stored_backup(&host), (3, 5, &b"one"[..]), "a late backup is ignored");
+
     store_backup(&mut host, 3, 6, b"");
     assert_eq!(stored_backup(&host), (3, 5, &b"one"[..]), "an empty backup is ignored");
     store_backup(&mut host, 4, 1, b"two");
     assert_eq!(stored_backup(&host), (4, 1, &b"two"[..]), "a new epoch restarts the numbers");
+
     store_backup(&mut host, 3, 9, b"three");
     assert_eq!(stored_backup(&host), (4, 1, &b"two"[..]), "a deposed coordinator is refused");
     let body = host.agent.state().encode().unwrap();
@@ -543,11 +578,13 @@ fn a_stopped_coordinator_can_be_forgotten_and_its_dbid_reused() {
             InstanceSpec { shard, instance: InstanceId(instance), ..order(wanted, run) },
         )]
     };
+
     let forget = |coordinator_epoch, dbid| AgentRequest::Forget {
         cluster: CLUSTER,
         coordinator_epoch,
         dbid,
     };
+
     host.ask(want_all(3, catalog(1, DesiredState::Up, 7)));
     host.step(Input::Started { dbid: Dbid(1), pid: 5 });
     host.save();
@@ -557,6 +594,7 @@ fn a_stopped_coordinator_can_be_forgotten_and_its_dbid_reused() {
         "it is running"
     );
     assert!(matches!(host.ask(forget(4, ONE)), Some(AgentResponse::Denied(_))), "it has data");
+
     host.step(Input::Exited {
         dbid: Dbid(1),
         cause: ExitCause::Interrupted,
@@ -564,10 +602,12 @@ fn a_stopped_coordinator_can_be_forgotten_and_its_dbid_reused() {
     });
     host.save();
     assert!(matches!(host.ask(forget(2, Dbid(1))), Some(AgentResponse::Denied(_))), "S0");
+
     host.asked();
     assert_eq!(host.ask(forget(4, Dbid(1))), Some(AgentResponse::Accepted { number: 0 }));
     assert_eq!(host.ask(forget(4, Dbid(1))), Some(AgentResponse::Accepted { number: 0 }), "again");
     assert_eq!(host.asked(), [""; 0], "its data stays");
+
     // The old coordinator is refused from now on.
     assert!(matches!(host.ask(want_all(3, Vec::new())), Some(AgentResponse::Denied(_))));
     host.ask(want_all(4, catalog(2, DesiredState::New, 1)));
@@ -579,12 +619,14 @@ fn an_inspection_reports_everything_and_changes_nothing() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
     store_backup(&mut host, 3, 8, b"one");
+
     let before = host.agent.state().clone();
     let Some(AgentResponse::Inventory { instances, catalog_backup: kept, .. }) =
         host.ask(AgentRequest::Inspect)
     else {
         panic!()
     };
+
     assert_eq!((instances.len(), kept.number), (1, 8));
     assert_eq!(host.agent.state(), &before);
 }
@@ -608,18 +650,21 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         commit: Default::default(),
         config: Some(config),
     };
+
     let data = [
         DataDirState::Empty,
         DataDirState::Unreadable { reason: "corrupt".to_owned() },
         DataDirState::Replica(Box::new(ControlState { config: None, ..accepted.clone() })),
         DataDirState::Replica(Box::new(accepted)),
     ];
+
     let holding = |data| InstanceInventory {
         dbid: ONE,
         spec: order(DesiredState::Up, 1),
         process: ProcessState::Running { pid: 1 },
         data,
     };
+
     let response = AgentResponse::Inventory {
         cluster: CLUSTER,
         host: "h1".to_owned(),
@@ -631,11 +676,13 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         },
         instances: data.into_iter().map(holding).collect(),
     };
+
     let bytes = response.encode().unwrap();
     assert_eq!(AgentResponse::decode(&bytes).unwrap(), response);
     for len in 0..bytes.len() {
         assert!(AgentResponse::decode(&bytes.slice(..len)).is_err());
     }
+
     for ask in [
         AgentRequest::Inspect,
         AgentRequest::Forget { cluster: CLUSTER, coordinator_epoch: 4, dbid: Dbid(1) },

@@ -27,7 +27,8 @@ fn allowed(service: Service) -> String {
 
 #[test]
 fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
-    let (shard, body) = (ShardId(1), Bytes::new());
+    let shard = ShardId(1);
+    let body = Bytes::new();
     let coordinator = [
         (Request::Promote { shard, loss: LossPolicy::None }, "o"),
         (Request::State, "oic"),
@@ -50,7 +51,10 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
     for (request, who) in &coordinator {
         assert_eq!(allowed(request.service()), *who, "{request:?}");
     }
-    let (cluster, coordinator_epoch, dbid) = (ClusterId(1), 1, Dbid(1));
+
+    let cluster = ClusterId(1);
+    let coordinator_epoch = 1;
+    let dbid = Dbid(1);
     let want = AgentRequest::SetDesiredStates {
         number: 1,
         cluster,
@@ -58,6 +62,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         specs: Vec::new(),
         catalog_backup: body.clone(),
     };
+
     let agent = [
         (AgentRequest::Claim { cluster, host: "h1".to_owned() }, "oi"),
         (want, "oi"),
@@ -75,6 +80,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
     for (ask, who) in &agent {
         assert_eq!(allowed(ask.service()), *who, "{ask:?}");
     }
+
     for (command, who) in [
         (Service::Rows, "oic"),
         (Service::MoveRows, "oi"),
@@ -97,11 +103,13 @@ fn the_certificate_decides_and_not_the_claimed_role() {
         (PeerIdentity::Host(name()), Principal::Agent),
         (PeerIdentity::Instance { id: InstanceId(1), host: name() }, Principal::Instance),
     ];
+
     for claimed in [Role::Operator, Role::Client, Role::Instance, Role::Primary] {
         for (who, party) in &certificates {
             assert_eq!(Principal::identify(Some(who), claimed), *party, "{who} as {claimed:?}");
         }
     }
+
     assert_eq!(Principal::identify(None, Role::Operator), Principal::Operator);
     assert_eq!(Principal::identify(None, Role::Client), Principal::Client);
     assert_eq!(Principal::identify(None, Role::Instance), Principal::Instance);

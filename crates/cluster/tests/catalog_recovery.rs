@@ -98,6 +98,7 @@ fn rows() -> CatalogState {
         run_state: ClusterRunState::Running,
         ..CatalogState::default()
     };
+
     for host in 1..=3 {
         let row = Host {
             name: format!("h{host}"),
@@ -109,12 +110,14 @@ fn rows() -> CatalogState {
         };
         state.hosts.insert(row.name.clone(), row);
     }
+
     state.instances.insert(Dbid(1), row(-1, 1, Role::Primary));
     for (shard, primary, mirror) in REPLICAS {
         let dbid = |instance: u128| Dbid(u16::try_from(instance).unwrap());
         state.instances.insert(dbid(primary), row(shard, primary, Role::Primary));
         state.instances.insert(dbid(mirror), row(shard, mirror, Role::Mirror));
     }
+
     state.settings.insert("switchover_timeout".to_owned(), 777);
     state.partition_map = Some(partition_map(&[ShardId(0), ShardId(1)]));
     state
@@ -188,6 +191,7 @@ pub(crate) fn inventory() -> ClusterInventory {
             };
             holding(row, *dbid, data)
         });
+
         HostInventory {
             agent: format!("10.0.0.{host}:6900"),
             cluster: CLUSTER,
@@ -197,6 +201,7 @@ pub(crate) fn inventory() -> ClusterInventory {
             instances: instances.collect(),
         }
     });
+
     let newest = ShardConfig {
         version: ConfigVersion(3),
         epoch: Epoch { number: 5, nonce: 50 },
@@ -260,24 +265,31 @@ fn the_newest_configuration_that_a_replica_accepted_is_recorded_unchanged() {
     promoted.primary = at(1).1;
     promoted.replicas[0].in_sync = false;
     promoted.replicas[0].excluded = true;
+
     // The mirror was promoted, and the old primary does not know.
     edit_accepted(&mut found, 5, |replica| {
         replica.config = Some(promoted.clone());
-        (replica.version, replica.epoch) = (promoted.version, promoted.epoch);
+        replica.version = promoted.version;
+        replica.epoch = promoted.epoch;
     });
+
     let plan = planned(&found);
     assert_eq!(recorded(&plan, 0), &config(0, 6, 2));
     assert_eq!(recorded(&plan, 1), &promoted);
+
     let shard = &plan.state.shards[&ShardId(1)];
     assert_eq!((shard.log, shard.segment_bytes), (log(1), 1 << 20));
+
     // The durable LSNs in control files count as reports (S6).
     assert_eq!(shard.register.durable_floor(at(1).1), DurableMark { epoch: 1, lsn: Lsn(200) });
+
     // The rows come from the backup, except for the coordinator's row and newer run numbers of
     // agents.
     assert_eq!(plan.state.hosts, rows().hosts);
     assert_eq!(plan.state.settings["switchover_timeout"], 777);
     assert_eq!(plan.state.instances[&Dbid(2)].run, 4);
     assert_eq!(plan.state.instances[&Dbid(1)].instance, FRESH);
+
     let expected = [
         Caveat::BackupAge { host: "h3".to_owned(), epoch: 5 },
         Caveat::NoStandby,
@@ -300,6 +312,7 @@ fn the_new_coordinator_reuses_the_location_and_dbid_of_the_old_one() {
     assert_eq!((host.as_str(), data_dir.as_str(), wanted), ("h1", "/data/h1/1", DesiredState::New));
     assert_eq!(addresses, ["10.0.0.1:5432"]);
     assert_eq!((plan.dbid, plan.old_replicas), (Dbid(1), vec![("h1".to_owned(), Dbid(1), false)]));
+
     let elsewhere = CoordinatorTarget {
         host: Some("h3".to_owned()),
         data_dir: Some("/data/new".to_owned()),
@@ -323,6 +336,7 @@ fn a_coordinator_without_a_usable_location_is_refused() {
         };
         plan(found, &voter, Force::No).unwrap_err()
     };
+
     let all = inventory();
     assert!(matches!(to("h9", None, &all), CatalogRecoveryError::UnusableHost { .. }));
     assert!(
@@ -333,6 +347,7 @@ fn a_coordinator_without_a_usable_location_is_refused() {
         to("h2", Some("/data/h2/3"), &all),
         CatalogRecoveryError::DirectoryInUse { .. }
     ));
+
     let mut away = inventory();
     make_unreachable(&mut away, "h1");
     assert!(
@@ -340,6 +355,7 @@ fn a_coordinator_without_a_usable_location_is_refused() {
         "the agent of its host does not \
         reply"
     );
+
     let mut rest = inventory();
     change(&mut rest, 1, |at| at.data = DataDirState::Unreadable { reason: "a file".to_owned() });
     assert!(
@@ -358,12 +374,14 @@ fn a_replica_that_does_not_report_is_listed() {
         plan.caveats
             .contains(&Caveat::AgentUnreachable { host: "h3".into(), reason: "no answer".into() })
     );
+
     let listed = plan.caveats.iter().find_map(|doubt| match doubt {
         Caveat::MissingReports { shard, missing } => Some((*shard, missing[0].0)),
         _ => None,
     });
     assert_eq!(listed, Some((ShardId(1), Dbid(5))));
     assert_eq!(plan.shards.iter().map(|at| at.reported).collect::<Vec<_>>(), [2, 1]);
+
     // A replica without data, or with another instance's data, is listed too.
     for data in [DataDirState::Empty, accepted(0, 2, Some(config(0, 6, 2)))] {
         let mut lost = inventory();
@@ -378,6 +396,7 @@ fn a_shard_without_a_known_configuration_blocks_the_recovery() {
     let mut lost = inventory();
     change(&mut lost, 3, |at| at.data = DataDirState::Empty);
     edit_accepted(&mut lost, 5, |replica| replica.config = None);
+
     let refusal = recovery_error(&lost);
     assert!(
         matches!(refusal, CatalogRecoveryError::NoConfiguration { shard: ShardId(1), .. }),
@@ -390,12 +409,15 @@ fn a_shard_that_never_held_a_row_is_left_out() {
     let mut fresh = inventory();
     let mut state = rows();
     state.partition_map = Some(partition_map(&[ShardId(0)]));
+
     for host in &mut fresh.hosts {
         host.backup = stored_backup(&state, 5, 11);
     }
+
     for instance in [3, 5] {
         change(&mut fresh, instance, |at| at.data = DataDirState::Empty);
     }
+
     let plan = planned(&fresh);
     assert!(plan.caveats.contains(&Caveat::NeverCreated { shard: ShardId(1) }));
     assert!(plan.state.instances.values().all(|row| row.shard != ShardId(1)));
@@ -409,7 +431,9 @@ fn conflicting_values_of_one_version_block_the_recovery() {
         other.replicas[0].in_sync = false;
         replica.config = Some(other);
     });
-    let (shard, version) = (ShardId(1), ConfigVersion(6));
+
+    let shard = ShardId(1);
+    let version = ConfigVersion(6);
     assert_eq!(recovery_error(&split), CatalogRecoveryError::ConflictingValues { shard, version });
 }
 
@@ -433,17 +457,20 @@ fn an_existing_catalog_blocks_the_recovery_unless_forced() {
         recovery_error(&there),
         CatalogRecoveryError::CatalogExists { role: "coordinator", .. }
     ));
+
     // The same holds for a standby, whether it was in sync or not.
     let mut standby = inventory();
     let row = Instance { host: "h3".to_owned(), ..row(-1, 6, Role::Mirror) };
     standby.hosts[2].instances.push(holding(&row, Dbid(6), accepted(-1, 6, None)));
     standby.voters.newest.replicas.push(replica(6, false));
+
     let refusal = recovery_error(&standby);
     assert!(
         matches!(refusal, CatalogRecoveryError::CatalogExists { role: "standby", .. }),
         "{refusal}"
     );
     assert!(refusal.to_string().contains("outrigger activate-standby --standby 10.0.0.3:5432"));
+
     let plan = plan(&standby, &target(), Force::Yes).unwrap();
     assert!(plan.caveats.contains(&Caveat::CatalogAbandoned { host: "h3".into(), dbid: Dbid(6) }));
     assert_eq!(plan.old_replicas.len(), 2);
@@ -462,6 +489,7 @@ fn a_coordinator_running_without_data_blocks_the_recovery_unless_forced() {
     let mut runs = inventory();
     change(&mut runs, 1, |at| at.process = ProcessState::Running { pid: 5 });
     assert!(matches!(recovery_error(&runs), CatalogRecoveryError::CatalogRunning { .. }));
+
     let plan = plan(&runs, &target(), Force::Yes).unwrap();
     assert_eq!(
         plan.old_replicas,
@@ -489,6 +517,7 @@ fn a_coordinator_unknown_to_the_voters_needs_force_and_a_higher_epoch() {
         refusal,
         CatalogRecoveryError::UnknownCoordinator { reported: 1_000_005, promised: 5 }
     );
+
     let plan = plan(&forced, &target(), Force::Yes).unwrap();
     assert_eq!(plan.highest_epoch, 1_000_005);
 }
@@ -508,18 +537,23 @@ fn agents_without_a_usable_backup_block_the_recovery() {
     let mut none = inventory();
     none.hosts.iter_mut().for_each(|host| host.backup = StoredCatalogBackup::default());
     assert_eq!(recovery_error(&none), CatalogRecoveryError::NoBackup);
+
     let mut two = inventory();
     two.hosts[1].cluster = ClusterId(8);
     assert!(matches!(recovery_error(&two), CatalogRecoveryError::MixedClusters { .. }));
+
     let mut nobody = inventory();
     nobody.hosts.clear();
     assert_eq!(recovery_error(&nobody), CatalogRecoveryError::NoAgentAnswered);
+
     let mut unclaimed = inventory();
     unclaimed.hosts.iter_mut().for_each(|host| host.cluster = ClusterId::default());
     assert!(matches!(recovery_error(&unclaimed), CatalogRecoveryError::NoCluster { .. }));
+
     let mut corrupt = inventory();
     corrupt.hosts.iter_mut().for_each(|host| host.backup.body = Bytes::from_static(b"\x01x"));
     assert!(matches!(recovery_error(&corrupt), CatalogRecoveryError::UnreadableBackup { .. }));
+
     let mut made = inventory();
     let state = CatalogState { run_state: ClusterRunState::Creating, ..rows() };
     made.hosts.iter_mut().for_each(|host| host.backup = stored_backup(&state, 5, 11));
@@ -532,10 +566,13 @@ fn a_replica_known_to_its_agent_is_added_and_an_unknown_one_blocks_the_recovery(
     state.instances.remove(&Dbid(5));
     let mut found = inventory();
     found.hosts.iter_mut().for_each(|host| host.backup = stored_backup(&state, 5, 11));
+
     let plan = planned(&found);
     assert_eq!(plan.state.instances[&Dbid(5)].preferred_role, Role::Mirror);
     make_unreachable(&mut found, "h3");
-    let (shard, instance) = (ShardId(1), at(1).1);
+
+    let shard = ShardId(1);
+    let instance = at(1).1;
     assert_eq!(recovery_error(&found), CatalogRecoveryError::UnknownReplica { shard, instance });
 }
 
@@ -570,12 +607,15 @@ fn a_recovered_catalog_is_restored_once_and_only_into_its_own_cluster() {
     let mut state = restored(&body).unwrap();
     assert_eq!((&state.shards, &state.instances), (&plan.state.shards, &plan.state.instances));
     assert!(state.history.iter().all(|row| row.at == 9) && state.history.len() == 4);
+
     let before = state.clone();
     let again = state.apply(10, &Change::Restore { body: body.clone() }, Rules::all());
     assert_eq!((again, &state), (Err(CatalogError::NotEmpty), &before));
+
     let mut other = CatalogState { cluster: Some(ClusterId(8)), ..CatalogState::default() };
     let foreign = other.apply(9, &Change::Restore { body: body.clone() }, Rules::all());
     assert!(matches!(foreign, Err(CatalogError::WrongCluster { .. })));
+
     for len in (0..body.len()).step_by(311) {
         let truncated = Change::Restore { body: body.slice(..len) };
         let mut empty = CatalogState::default();
@@ -648,6 +688,7 @@ impl Pair {
                 if config.primary != Self::instance(at) {
                     return;
                 }
+
                 self.durable[at] += 1;
                 if config.is_in_sync(Self::instance(other)) {
                     // A replica that knows a later epoch accepts nothing from this one.
@@ -673,6 +714,7 @@ impl Pair {
                 if self.known(other).epoch.number > self.known(at).epoch.number {
                     return;
                 }
+
                 // S4: from now on commits wait for the other replica.
                 self.durable[other] = self.durable[at];
                 self.record(|config| {

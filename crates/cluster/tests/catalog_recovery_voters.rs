@@ -43,9 +43,11 @@ impl TestQuorum {
                     act => ended.push(act),
                 }
             }
+
             if acts.is_empty() && !asked {
                 return ended;
             }
+
             if acts.is_empty() {
                 proposer.stop_waiting(&mut acts);
             }
@@ -64,6 +66,7 @@ impl TestQuorum {
             last_seen: above,
             highest_epoch: 11,
         };
+
         let mut acts = Vec::new();
         proposer.replace(77, replacement, force, &mut acts);
         self.run(&mut proposer, acts, there)
@@ -85,14 +88,17 @@ fn a_replaced_coordinator_cannot_start_again() {
     let mut hall = TestQuorum::new(3);
     let ended = hall.replace((5, 3), false, &[0, 2]);
     let [ProposerAction::Recorded(config)] = ended.as_slice() else { panic!("{ended:?}") };
+
     assert_eq!((config.epoch.number, config.version), (12, ConfigVersion(4)));
     assert_eq!((config.primary, config.replicas.len()), (FRESH, 1));
     assert!(config.is_in_sync(FRESH));
+
     let old = hall.start(COORDINATOR);
     assert!(
         matches!(old.as_slice(), [ProposerAction::Ineligible(Ineligibility::NotAReplica(_))]),
         "{old:?}"
     );
+
     let new = hall.start(FRESH);
     assert!(
         matches!(new.last(), Some(ProposerAction::Recorded(config)) if config.epoch.number > 12)
@@ -114,6 +120,7 @@ fn a_coordinator_that_started_after_the_inventory_is_not_replaced() {
     // The old coordinator was found and has started, so the catalog is not lost.
     let started = hall.start(COORDINATOR);
     assert!(matches!(started.last(), Some(ProposerAction::Recorded(_))));
+
     let refused = hall.replace((5, 3), false, &[0, 1, 2]);
     assert!(
         matches!(refused.as_slice(), [ProposerAction::Ineligible(Ineligibility::Superseded(_))]),

@@ -38,6 +38,7 @@ fn sample_log() -> Log {
     log.change(2, create(pair()));
     log.change(3, swap(5, new_epoch(11), Initiator::Instance(A)));
     log.change(4, swap(5, new_epoch(12), Initiator::Instance(A)));
+
     let moved = next(&new_epoch(11), |new| new.replicas.push(replica(C, false, 0)));
     log.change(5, swap(6, moved, Initiator::Operator));
     log.change(
@@ -62,11 +63,14 @@ fn of_two_swaps_that_pass_the_early_check_one_wins() {
     // would have two nonces.
     let catalog = catalog(&MemorySlots::default());
     catalog.collect_outcomes(Some(1));
+
     let mut log = Log::default();
     log.change(1, create(pair()));
     catalog.apply(&log.records).unwrap();
+
     for nonce in [11, 12] {
-        let (seen, by) = (ConfigVersion(5), Initiator::Instance(A));
+        let seen = ConfigVersion(5);
+        let by = Initiator::Instance(A);
         let both_pass = catalog.read(|state| {
             let register = &state.shards[&SHARD].register;
             register.decide(seen, &new_epoch(nonce), by, Rules::all()).is_ok()
@@ -74,12 +78,14 @@ fn of_two_swaps_that_pass_the_early_check_one_wins() {
         assert!(both_pass);
         log.change(u64::try_from(nonce).unwrap(), swap(5, new_epoch(nonce), by));
     }
+
     catalog.apply(&log.records).unwrap();
     let results: Vec<_> = catalog
         .take_outcomes()
         .into_iter()
         .map(|outcome| (outcome.ticket.number, outcome.result))
         .collect();
+
     let lost = Conflict::VersionMoved { seen: ConfigVersion(5), current: ConfigVersion(6) };
     assert_eq!(results, [(1, Ok(())), (11, Ok(())), (12, Err(CatalogError::Conflict(lost)))]);
     assert_eq!(recorded(&catalog).epoch, Epoch { number: 2, nonce: 11 });
@@ -90,13 +96,17 @@ fn a_refused_swap_still_counts_the_reports_it_carries() {
     let catalog = catalog(&MemorySlots::default());
     let mut log = Log::default();
     log.change(1, create(pair()));
+
     let stale = DurableReport { instance: C, epoch: 1, durable: Lsn(5) };
     let report = DurableReport { instance: B, epoch: 1, durable: Lsn(222) };
     let reports = vec![stale, report];
-    let (seen, new, proposer) = (ConfigVersion(1), new_epoch(11), Initiator::Instance(A));
+    let seen = ConfigVersion(1);
+    let new = new_epoch(11);
+    let proposer = Initiator::Instance(A);
     log.change(2, Change::SwapConfig { shard: SHARD, seen, new, proposer, reports });
     catalog.apply(&log.records).unwrap();
     assert_eq!(recorded(&catalog), pair());
+
     let floor = catalog.read(|state| state.shards[&SHARD].register.durable_floor(B));
     assert_eq!(floor.lsn, Lsn(222));
 }
@@ -107,6 +117,7 @@ fn invalid_changes_are_refused_and_change_nothing() {
     catalog.collect_outcomes(Some(1));
     let mut log = sample_log();
     catalog.apply(&log.records).unwrap();
+
     let before = hash(&catalog);
     catalog.take_outcomes();
     let of = |shard, segment_bytes, instance| Change::CreateShard {
@@ -115,10 +126,12 @@ fn invalid_changes_are_refused_and_change_nothing() {
         segment_bytes,
         config: outrigger_replica::config::register::first_config(instance, vec![]),
     };
+
     log.change(20, Change::CreateCluster { cluster: outrigger_wal::ClusterId(2) });
     log.change(21, create(pair()));
     log.change(22, of(3, 3 << 20, C));
     log.change(23, of(3, 1 << 20, A));
+
     let nowhere = Change::SwapConfig {
         shard: ShardId(99),
         seen: ConfigVersion(1),
@@ -127,10 +140,12 @@ fn invalid_changes_are_refused_and_change_nothing() {
         reports: Vec::new(),
     };
     log.change(24, nowhere);
+
     let taken =
         next(&recorded(&catalog), |new| new.replicas.push(replica(InstanceId(7), false, 0)));
     log.change(25, swap(7, taken, Initiator::Operator));
     catalog.apply(&log.records).unwrap();
+
     let whys: Vec<_> =
         catalog.take_outcomes().into_iter().map(|of| of.result.unwrap_err()).collect();
     assert!(matches!(
@@ -152,16 +167,21 @@ fn replay_from_any_checkpoint_reaches_the_same_state() {
     let log = sample_log();
     let straight = catalog(&MemorySlots::default());
     straight.apply(&log.records).unwrap();
+
     for at in 0..=log.records.len() {
         let slots = MemorySlots::default();
         let (first, rest) = log.records.split_at(at);
         let before = catalog(&slots);
         before.apply(first).unwrap();
-        let (there, kept) = (before.checkpoint().unwrap(), hash(&before));
+
+        let there = before.checkpoint().unwrap();
+        let kept = hash(&before);
         before.apply(rest).unwrap();
+
         let after = catalog(&slots);
         assert_eq!((after.applied(), after.checkpointed()), (there, there));
         assert_eq!(hash(&after), kept);
+
         after.apply(&log.records).unwrap();
         assert_eq!(hash(&after), hash(&straight), "replayed after a checkpoint at {at}");
         after.apply(&log.records).unwrap();
@@ -173,15 +193,19 @@ fn replay_from_any_checkpoint_reaches_the_same_state() {
 fn an_invalid_run_is_refused_as_a_whole() {
     let catalog = catalog(&MemorySlots::default());
     let log = sample_log();
-    let (mut void, mut open, mut backwards) =
-        (log.records.clone(), log.records.clone(), log.records.clone());
+    let mut void = log.records.clone();
+    let mut open = log.records.clone();
+    let mut backwards = log.records.clone();
+
     void[3].flag = RecordFlag::Void;
     open[5].flag = RecordFlag::BatchContinues;
     backwards.swap(1, 4);
+
     for run in [void, open, backwards] {
         assert!(catalog.apply(&run).unwrap_err().is_invalid_run());
         assert_eq!(catalog.applied(), Lsn::ZERO);
     }
+
     catalog.apply(&log.records).unwrap();
     assert_eq!(catalog.applied(), log.end());
 }
@@ -192,10 +216,12 @@ fn an_undecodable_record_stops_the_catalog_before_its_batch() {
     let mut log = sample_log();
     log.records.truncate(2);
     catalog.apply(&log.records).unwrap();
+
     let before = hash(&catalog);
     log.change(9, swap(5, new_epoch(1), Initiator::Instance(A)));
     log.records[2].flag = RecordFlag::BatchContinues;
     log.push(Bytes::from_static(&[9, 9, 9]));
+
     let failed = catalog.apply(&log.records).unwrap_err();
     assert!(failed.to_string().contains("version is 9"), "{failed}");
     assert_eq!(hash(&catalog), before);
@@ -209,9 +235,11 @@ fn a_failed_checkpoint_is_final_and_keeps_the_previous_one() {
     let log = sample_log();
     let store = catalog(&slots);
     store.apply(&log.records[..2]).unwrap();
+
     let kept = store.checkpoint().unwrap();
     store.apply(&log.records[2..]).unwrap();
     slots.fail_after(Some(0));
+
     let failed = store.checkpoint().unwrap_err();
     slots.fail_after(None);
     assert_eq!(store.checkpoint(), Err(failed));
@@ -226,20 +254,24 @@ fn a_restore_is_complete_or_leaves_nothing() {
     let pairs: Vec<Pair> =
         source.snapshot(&KeyRange::all()).unwrap().collect::<Result<_, _>>().unwrap();
     assert!(pairs.is_sorted_by(|a, b| a.0 < b.0));
+
     let slots = MemorySlots::default();
     let replica = catalog(&slots);
     let broken = || Err(StoreError::Source { cause: "the link broke".to_owned() });
     let mut half = pairs.iter().take(2).cloned().map(Ok).chain(std::iter::once_with(broken));
     assert!(replica.restore(source.applied(), &mut half).is_err());
+
     let mut unordered = pairs.iter().rev().chain(&pairs).cloned().map(Ok);
     assert_eq!(replica.restore(source.applied(), &mut unordered), Err(StoreError::PairOrder));
     let foreign = (Bytes::from_static(b"z"), pairs[0].1.clone());
     let mut foreign = [Ok(foreign)].into_iter();
     assert!(replica.restore(source.applied(), &mut foreign).is_err());
     assert_eq!(hash(&replica), hash(&catalog(&slots)), "a failed restore leaves nothing");
+
     replica.restore(source.applied(), &mut pairs.iter().cloned().map(Ok)).unwrap();
     assert_eq!(hash(&replica), hash(&source));
     assert_eq!(hash(&catalog(&slots)), hash(&source), "the restored catalog is durable");
+
     let again = replica.restore(source.applied(), &mut pairs.into_iter().map(Ok));
     assert!(matches!(again, Err(StoreError::NotEmpty { .. })));
 }
@@ -249,7 +281,9 @@ fn a_snapshot_ignores_later_changes() {
     let store = catalog(&MemorySlots::default());
     let log = sample_log();
     store.apply(&log.records[..3]).unwrap();
-    let (early, before) = (store.snapshot(&KeyRange::all()).unwrap(), hash(&store));
+
+    let early = store.snapshot(&KeyRange::all()).unwrap();
+    let before = hash(&store);
     store.apply(&log.records).unwrap();
     assert_ne!(hash(&store), before);
     assert_eq!(early.into_hash().unwrap().hash, before);
@@ -260,9 +294,11 @@ fn advancing_moves_the_applied_lsn_and_nothing_else() {
     let store = catalog(&MemorySlots::default());
     let log = sample_log();
     store.apply(&log.records[..3]).unwrap();
+
     let before = hash(&store);
     store.advance(Lsn(1));
     assert_eq!(store.applied(), log.records[2].end);
+
     store.advance(log.end());
     store.apply(&log.records).unwrap();
     assert_eq!((store.applied(), hash(&store)), (log.end(), before));

@@ -74,6 +74,7 @@ fn a_failover_adds_history_for_both_instances() {
         new.epoch = Epoch { number: 2, nonce: 9 };
         new.primary = B;
     });
+
     let swap = |seen, new, proposer| Change::SwapConfig {
         shard: SHARD,
         seen: ConfigVersion(seen),
@@ -82,6 +83,7 @@ fn a_failover_adds_history_for_both_instances() {
         reports: Vec::new(),
     };
     state.apply(77, &swap(5, promoted, Initiator::Coordinator), Rules::all()).unwrap();
+
     let recorded = state.shards[&SHARD].register.config().cloned().unwrap();
     let alone = next(&recorded, |new| new.replicas[0].in_sync = false);
     state.apply(78, &swap(6, alone, Initiator::Instance(B)), Rules::all()).unwrap();
@@ -119,6 +121,7 @@ fn an_instance_needs_a_known_host_and_a_unique_location_and_identity() {
     assert_eq!(put(4, row(other, "nowhere", 7003)), Err(CatalogError::NoHost));
     assert_eq!(put(4, row(A, "sdw2", 7003)), Err(CatalogError::AlreadyInUse { dbid: Dbid(2) }));
     assert_eq!(put(4, row(other, "sdw1", 7001)), Err(CatalogError::AlreadyInUse { dbid: Dbid(2) }));
+
     let moved = Instance { shard: ShardId(1), ..row(A, "sdw1", 7001) };
     assert_eq!(put(2, moved), Err(CatalogError::IdentityMismatch { dbid: Dbid(2) }));
     assert_eq!(
@@ -134,9 +137,11 @@ fn rows_in_use_cannot_be_removed() {
     let mut apply = |change: Change| state.apply(1, &change, Rules::all());
     let host = |name: &str| Change::RemoveHost { name: name.to_owned() };
     assert_eq!(apply(host("sdw1")), Err(CatalogError::HostInUse { dbid: Dbid(2) }));
+
     let remove = |dbid| Change::RemoveInstance { dbid: Dbid(dbid) };
     assert_eq!(apply(remove(2)), Err(CatalogError::InstanceInUse { dbid: Dbid(2) }));
     assert_eq!(apply(remove(9)), Err(CatalogError::NoInstance { dbid: Dbid(9) }));
+
     let spare = row(InstanceId(0xE), "sdw1", 7009);
     assert_eq!(apply(Change::PutInstance { dbid: Dbid(9), row: spare }), Ok(()));
     assert_eq!(apply(remove(9)), Ok(()));
@@ -153,21 +158,27 @@ fn a_checkpoint_and_a_snapshot_hold_every_table() {
     log.change(6, Change::Set { key: "fts_probe_interval".to_owned(), value: 100 });
     log.change(7, Change::SetRunState(ClusterRunState::Running));
     log.change(8, Change::Note { dbid: Dbid(2), text: "double fault".to_owned() });
-    let (shards, moves) = ([SHARD].into(), Some(MoveProgress { moved: 1, planned: 2 }));
+
+    let shards = [SHARD].into();
+    let moves = Some(MoveProgress { moved: 1, planned: 2 });
     let map = PartitionMap { version: 1, shards, moves, value: Bytes::from_static(b"rows") };
     log.change(9, Change::SetPartitionMap { expected: 0, map: Arc::new(map) });
+
     let slots = MemorySlots::default();
     let first = catalog(&slots);
     first.apply(&log.records).unwrap();
     first.checkpoint().unwrap();
+
     let state = |catalog: &Catalog| catalog.read(Clone::clone);
     let reopened = catalog(&slots);
     assert_eq!(state(&first), state(&reopened));
+
     let second = catalog(&MemorySlots::default());
     let mut pairs = first.snapshot(&KeyRange::all()).unwrap();
     let at = pairs.at();
     second.restore(at, &mut pairs).unwrap();
     assert_eq!(state(&first), state(&second));
+
     let hash = |catalog: &Catalog| catalog.hash(&KeyRange::all()).unwrap().hash;
     assert_eq!(hash(&first), hash(&second));
 }
@@ -181,24 +192,26 @@ fn of_two_partition_maps_that_replace_one_version_the_first_wins() {
         moves,
         value: Bytes::from(format!("map {version}")),
     };
+
     let mut replace = |expected, map| {
         let change = Change::SetPartitionMap { expected, map: Arc::new(map) };
         state.apply(1, &change, Rules::all())
     };
     let moves = Some(MoveProgress { moved: 0, planned: 340 });
+
     assert_eq!(replace(0, map(1, None)), Ok(()));
     assert_eq!(replace(1, map(2, moves)), Ok(()));
     let found = Err(CatalogError::PartitionMapChanged { found: 2 });
     assert_eq!(replace(1, map(3, None)), found);
     assert_eq!(replace(2, map(2, None)), found, "a version is never used twice");
+
     let unknown = PartitionMap { shards: [ShardId(9)].into(), ..map(3, None) };
     assert_eq!(replace(2, unknown), Err(CatalogError::NoShard { shard: ShardId(9) }));
     assert_eq!(replace(2, map(3, None)), Ok(()));
+
     let history = history_texts(&state, state.history.len() - 2);
-    let (begun, ended) = (
-        "expansion begun: 340 buckets of rows are to move",
-        "expansion ended: 340 buckets of rows have moved",
-    );
+    let begun = "expansion begun: 340 buckets of rows are to move";
+    let ended = "expansion ended: 340 buckets of rows have moved";
     assert_eq!(history, [format!("0 {begun}"), format!("0 {ended}")]);
 }
 

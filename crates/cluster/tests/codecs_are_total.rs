@@ -60,6 +60,7 @@ fn a_config() -> impl Strategy<Value = ShardConfig> {
             durable,
         },
     );
+
     let loss = (an_instance(), any::<u64>(), an_lsn())
         .prop_map(|(instance, epoch, end)| AcceptedLoss { instance, epoch, end });
     let loss = proptest::option::of(loss);
@@ -83,6 +84,7 @@ fn a_record() -> impl Strategy<Value = Record> {
         Just(Initiator::Coordinator),
         Just(Initiator::Operator),
     ];
+
     let shard = any::<i32>().prop_map(ShardId);
     let change = prop_oneof![
         any::<u128>().prop_map(|id| Change::CreateCluster { cluster: ClusterId(id) }),
@@ -104,6 +106,7 @@ fn a_record() -> impl Strategy<Value = Record> {
             }
         ),
     ];
+
     let change = prop_oneof![2 => change, 3 => a_table_change()];
     (any::<u64>(), any::<u64>(), any::<u64>(), change).prop_map(|(epoch, number, at, change)| {
         Record { ticket: Ticket { epoch, number }, at, change }
@@ -119,6 +122,7 @@ fn a_row() -> impl Strategy<Value = Instance> {
         Just(DesiredState::Rebuild(Rebuild::Full)),
         Just(DesiredState::Removed),
     ];
+
     let preferred = prop_oneof![Just(Role::Primary), Just(Role::Mirror)];
     let names = ("\\PC{0,20}", addresses(), "\\PC{0,20}");
     (any::<i32>(), an_instance(), preferred, names, wanted, any::<u64>(), any::<u64>()).prop_map(
@@ -252,6 +256,7 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
             }
         },
     );
+
     let ids = (any::<i32>(), any::<u128>(), any::<u64>(), any::<u64>());
     (ids, an_epoch(), an_instance(), vec(replica, 0..4), "\\PC{0,20}").prop_map(
         |((shard, log, segment_bytes, version), epoch, primary, replicas, note)| ShardState {
@@ -281,6 +286,7 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
             Subject::Shard(ShardId(0)),
             Subject::Roles(ShardId(1)),
         ];
+
         Diagnostics {
             incidents: subjects.into_iter().take(count).map(|it| (it, incident.clone())).collect(),
             certificates: vec![(
@@ -321,6 +327,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         mode: if synced { 's' } else { 'n' },
         status: if up { 'u' } else { 'd' },
     });
+
     let row = (
         any::<u16>(),
         a_row(),
@@ -329,6 +336,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         "\\PC{0,20}",
         vec("\\PC{0,20}", 0..3),
     );
+
     let row = row.prop_map(|(dbid, row, health, process, seen, silent_at)| InstanceState {
         dbid: Dbid(dbid),
         row,
@@ -339,11 +347,13 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         health_text: seen,
         unreachable_addresses: silent_at,
     });
+
     let host = (a_host(), any::<bool>()).prop_map(|(host, agent_here)| HostState {
         refusal: agent_here.then(|| host.name.clone()),
         host,
         agent_connected: agent_here,
     });
+
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
     let expanding = proptest::option::of(any::<(u32, u32)>());
     let ids = (any::<u128>(), any::<u64>(), an_up(), expanding);
@@ -354,12 +364,14 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
                 host: at.host.name.clone(),
                 status: if at.agent_connected { VoteStatus::Voting } else { VoteStatus::Lost },
             };
+
             let caveat = |at: &InstanceState| Caveat {
                 kind: CaveatKind::EpochConflict,
                 dbid: at.dbid,
                 since_micros: coordinator_epoch,
                 text: at.health_text.clone(),
             };
+
             ClusterState {
                 name: "sales".to_owned(),
                 cluster: ClusterId(cluster),
@@ -390,6 +402,7 @@ fn an_answer() -> impl Strategy<Value = Answer> {
             config,
         },
     );
+
     prop_oneof![
         "\\PC{0,50}".prop_map(|text| Answer::Denied(text.into())),
         (any::<i32>(), an_instance(), an_epoch(), any::<u64>()).prop_map(
@@ -419,6 +432,7 @@ fn assert_total<T: Encoding + PartialEq + std::fmt::Debug>(
     prop_assert_eq!(&T::decode(&bytes).unwrap(), value);
     prop_assert!(T::decode(&bytes.slice(..at % bytes.len())).is_err());
     prop_assert_eq!(T::decode(&[&bytes[..], &[to]].concat().into()), Err(CodecError::Trailing));
+
     let mut other = bytes.to_vec();
     other[at % bytes.len()] = to;
     if let Ok(other) = T::decode(&other.into()) {
@@ -471,8 +485,8 @@ proptest! {
 #[test]
 fn another_version_is_refused_as_such() {
     for found in [0, VERSION + 1, 255] {
-        let (bytes, refused) =
-            (Bytes::from(vec![found, 1]), CodecError::UnknownVersion { found, known: VERSION });
+        let bytes = Bytes::from(vec![found, 1]);
+        let refused = CodecError::UnknownVersion { found, known: VERSION };
         assert_eq!(Record::decode(&bytes), Err(refused));
         assert_eq!(Request::decode(&bytes), Err(refused));
         assert_eq!(Answer::decode(&bytes), Err(refused));

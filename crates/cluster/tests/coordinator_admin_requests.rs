@@ -21,11 +21,13 @@ fn a_shard_whose_primary_is_gone_is_failed_over_to_its_in_sync_replica() {
     let mut world = World::with_pair();
     let b = world.connect(B);
     world.report(B, epoch(1), 4_000, None);
+
     let answer = world.ask(&PROMOTE);
     let config = world.config();
     let Answer::Promoted { primary, epoch: new_epoch, version, .. } = answer else {
         panic!("{answer:?}");
     };
+
     assert_eq!((primary, new_epoch.number, version), (B, 2, ConfigVersion(6)));
     assert_eq!((config.primary, config.epoch), (B, new_epoch));
     assert!(config.is_in_sync(A), "the old primary leaves the set later (S2)");
@@ -54,6 +56,7 @@ fn a_silent_primary_counts_as_disconnected() {
     world.pass(2_900);
     world.say(LinkId(0xB), Message::Keepalive);
     assert!(world.denied(&PROMOTE).contains("in touch"));
+
     world.pass(200);
     assert!(matches!(world.ask(&PROMOTE), Answer::Promoted { .. }));
 }
@@ -78,10 +81,12 @@ fn an_accepted_loss_uses_the_current_lsn_of_the_replica() {
     world.connect(B);
     world.report(B, epoch(1), 4_000, None);
     world.step(Input::Closed(LinkId(0xB)));
+
     let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
     world.connect(B);
     let text = world.denied(&promote);
     assert!(text.contains("has not reported yet where its log"), "{text}");
+
     world.report(B, epoch(0), 0, None);
     let answer = world.ask(&promote);
     assert!(matches!(answer, Answer::Promoted { primary: B, .. }), "{answer:?}");
@@ -114,6 +119,7 @@ fn promotion_without_a_candidate_is_refused() {
             .denied(&Request::Promote { shard: CATALOG, loss: LossPolicy::None })
             .contains("activate-standby")
     );
+
     let unknown = Request::Promote { shard: ShardId(8), loss: LossPolicy::None };
     assert!(world.denied(&unknown).contains("no content 8"));
     let single = outrigger_replica::config::register::first_config(A, vec!["a:1".to_owned()]);
@@ -126,12 +132,14 @@ fn a_promotion_that_conflicts_with_another_change_is_refused() {
     let mut world = World::with_pair();
     let a = world.connect(A);
     world.connect(B);
+
     let without_b = next(&pair(), |new| new.replicas[1].in_sync = false);
     world.say(
         a,
         Message::CompareAndSwap { op: 1, expected: ConfigVersion(5), new: without_b.clone() },
     );
     world.step(Input::Closed(a));
+
     // The shrink precedes the promotion in the log, so B may lack later commits of A.
     let text = world.denied(&PROMOTE);
     assert!(text.contains("changed meanwhile"), "{text}");
@@ -147,10 +155,12 @@ fn the_state_shows_the_progress_of_every_replica() {
     world.connect(B);
     world.report(B, epoch(1), 4_000, None);
     world.step(Input::Closed(LinkId(0xB)));
+
     let Answer::State(state) = world.ask(&Request::State) else { panic!("no state") };
     assert_eq!((state.cluster, state.coordinator_epoch), (CLUSTER, 3));
     let shard = state.shards.iter().find(|row| row.shard == ShardId(0)).unwrap();
     assert_eq!((shard.version, shard.epoch, shard.primary), (ConfigVersion(5), epoch(1), A));
+
     let [a, b] = &shard.replicas[..] else { panic!("two copies") };
     assert_eq!((a.role, a.in_sync, a.is_reachable), (placement::Role::Primary, true, true));
     assert_eq!((a.durable, a.commit, a.lag_bytes), (Lsn(10_000), Lsn(10_000), 0));
@@ -165,9 +175,11 @@ fn a_client_without_a_cluster_id_may_only_look_up_the_primary() {
     let nameless =
         Envelope { cluster: ClusterId::default(), shard: CATALOG, ..world.envelope(link) };
     world.frame(link, nameless, support::hello(Role::Client, InstanceId::default()));
+
     for (op, request) in [(1, Request::LookUp { shard: SHARD }), (2, PROMOTE)] {
         world.frame(link, nameless, request_message(op, &request));
     }
+
     world.frame(
         link,
         nameless,
@@ -177,6 +189,7 @@ fn a_client_without_a_cluster_id_may_only_look_up_the_primary() {
             body: bytes::Bytes::from_static(b"?"),
         },
     );
+
     let answers: Vec<_> = world
         .sent(link)
         .into_iter()
@@ -185,11 +198,13 @@ fn a_client_without_a_cluster_id_may_only_look_up_the_primary() {
             _ => None,
         })
         .collect();
+
     let [(1, Answer::Location(place)), (2, Answer::Denied(_)), (3, Answer::Denied(_))] =
         &answers[..]
     else {
         panic!("{answers:?}");
     };
+
     assert_eq!((place.cluster, place.config.primary), (CLUSTER, A));
     assert!(world.waiting.is_empty());
 }
@@ -209,6 +224,7 @@ fn a_request_that_failed_to_append_is_refused_with_the_cause() {
     world.hello(OPERATOR, Role::Operator, InstanceId::default());
     world.say(OPERATOR, request_message(7, &PROMOTE));
     world.waiting.clear();
+
     let ticket = world.out.iter().find_map(|out| match out {
         outrigger_cluster::coordinator::Action::Append { ticket, .. } => Some(*ticket),
         _ => None,

@@ -16,6 +16,7 @@ fn a_created_cluster_has_its_hosts_instances_and_shards_and_runs() {
     assert_eq!(state.run_state, ClusterRunState::Running);
     assert_eq!(state.name, "fleet");
     assert_eq!((state.hosts.len(), state.instances.len(), state.shards.len()), (5, 9, 5));
+
     for shard in 0..4 {
         assert_eq!(fleet.note(shard), "ok");
         assert_eq!(fleet.primary(shard), support::fleet::instance_of(shard, false));
@@ -74,6 +75,7 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
     let mut fleet = Fleet::without_cluster();
     fleet.applies = false;
     fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, true)));
+
     // The first record shows that the catalog accepts changes.
     fleet.world.apply_waiting();
     fleet.world.waiting.truncate(6);
@@ -82,9 +84,11 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
     fleet.applies = true;
     fleet.run(100);
     assert_eq!(fleet.up(), ClusterRunState::Creating);
+
     let mut other = cluster_spec(2, 2, true);
     other.rows[1].1.instance = InstanceId(0xDEAD);
     assert!(fleet.denied(&Request::CreateCluster(other)).contains("partly created"));
+
     fleet.done(&Request::CreateCluster(cluster_spec(2, 2, true)));
     assert_eq!(fleet.up(), ClusterRunState::Running);
     assert_eq!(fleet.state().instances.len(), 5);
@@ -96,14 +100,17 @@ fn an_invalid_cluster_spec_is_refused_before_anything_is_recorded() {
     let before = fleet.world.catalog.read(Clone::clone);
     let mut same_host = cluster_spec(2, 2, true);
     same_host.rows[2].1.host = host_of(1);
+
     let mut no_host = cluster_spec(2, 2, true);
     no_host.rows[1].1.host = "nowhere".to_owned();
     let mut twice = cluster_spec(2, 2, true);
     twice.rows[2].0 = twice.rows[1].0;
+
     let mut setting = cluster_spec(2, 2, true);
     setting.settings.push(("no_such_setting".to_owned(), 1));
     let mut size = cluster_spec(2, 2, true);
     size.segment_bytes = 12_345;
+
     for cluster_spec in [same_host, no_host, twice, setting, size] {
         fleet.denied(&Request::CreateCluster(cluster_spec));
     }
@@ -117,10 +124,12 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
     let before = told(&fleet);
     fleet.run(3_000);
     assert_eq!(told(&fleet), before, "confirmed orders are not sent again");
+
     fleet.unconfirming.insert("sdw1".to_owned());
     fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 700 });
     fleet.run(3_500);
     assert_eq!(told(&fleet), before + 4, "at once, and then every second");
+
     let number = fleet.wants.iter().rev().find(|(host, _)| host == "sdw1").unwrap().1;
     fleet.unconfirming.clear();
     fleet.world.step(Input::AgentResponse {
@@ -129,6 +138,7 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
     });
     fleet.run(3_000);
     assert_eq!(told(&fleet), before + 4);
+
     fleet.world.step(Input::AgentConnection { host: "sdw1".to_owned(), connected: false });
     fleet.restore_host("sdw1");
     assert_eq!(told(&fleet), before + 5);
@@ -139,10 +149,12 @@ fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
     // Two orders are in flight. The agent confirms the first one, and the second is lost.
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.unconfirming.insert("sdw1".to_owned());
+
     let last = |fleet: &Fleet| fleet.wants.iter().rev().find(|(host, _)| host == "sdw1").unwrap().1;
     fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 700 });
     let older = last(&fleet);
     fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 800 });
+
     let newer = last(&fleet);
     assert!(newer > older);
     let count_before = fleet.wants.len();
@@ -173,9 +185,11 @@ fn history_uses_warehousepg_wording_and_wall_clock_time() {
     let text = "FTS: update role, status, and mode for dbid 11 with contentid 0 to m, u, and s";
     let row = of(text).unwrap_or_else(|| panic!("{rows:?}"));
     assert_eq!(row.dbid, dbid_of(0, true));
+
     let now = fleet.world.now.0;
     assert!(row.at <= now && row.at + 10_000_000 > now);
     assert!(of("added for contentid 0 on host sdw1").is_some());
+
     fleet.kill(dbid_of(0, false));
     fleet.run(2_000);
     for text in ["dbid 11 with contentid 0 to p, u, and", "dbid 10 with contentid 0 to m, d, and n"]
@@ -189,13 +203,16 @@ fn a_step_evaluates_only_the_affected_shard() {
     let mut fleet = Fleet::with_cluster(64, 8, true);
     let judged = fleet.world.coordinator.counters().evaluations;
     let told = fleet.wants.len();
-    let (pings, beats) = (count_pings(&fleet), 20);
+    let pings = count_pings(&fleet);
+    let beats = 20;
     for _ in 0..beats {
         fleet.world.pass(10);
     }
+
     let asked = count_pings(&fleet) - pings;
     fleet.carry_out();
     let judged = fleet.world.coordinator.counters().evaluations - judged;
+
     // Each heartbeat, and each tick without one, evaluates at most one shard. The recorded reports
     // of the replicas have all 64 evaluated, once a second.
     assert!(asked >= 128, "{asked} questions");

@@ -39,9 +39,11 @@ fn a_primary_whose_process_exited_is_failed_over_at_once() {
     let before = fleet.world.now;
     fleet.kill(dbid_of(0, false));
     assert_eq!(fleet.world.now, before, "it does not wait");
+
     let config = fleet.config(0);
     assert_eq!((config.primary, config.epoch.number), (instance_of(0, true), 2));
     assert!(config.is_in_sync(instance_of(0, false)), "the old primary leaves the set later (S2)");
+
     let link = fleet.fake(0, true).link.unwrap();
     assert_eq!(fleet.world.pushed(link).last(), Some(&config.version.0));
     fleet.run(2_000);
@@ -57,6 +59,7 @@ fn a_silent_primary_is_failed_over_after_the_timeout_and_not_before() {
     fleet.shrinks = false;
     fleet.run(400);
     assert_eq!(fleet.primary(0), instance_of(0, false));
+
     fleet.run(400);
     assert_eq!(fleet.primary(0), instance_of(0, true));
     assert!(fleet.switchovers.is_empty());
@@ -87,6 +90,7 @@ fn a_primary_that_does_not_step_down_is_failed_over_after_twice_the_timeout() {
     assert!(!fleet.switchovers.is_empty());
     assert_eq!(fleet.primary(0), instance_of(0, false), "the coordinator waits for its answer");
     assert!(fleet.note(0).contains("switching over"), "{}", fleet.note(0));
+
     fleet.run(400);
     assert_eq!(fleet.primary(0), instance_of(0, true));
 }
@@ -103,6 +107,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
     fleet.applies = false;
     fleet.step_down(instance_of(0, true));
     fleet.fake(0, false).silent = false;
+
     let lost = std::mem::take(&mut fleet.world.waiting);
     drop(lost);
     let config = fleet.config(0);
@@ -116,6 +121,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
     };
     fleet.world.log.change(999, change);
     fleet.applies = true;
+
     let log = fleet.world.log.records.clone();
     outrigger_replica::store::StateStore::apply(&*fleet.world.catalog, &log).unwrap();
     fleet.run(3_000);
@@ -144,6 +150,7 @@ fn with_double_fault() -> Fleet {
     fleet.kill(dbid_of(0, true));
     fleet.run(2_000);
     assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+
     fleet.fake(0, false).durable = 90_000;
     fleet.run(1_500);
     fleet.kill(dbid_of(0, false));
@@ -158,6 +165,7 @@ fn a_double_fault_promotes_nobody_and_is_reported_once_with_both_lsns() {
     let note = fleet.note(0);
     assert!(note.contains("0/15F90") && note.contains("0/1000"), "{note}");
     assert!(note.contains("dbid 10 in sync") && note.contains("dbid 11 not in sync"), "{note}");
+
     fleet.run(10_000);
     assert_eq!(fleet.history("double fault of contentid 0"), 1);
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
@@ -199,6 +207,7 @@ fn a_double_fault_heals_when_an_in_sync_mirror_returns() {
     fleet.kill(dbid_of(0, false));
     fleet.run(3_000);
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
+
     // An administrator restarts the mirror; the primary's host stays lost.
     fleet.lose_host("sdw1");
     fleet.done(&recover_request(RecoverMode::Auto));
@@ -212,11 +221,13 @@ fn a_mirror_whose_report_runs_ahead_of_its_heartbeats_is_promoted_without_a_doub
     // older than the last report, and shows less than the durable floor. That does not mean that
     // the replica lost data.
     let mut fleet = pair();
+
     for round in 0..20_u64 {
         fleet.fake(0, false).durable = 100_000 * (round + 1);
         fleet.fake(0, true).durable = 100_000 * (round + 1);
         fleet.run(1_000);
     }
+
     fleet.fake(0, true).durable += 5_000;
     let mirror = fleet.fake(0, true).clone();
     fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().durable += 1;
@@ -247,6 +258,7 @@ fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
     fleet.applies = false;
     fleet.shrinks = false;
     fleet.kill(dbid_of(0, false));
+
     let config = fleet.config(0);
     let new = next(&config, |new| new.replicas[1].in_sync = false);
     let change = Change::SwapConfig {
@@ -257,6 +269,7 @@ fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
         reports: Vec::new(),
     };
     fleet.world.log.change(999, change);
+
     let before = count_appends(&fleet);
     fleet.applies = true;
     fleet.run(2_000);
@@ -271,6 +284,7 @@ fn a_failover_that_failed_to_append_is_retried_after_a_delay() {
     fleet.applies = false;
     fleet.shrinks = false;
     fleet.kill(dbid_of(0, false));
+
     for round in 0..3 {
         let asked: Vec<_> = fleet
             .world
@@ -281,16 +295,20 @@ fn a_failover_that_failed_to_append_is_retried_after_a_delay() {
                 _ => None,
             })
             .collect();
+
         let count = fleet.world.waiting.len();
         assert_eq!(count, 1, "round {round}");
         fleet.world.waiting.clear();
+
         let ticket = *asked.last().unwrap();
         fleet.world.step(Input::AppendFailed { ticket, text: "the disk is full".to_owned() });
         assert!(fleet.world.waiting.is_empty(), "not at once");
+
         fleet.run(100);
         assert!(fleet.world.waiting.is_empty());
         fleet.run(150);
     }
+
     fleet.applies = true;
     fleet.run(100);
     assert_eq!(fleet.primary(0), instance_of(0, true));
@@ -307,6 +325,7 @@ fn a_coordinator_that_takes_over_finishes_a_failover() {
         if committed {
             fleet.world.apply();
         }
+
         fleet.restart(4, false);
         fleet.applies = true;
         fleet.run(4_000);
@@ -320,16 +339,19 @@ fn a_deposed_coordinator_does_nothing_more() {
     let mut fleet = pair();
     fleet.world.step(Input::Serving(None));
     fleet.world.out.clear();
+
     let beat = Input::ConnectionRefused { instance: instance_of(0, false) };
     for event in
         [beat, Input::Tick, Input::AgentConnection { host: "sdw1".to_owned(), connected: true }]
     {
         fleet.world.step(event);
     }
+
     fleet.status("sdw1");
     for _ in 0..50 {
         fleet.world.pass(100);
     }
+
     let did: Vec<_> =
         fleet.world.out.iter().filter(|out| !matches!(out, Action::Event(_))).collect();
     assert!(did.is_empty(), "{did:?}");
@@ -356,6 +378,7 @@ fn a_changed_timeout_applies_immediately() {
     fleet.fake(0, false).silent = true;
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, false));
+
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
 }
@@ -367,6 +390,7 @@ fn after_a_forced_activation_nothing_fails_over_before_each_replica_has_reported
     for before_serving in [true, false] {
         let mut fleet = pair();
         fleet.shrinks = false;
+
         // The new coordinator does not hear the mirror. Only the primary reports, and then dies.
         fleet.fake(0, true).silent = true;
         if before_serving {
@@ -379,6 +403,7 @@ fn after_a_forced_activation_nothing_fails_over_before_each_replica_has_reported
             assert_eq!(fleet.primary(0), instance_of(0, false));
             fleet.world.step(Input::CatalogConfig { config: forced_in(4) });
         }
+
         fleet.run(1_000);
         assert!(fleet.is_unproved());
         fleet.kill(dbid_of(0, false));
@@ -387,6 +412,7 @@ fn after_a_forced_activation_nothing_fails_over_before_each_replica_has_reported
         fleet.run(200);
         fleet.applies = true;
         fleet.run(3_000);
+
         // The mirror has reported now, so the shard fails over.
         assert_eq!(fleet.primary(0), instance_of(0, true), "before: {before_serving}");
         assert!(!fleet.is_unproved(), "every shard is verified");
@@ -402,15 +428,19 @@ fn an_instance_that_knows_a_newer_catalog_stops_unproved_failovers() {
     fleet.restart(4, false);
     fleet.run(1_000);
     assert!(!fleet.is_unproved());
-    let (link, instance) = (LinkId(999), instance_of(1, false));
+
+    let link = LinkId(999);
+    let instance = instance_of(1, false);
     let version = ConfigVersion(99);
     let ahead = Envelope { shard: ShardId(1), version, ..fleet.world.envelope(link) };
     fleet.world.frame(link, ahead, hello(Role::Instance, instance));
     fleet.run(500);
     assert!(fleet.is_unproved());
+
     fleet.kill(dbid_of(0, false));
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, false), "no failover");
+
     fleet.fake(0, true).forgets = false;
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
@@ -422,6 +452,7 @@ fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
     fleet.shrinks = false;
     fleet.kill(dbid_of(0, false));
     fleet.run(100);
+
     // Shard 0: B is primary and A is dead. The new coordinator never hears A.
     assert_eq!(fleet.primary(0), instance_of(0, true));
     fleet.restart(4, true);
@@ -429,11 +460,14 @@ fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
     assert!(fleet.is_unproved());
     assert!(fleet.note(0).starts_with("unverified: dbid"), "{}", fleet.note(0));
     assert_eq!(fleet.note(1), "ok");
+
     fleet.kill(dbid_of(1, false));
     fleet.run(100);
     assert_eq!(fleet.primary(1), instance_of(1, true), "the other shard is verified");
+
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::None });
     assert!(text.contains("every replica"), "{text}");
+
     // The next coordinator, which started without force, remembers it.
     fleet.restart(5, false);
     fleet.run(3_000);
@@ -445,6 +479,7 @@ fn reports_from_before_the_force_do_not_verify_the_catalog_of_a_living_coordinat
     let mut fleet = pair();
     fleet.shrinks = false;
     fleet.fake(0, true).silent = true;
+
     // The coordinator hears from the voters before its replica has left the old epoch.
     let forced = ShardConfig { accepted_loss: Some(loss_in(4)), ..own_config_in(4) };
     fleet.world.step(Input::CatalogConfig { config: forced.clone() });
@@ -464,9 +499,11 @@ fn a_report_counts_only_once_the_coordinator_epoch_is_durable() {
     fleet.restart(4, true);
     fleet.run(3_000);
     assert!(fleet.is_unproved());
+
     fleet.kill(dbid_of(0, false));
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, false), "no failover");
+
     fleet.fake(0, true).forgets = false;
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
@@ -481,6 +518,7 @@ fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration()
     fleet.kill(dbid_of(0, true));
     fleet.run(2_000);
     assert!(fleet.config(0).is_excluded(instance_of(0, true)));
+
     fleet.restart(4, true);
     fleet.run(2_000);
     let before = fleet.config(0);
@@ -491,6 +529,7 @@ fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration()
         "a new version would hide that a replica knows of a \
                                          newer one"
     );
+
     fleet.run(3_000);
     assert!(!fleet.is_unproved(), "it was started, and has reported");
     assert!(!fleet.config(0).is_excluded(instance_of(0, true)), "it is readmitted now");
@@ -505,15 +544,19 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
     fleet.restart(4, true);
     fleet.run(5_000);
     assert!(fleet.is_unproved());
+
     let promote = |loss| Request::Promote { shard: SHARD, loss };
     let text = fleet.denied(&promote(LossPolicy::Accepted));
     assert!(text.contains("have not reported") && text.contains("is-fenced"), "{text}");
+
     let before = fleet.config(0);
     let answer = fleet.ask(&promote(LossPolicy::AcceptedAndFenced));
     assert!(matches!(answer, Answer::Promoted { primary, .. } if primary == instance_of(0, false)));
+
     let settled = fleet.config(0);
     assert!(settled.epoch.number > before.epoch.number && settled.accepted_loss.is_some());
     assert_eq!(settled.in_sync_set().collect::<Vec<_>>(), [instance_of(0, false)]);
+
     fleet.run(3_000);
     assert!(!fleet.is_unproved(), "every shard is verified");
     assert!(fleet.history("data loss is accepted") > 0);
@@ -525,6 +568,7 @@ fn a_repeated_notice_of_a_forced_activation_counts_once() {
     fleet.restart(4, true);
     fleet.run(5_000);
     assert!(!fleet.is_unproved(), "both have reported");
+
     // The voters' value keeps the forced activation: through a repetition, a change in the same
     // epoch and a later start.
     fleet.world.step(Input::CatalogConfig { config: forced_in(4) });
@@ -539,6 +583,7 @@ fn a_repeated_notice_of_a_forced_activation_counts_once() {
     fleet.run(3_000);
     assert!(!fleet.is_unproved());
     assert_eq!(fleet.history("activated by force"), 1);
+
     // A second forced activation counts again.
     fleet.restart(6, true);
     fleet.run(5_000);
@@ -559,6 +604,7 @@ fn a_forced_activation_is_known_to_the_next_coordinator_after_an_early_crash() {
     fleet.restart(4, true);
     fleet.run(1_000);
     assert!(!fleet.is_unproved(), "the catalog has no record of it");
+
     fleet.applies = true;
     fleet.begin_epoch(
         5,
@@ -569,6 +615,7 @@ fn a_forced_activation_is_known_to_the_next_coordinator_after_an_early_crash() {
     fleet.run(3_000);
     assert!(fleet.is_unproved());
     assert_eq!(fleet.primary(0), instance_of(0, false), "nothing fails over");
+
     fleet.fake(0, true).silent = false;
     fleet.fake(0, true).fails = None;
     fleet.run(3_000);
@@ -582,6 +629,7 @@ fn a_coordinator_without_its_own_configuration_fails_over_nothing() {
     fleet.begin_epoch(4, own_config_in(3));
     fleet.kill(dbid_of(0, false));
     fleet.run(3_000);
+
     let before = fleet.config(0);
     assert_eq!(before.primary, instance_of(0, false));
     fleet.world.step(Input::CatalogConfig { config: own_config_in(4) });
@@ -651,12 +699,15 @@ fn accepting_a_loss_needs_a_fenced_primary_and_is_recorded() {
     let mut fleet = with_readmitted_mirror();
     fleet.kill(dbid_of(0, false));
     fleet.run(2_000);
+
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
     assert!(text.contains("--old-primary-is-fenced"), "{text}");
     assert_eq!(fleet.primary(0), instance_of(0, false));
+
     let loss = LossPolicy::AcceptedAndFenced;
     let answer = fleet.ask(&Request::Promote { shard: SHARD, loss });
     assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
+
     let config = fleet.config(0);
     assert_eq!(config.primary, instance_of(0, true));
     assert_eq!(config.accepted_loss.unwrap().instance, instance_of(0, true));
@@ -672,20 +723,25 @@ fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover
     fleet.run(2_000);
     fleet.ask(&Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced });
     fleet.grows = true;
+
     for task in [Task::Recover(RecoverMode::Full), Task::Rebalance] {
         fleet.submit(task);
         fleet.run(10_000);
     }
+
     assert_eq!(fleet.primary(0), instance_of(0, false));
     fleet.fake(0, false).quiet = true;
     fleet.submit(Task::Switchover(SHARD));
     fleet.run(3_000);
+
     let config @ ShardConfig { version: seen, primary, .. } = fleet.config(0);
     assert_eq!(config.accepted_loss.unwrap().instance, primary);
     let new = next(&config, |new| {
         new.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == primary);
     });
-    let (exclusion, proposer) = (new.version, Initiator::Instance(primary));
+    let exclusion = new.version;
+    let proposer = Initiator::Instance(primary);
+
     fleet.grows = false;
     fleet.append(Change::SwapConfig { shard: SHARD, seen, new, proposer, reports: Vec::new() });
     fleet.run(3_000);
@@ -701,13 +757,16 @@ fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
         fleet.fake(0, false).disk_hangs = true;
         fleet.steps_down = steps_down;
         fleet.run(1_000);
+
         let answer = fleet.ask(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
         assert_eq!(fleet.switchovers.first(), Some(&(instance_of(0, false), instance_of(0, true))));
         assert_eq!(matches!(answer, Answer::Promoted { .. }), steps_down, "{answer:?}");
         assert_eq!(fleet.primary(0), instance_of(0, steps_down));
+
         let message =
             "the commits after LSN 0/1000, up to LSN 0/1000, where the old primary stepped down";
         assert_eq!(fleet.history(message), usize::from(steps_down));
+
         if let Answer::Denied(Denial { text, .. }) = answer {
             assert!(text.contains("has not answered") && text.contains("--old-primary-is-fenced"));
         }
@@ -727,6 +786,7 @@ fn a_late_step_down_accepts_no_loss() {
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(2_000);
     fleet.steps_down = false;
+
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
     assert!(text.contains("has not answered"), "{text}");
     fleet.step_down(instance_of(0, false));
@@ -752,6 +812,7 @@ fn instances_that_are_slow_to_start_for_the_first_time_are_no_double_fault_in_th
         fleet.fakes.values_mut().for_each(|fake| fake.silent = true);
         fleet.carry_out();
     }
+
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
     assert_eq!(fleet.history("double fault"), 0);
 }
@@ -765,10 +826,13 @@ fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reporte
     [false, true].into_iter().for_each(|mirror| fleet.fake(0, mirror).silent = true);
     fleet.restart(4, true);
     fleet.run(100);
-    let (link, config) = (LinkId(9_000), fleet.config(0));
+
+    let link = LinkId(9_000);
+    let config = fleet.config(0);
     let version = ConfigVersion(config.version.0 - 1);
     let envelope = Envelope { version, coordinator_epoch: 4, ..fleet.world.envelope(link) };
     let at = Lsn(4096);
+
     for message in [
         hello(Role::Instance, instance_of(0, true)),
         Message::ReadConfig { op: 0 },
@@ -777,6 +841,7 @@ fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reporte
     ] {
         fleet.world.frame(link, envelope, message);
     }
+
     assert_eq!(fleet.world.pushed(link), [0]);
     assert_eq!(fleet.world.swapped(link, 1).unwrap().1.version, ConfigVersion(0));
     fleet.fake(0, false).silent = false;

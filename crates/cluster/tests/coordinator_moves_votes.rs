@@ -55,12 +55,14 @@ impl Cluster {
                     _ => {}
                 }
             }
+
             if let Some(change) = proposed {
                 let joint = self.value.voters.change(change).unwrap();
                 self.record(joint.clone());
                 self.record(joint.iter().map(|(id, at)| (id, at.to_vec())).collect());
             }
         }
+
         let hosts: Vec<_> = self.fleet.state().votes.into_iter().map(|vote| vote.host).collect();
         hosts.join(" ")
     }
@@ -142,10 +144,12 @@ fn a_vote_that_was_taken_or_given_stays_so() {
     let mut cluster = Cluster::new(4);
     cluster.fleet.done(&vote("sdw1", false));
     assert_eq!(cluster.voters(), "cdw sdw2 sdw3");
+
     cluster.fleet.lose_host("sdw3");
     assert_eq!(cluster.voters(), "cdw sdw2 sdw3");
     cluster.fleet.done(&vote("sdw1", true));
     assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
+
     cluster.fleet.restore_host("sdw3");
     cluster.fleet.lose_host("sdw1");
     assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
@@ -156,6 +160,7 @@ fn no_vote_changes_without_a_majority_unless_the_coordinator_was_forced() {
     let mut cluster = Cluster::new(3);
     cluster.fleet.lose_host("sdw2");
     assert!(cluster.fleet.denied(&vote("sdw1", false)).contains("no majority would be left"));
+
     cluster.fleet.lose_host("sdw1");
     assert!(cluster.fleet.denied(&vote("sdw1", false)).contains("activate-standby --force"));
     cluster.value.config.accepted_loss = Some(loss_in(3));
@@ -172,10 +177,12 @@ fn a_host_is_removed_with_its_vote_once_it_has_no_replica() {
     let remove = Request::RemoveHost { host: "sdw2".to_owned() };
     cluster.fleet.lose_host("sdw2");
     assert!(cluster.fleet.denied(&remove).contains("still has dbid 11"));
+
     cluster.fleet.done(&removal(instance_of(0, true)));
     cluster.voters();
     cluster.fleet.done(&remove);
     assert_eq!(cluster.voters(), "cdw sdw1");
+
     let state = cluster.fleet.state();
     assert_eq!((state.hosts.len(), state.instances.len()), (2, 2));
 }

@@ -36,6 +36,7 @@ fn with_a_crash_after_each_record(task: &Task, check: impl Fn(&mut Fleet)) {
         let mut fleet = Fleet::with_cluster(2, 2, true);
         fleet.applies = false;
         fleet.begin(&Request::Submit(task.clone()));
+
         let is_recorded = |fleet: &Fleet| fleet.history("operation 1") > 0;
         let is_finished = |fleet: &Fleet| fleet.history("operation 1") > 1;
         let mut applied = 0;
@@ -48,9 +49,11 @@ fn with_a_crash_after_each_record(task: &Task, check: impl Fn(&mut Fleet)) {
                 fleet.world.waiting.splice(..0, later);
             }
         }
+
         if is_finished(&fleet) {
             return assert!(crash_at > 1);
         }
+
         fleet.restart(4, false);
         fleet.applies = true;
         let operation = fleet.finish(OperationId(1));
@@ -108,8 +111,10 @@ fn a_host_is_maintained_whenever_the_coordinator_is_lost() {
 #[test]
 fn a_restarted_mirror_is_not_excluded_by_a_late_request_of_its_primary() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
-    let (before, primary) = (fleet.config(0), fleet.fake(0, false).clone());
+    let before = fleet.config(0);
+    let primary = fleet.fake(0, false).clone();
     assert_eq!(fleet.failures_of(Task::RollingRestart(vec![instance_of(0, true)])), "");
+
     let new = crate::support::next(&before, |new| new.replicas[1].in_sync = false);
     fleet.send_message(&primary, Message::CompareAndSwap { op: 1, expected: before.version, new });
     fleet.settle();
@@ -123,6 +128,7 @@ fn a_cancelled_move_keeps_the_old_mirror_and_removes_the_incomplete_one() {
     let id = fleet.submit(mirror_move());
     fleet.run(60_000);
     assert_eq!(replicas(&fleet).len(), 3);
+
     fleet.done(&Request::Cancel(id));
     fleet.grows = true;
     fleet.settle();
@@ -157,9 +163,11 @@ fn repeated_recoveries_of_a_lost_host_are_one_operation_that_says_what_it_waits_
     let mut fleet = Fleet::with_cluster(1, 2, true);
     fleet.lose_host("sdw2");
     fleet.settle();
+
     let ids: Vec<_> = (0..40).map(|_| fleet.submit(RECOVER)).collect();
     assert_eq!(fleet.operation(ids[38]).outcome, Some(Outcome::ContinuedAs(ids[39])));
     let [running] = &fleet.state().operations[..] else { panic!("not one") };
+
     assert!(running.waits[0].is_blocked && running.waits[0].text.contains("agent of sdw2"));
     fleet.restore_host("sdw2");
     assert_eq!(fleet.finish(ids[39]).outcome, Some(Outcome::Done));
@@ -172,11 +180,13 @@ fn a_recovery_from_before_a_loss_was_accepted_leaves_the_old_primary_alone() {
     fleet.settle();
     fleet.lose_host("sdw1");
     fleet.settle();
+
     let id = fleet.submit(RECOVER);
     fleet.settle();
     fleet.ask(&Request::Promote { shard: ShardId(0), loss: LossPolicy::AcceptedAndFenced });
     assert!(fleet.finish(id).failures[0].contains("data loss was accepted"));
     assert!(fleet.config(0).is_excluded(instance_of(0, false)));
+
     let start = Request::Submit(Task::StartHost("sdw1".to_owned()));
     assert!(fleet.denied(&start).contains("commits that its primary lacks"));
 }
@@ -229,6 +239,7 @@ fn neither_a_start_nor_a_switchover_comes_true_when_a_host_returns_much_later() 
     fleet.restore_host("sdw1");
     fleet.settle();
     assert_eq!((fleet.note(0), fleet.primary(0)), ("ok".to_owned(), instance_of(0, true)));
+
     fleet.failures_of(Task::Stop);
     fleet.lose_host("sdw1");
     fleet.lose_host("sdw2");
@@ -237,10 +248,12 @@ fn neither_a_start_nor_a_switchover_comes_true_when_a_host_returns_much_later() 
 
 #[test]
 fn a_running_rebuild_is_restarted_only_for_another_rate() {
-    let (mut fleet, dbid) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let dbid = dbid_of(0, true);
     fleet.kill(dbid);
     fleet.settle();
     fleet.grows = false;
+
     let mut recover = |mode, max_rate_bytes| {
         let recovered = vec![(instance_of(0, true), mode)];
         fleet.submit(ReplicaPlan { recovered, max_rate_bytes, ..ReplicaPlan::default() }.into());
@@ -249,9 +262,11 @@ fn a_running_rebuild_is_restarted_only_for_another_rate() {
         fleet.status(&fleet.host_of(dbid));
         fleet.row(dbid)
     };
+
     let slow = recover(RecoverMode::Full, 1000);
     assert_eq!(recover(RecoverMode::Full, 1000), slow);
     assert_eq!(recover(RecoverMode::Auto, 0), slow);
+
     let fast = Instance { max_rate_bytes: 9000, run: slow.run + 1, ..slow };
     assert_eq!(recover(RecoverMode::Auto, 9000), fast);
 }
@@ -262,30 +277,37 @@ fn the_stop_of_a_host_names_the_agent_that_it_waits_for() {
     let host = fleet.host_of(dbid_of(0, true));
     fleet.hosts.insert(host.clone(), false);
     fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
+
     let id = fleet.submit(Task::StopHost(host.clone()));
     fleet.run(1000);
     let waits = fleet.operation(id).waits;
     assert!(waits[0].is_blocked && waits[0].text.contains("the agent of"), "{waits:?}");
+
     fleet.restore_host(&host);
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
 }
 
 #[test]
 fn a_replica_that_is_to_be_rebuilt_does_not_rejoin_with_its_old_data() {
-    let (mut fleet, dbid) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let dbid = dbid_of(0, true);
     fleet.kill(dbid);
     fleet.settle();
+
     let host = fleet.host_of(dbid);
     fleet.fake(0, true).process = ProcessState::Running { pid: 7 };
     fleet.status(&host);
+
     // The agent stays connected, but is slow to carry out its orders.
     fleet.hosts.insert(host.clone(), false);
     let id = fleet.submit(Task::Recover(RecoverMode::Full));
     fleet.run(1000);
     assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+
     fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
     fleet.run(1000);
     assert!(fleet.config(0).is_excluded(instance_of(0, true)), "without its agent");
+
     fleet.restore_host(&host);
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
     assert!(fleet.orders.iter().any(|it| matches!(it.1, DesiredState::Rebuild(_))));
@@ -293,24 +315,33 @@ fn a_replica_that_is_to_be_rebuilt_does_not_rejoin_with_its_old_data() {
 
 #[test]
 fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_moment() {
-    let (mut fleet, dbid) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let dbid = dbid_of(0, true);
     fleet.kill(dbid);
     fleet.settle();
+
     let mirror = fleet.fake(0, true);
     mirror.process = ProcessState::Running { pid: mirror.starts };
-    (mirror.silent, mirror.connects) = (true, false);
+    mirror.silent = true;
+    mirror.connects = false;
     fleet.status(&fleet.host_of(dbid));
+
     let recovered = [false, true].map(|mirror| (instance_of(0, mirror), RecoverMode::Auto));
-    let (recovered, hung) = (recovered.to_vec(), vec![instance_of(0, true)]);
+    let recovered = recovered.to_vec();
+    let hung = vec![instance_of(0, true)];
+
     // The primary is heard and the mirror restarts while the catalog records the first step.
     fleet.applies = false;
     fleet.begin(&Request::Submit(ReplicaPlan { recovered, hung, ..ReplicaPlan::default() }.into()));
+
     for _ in 0..10 {
         fleet.run(500);
         fleet.world.apply_waiting();
     }
+
     let mirror = fleet.fake(0, true);
-    (mirror.silent, mirror.connects) = (false, true);
+    mirror.silent = false;
+    mirror.connects = true;
     fleet.applies = true;
     assert_eq!(fleet.finish(OperationId(1)).outcome, Some(Outcome::Done));
 }
@@ -319,9 +350,11 @@ fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_momen
 fn a_mirror_that_is_promoted_during_its_removal_is_still_replaced_when_it_fails() {
     let mut races = 0;
     for records in 0..6 {
-        let (mut fleet, mirror) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+        let mut fleet = Fleet::with_cluster(1, 2, true);
+        let mirror = dbid_of(0, true);
         fleet.add(&[(Dbid(100), Instance { instance: NEW, ..row(0, true, "sdw3") })]);
         fleet.settle();
+
         let run = fleet.row(mirror).run;
         fleet.applies = false;
         fleet.begin(&crate::support::operations::removal(instance_of(0, true)));
@@ -329,11 +362,13 @@ fn a_mirror_that_is_promoted_during_its_removal_is_still_replaced_when_it_fails(
         fleet.kill(dbid_of(0, false));
         fleet.applies = true;
         fleet.settle();
+
         let is_promoted = fleet.primary(0) == instance_of(0, true);
         races += u32::from(is_promoted && fleet.row(mirror).run > run);
         fleet.lose_host("sdw2");
         fleet.settle();
         assert_eq!(fleet.primary(0), NEW, "after {records} records");
     }
+
     assert!(races > 0);
 }

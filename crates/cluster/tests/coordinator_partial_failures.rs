@@ -22,6 +22,7 @@ fn the_primary_is_told_that_the_disk_of_its_mirror_hangs() {
         body: DiskVerdict(instance_of(0, true)).encode().unwrap(),
     };
     assert!(!fleet.world.sent(link).contains(&verdict));
+
     fleet.fake(0, true).disk_hangs = true;
     fleet.run(200);
     assert!(fleet.world.sent(link).contains(&verdict));
@@ -44,6 +45,7 @@ fn run_without_datagrams(fleet: &mut Fleet, millis: u64) {
             }
         }
     }
+
     fleet.fake(0, true).silent = false;
 }
 
@@ -52,9 +54,11 @@ fn a_mirror_that_answers_only_on_tcp_is_named_and_takes_over() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
     fleet.shrinks = false;
     run_without_datagrams(&mut fleet, 3_000);
+
     let mirror = fleet.state().instances.into_iter().find(|at| at.dbid == dbid_of(0, true));
     let silent = mirror.unwrap().unreachable_addresses.concat();
     assert!(silent.contains("UDP") && silent.contains("TCP"), "{silent}");
+
     fleet.kill(dbid_of(0, false));
     run_without_datagrams(&mut fleet, 1_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
@@ -62,7 +66,8 @@ fn a_mirror_that_answers_only_on_tcp_is_named_and_takes_over() {
 
 /// Lets the primary ask for a configuration without its mirror.
 fn remove_mirror(fleet: &mut Fleet) {
-    let (config, primary) = (fleet.config(0), fleet.fake(0, false).clone());
+    let config = fleet.config(0);
+    let primary = fleet.fake(0, false).clone();
     let new = next(&config, |new| {
         new.replicas.iter_mut().for_each(|at| at.in_sync = at.instance == primary.instance);
     });
@@ -75,7 +80,8 @@ fn a_primary_that_sends_and_hears_nothing_cannot_remove_the_mirror_that_replaces
     let mut fleet = Fleet::with_cluster(1, 2, true);
     fleet.fake(0, false).quiet = true;
     remove_mirror(&mut fleet);
-    (fleet.fake(0, false).silent, fleet.fake(0, true).stream_age) = (true, None);
+    fleet.fake(0, false).silent = true;
+    fleet.fake(0, true).stream_age = None;
     fleet.run(1_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
 }
@@ -83,7 +89,8 @@ fn a_primary_that_sends_and_hears_nothing_cannot_remove_the_mirror_that_replaces
 #[test]
 fn a_primary_that_hears_only_datagrams_is_replaced_while_its_connection_is_open() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
-    (fleet.fake(0, false).quiet, fleet.fake(0, true).stream_age) = (true, Some(700_000));
+    fleet.fake(0, false).quiet = true;
+    fleet.fake(0, true).stream_age = Some(700_000);
     remove_mirror(&mut fleet);
     fleet.run(1_400);
     assert_eq!(fleet.primary(0), instance_of(0, true));
@@ -104,20 +111,24 @@ fn a_primary_that_answers_only_datagrams_is_replaced_once_its_mirror_has_no_stre
     fleet.fake(0, false).connects = false;
     fleet.run(10_000);
     assert_eq!(fleet.primary(0), instance_of(0, false), "it still commits");
+
     fleet.fake(0, true).stream_age = None;
     fleet.run(800);
     assert_eq!(fleet.primary(0), instance_of(0, false));
+
     fleet.run(600);
     assert_eq!(fleet.primary(0), instance_of(0, true));
 }
 
 #[test]
 fn recover_begins_a_new_count_for_a_flapping_mirror() {
-    let (mut fleet, replica) = (Fleet::with_cluster(1, 2, true), instance_of(0, true));
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let replica = instance_of(0, true);
     fleet.kill(dbid_of(0, true));
     fleet.run(2_000);
     fleet.grows = false;
     fleet.done(&RECOVER);
+
     for attempts in [11, 22] {
         fleet.run(20_000);
         assert!(!fleet.config(0).is_excluded(replica));
@@ -133,10 +144,13 @@ fn recover_begins_a_new_count_for_a_flapping_mirror() {
 fn assert_recovers_before_its_removal(fleet: &mut Fleet) {
     fleet.fake(0, true).silent = true;
     fleet.done(&RECOVER);
+
     // Only now does the primary give up on the mirror, which is still starting.
-    (fleet.shrinks, fleet.fake(0, true).silent) = (true, true);
+    fleet.shrinks = true;
+    fleet.fake(0, true).silent = true;
     fleet.run(200);
     assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+
     fleet.fake(0, true).silent = false;
     fleet.run(2_000);
     assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
@@ -154,18 +168,21 @@ fn recover_right_after_the_stop_of_a_host_brings_its_mirror_back() {
 #[test]
 fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
     for (pause_millis, loses_host) in [(0, false), (2_000, false), (2_000, true)] {
-        let (mut fleet, mirror) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+        let mut fleet = Fleet::with_cluster(1, 2, true);
+        let mirror = dbid_of(0, true);
         let host = fleet.host_of(mirror);
         fleet.kill(mirror);
         fleet.run(pause_millis);
         fleet.done(&RECOVER);
         fleet.run(2_000);
         assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
+
         if loses_host {
             fleet.lose_host(&host)
         } else {
             fleet.kill(mirror)
         }
+
         fleet.run(2_000);
         assert!(fleet.config(0).is_excluded(instance_of(0, true)), "{pause_millis} {loses_host}");
     }
@@ -181,7 +198,8 @@ fn recover_right_after_the_crash_of_a_mirror_brings_it_back() {
 
 #[test]
 fn a_mirror_that_is_stopped_soon_after_its_recovery_stays_stopped() {
-    let (mut fleet, dbid) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let dbid = dbid_of(0, true);
     fleet.shrinks = false;
     fleet.kill(dbid);
     fleet.done(&RECOVER);

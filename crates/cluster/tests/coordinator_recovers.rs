@@ -41,11 +41,13 @@ fn an_excluded_replica_stays_out_until_it_is_recovered() {
     fleet.run(60_000);
     assert!(fleet.config(0).is_excluded(instance_of(0, true)));
     assert_eq!(fleet.fake(0, true).starts, 1);
+
     let before: Vec<u64> = [(0, false), (1, false), (1, true)]
         .map(|(shard, mirror)| fleet.row(dbid_of(shard, mirror)).run)
         .to_vec();
     let text = fleet.done(&recover_request(RecoverMode::Auto));
     assert!(text == "recover dbid 11", "{text}");
+
     fleet.run(2_000);
     assert_eq!((fleet.note(0), fleet.fake(0, true).starts), ("ok".to_owned(), 2));
     let after: Vec<u64> = [(0, false), (1, false), (1, true)]
@@ -63,18 +65,22 @@ fn the_remaining_retention_time_follows_the_slot_budget_and_the_disk() {
             fleet.fake(0, false).durable += 10 << 20;
             fleet.run(1_000);
         }
+
         let shard = fleet.state().shards.into_iter().find(|at| at.shard == ShardId(0));
         let replicas = shard.unwrap().replicas;
         assert_eq!(replicas.iter().find(|replica| replica.in_sync).unwrap().slot_left_ms, None);
         replicas.iter().find(|replica| !replica.in_sync).unwrap().slot_left_ms.unwrap() / 1_000
     };
+
     // 64 GiB at 10 MiB/s.
     let budget = left(&mut fleet);
     assert!((6_000..7_200).contains(&budget), "{budget} s");
+
     // 300 MiB above the reserve.
     fleet.fake(0, false).free_mib = Some(1_324);
     let room = left(&mut fleet);
     assert!((28..=33).contains(&room), "{room} s");
+
     fleet.fake(0, false).free_mib = Some(7);
     assert_eq!(left(&mut fleet), 0);
 }
@@ -86,6 +92,7 @@ fn a_running_excluded_replica_is_readmitted_without_a_restart() {
     fleet.run(2_000);
     fleet.fake(0, true).silent = false;
     assert!(fleet.config(0).is_excluded(instance_of(0, true)));
+
     let text = fleet.done(&recover_request(RecoverMode::Auto));
     assert!(text == "recover dbid 11", "{text}");
     fleet.run(2_000);
@@ -102,6 +109,7 @@ fn recovery_includes_in_sync_replicas_on_disconnected_hosts() {
     fleet.lose_host("sdw2");
     fleet.run(30_000);
     assert!(fleet.note(0).starts_with("double fault"), "{}", fleet.note(0));
+
     let text = fleet.done(&recover_request(RecoverMode::Auto));
     assert!(text == "recover dbid 10, 11", "{text}");
     fleet.restore_host("sdw1");
@@ -131,6 +139,7 @@ fn a_repeated_rebuild_request_starts_one_rebuild() {
         fleet.fake(0, true).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 2 };
         fleet.status("sdw2");
     }
+
     fleet.done(&recover_request(RecoverMode::Auto));
     assert_eq!(fleet.fake(0, true).starts, 2);
     assert_eq!(fleet.row(dbid_of(0, true)).desired_state, FULL);
@@ -147,6 +156,7 @@ fn a_replica_that_came_in_sync_meanwhile_is_not_rebuilt() {
     fleet.grows = true;
     fleet.run(50);
     assert!(!fleet.world.waiting.is_empty(), "it is about to come in sync");
+
     fleet.begin(&recover_request(RecoverMode::Full));
     fleet.applies = true;
     fleet.run(1_000);
@@ -161,6 +171,7 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
         Some((ExitCause::Failed, "exit code 2: the log has a gap".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(120_000);
+
     let dbid = dbid_of(0, true);
     let asked = orders_of(&fleet, dbid);
     assert!(
@@ -169,12 +180,15 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
     );
     assert_eq!(fleet.history("could not be rebuilt 3 times"), 1);
     assert!(fleet.config(0).is_excluded(instance_of(0, true)));
+
     let starts = fleet.fake(0, true).starts;
+
     // Neither the rejoin policy nor a new coordinator restarts it.
     fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
     fleet.restart(4, false);
     fleet.run(120_000);
     assert_eq!(fleet.fake(0, true).starts, starts);
+
     fleet.fake(0, true).fails = None;
     fleet.done(&recover_request(RecoverMode::Full));
     fleet.run(3_000);
@@ -188,19 +202,23 @@ fn a_rebuild_waits_for_its_primary_and_keeps_its_mode() {
         let dbid = dbid_of(0, true);
         fleet.fake(0, false).silent = true;
         fleet.run(5_000);
+
         let reason = "sdw1:6000: no greeting within 3 s".to_owned();
         fleet.fake(0, true).fails = Some((ExitCause::SourceUnavailable, reason.clone()));
         fleet.done(&recover_request(mode));
         fleet.run(45_000);
         assert_eq!(fleet.fake(0, true).starts, 2, "no base backup was available");
+
         let state = fleet.state();
         let seen =
             state.instances.iter().find(|at| at.dbid == dbid).map(|at| at.health_text.clone());
         assert_eq!(seen, Some(format!("waiting: {reason}")));
+
         fleet.fake(0, true).fails = None;
         fleet.fake(0, false).silent = false;
         fleet.run(5_000);
         assert_eq!(fleet.note(0), "ok");
+
         let mut ways = orders_of(&fleet, dbid);
         ways.retain(|wanted| matches!(wanted, DesiredState::Rebuild(_)));
         assert_eq!(ways, [way, way]);
@@ -216,6 +234,7 @@ fn a_rebuild_without_a_base_backup_is_retried_forever() {
     fleet.run(120_000);
     assert!(!fleet.config(0).is_excluded(instance_of(0, true)));
     assert!(!orders_of(&fleet, dbid_of(0, true)).contains(&FULL));
+
     fleet.fake(0, true).fails = None;
     fleet.run(3_000);
     assert_eq!(fleet.note(0), "ok");
@@ -240,15 +259,18 @@ fn restarts_of_a_repeatedly_killed_replica_back_off() {
     fleet.fake(0, true).fails = Some((ExitCause::Interrupted, "signal 9".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(10_000);
+
     let soon = fleet.fake(0, true).starts;
     assert!((4..=8).contains(&soon), "{soon}");
     fleet.run(600_000);
+
     let late = fleet.fake(0, true).starts - soon;
     assert!((8..=20).contains(&late), "{late}: once a minute");
     assert!(
         !orders_of(&fleet, dbid_of(0, true)).contains(&DIFFERENTIAL),
         "its data is not the cause"
     );
+
     fleet.fake(0, true).fails = None;
     fleet.run(70_000);
     assert_eq!(fleet.note(0), "ok");
@@ -260,10 +282,12 @@ fn a_replica_that_is_excluded_again_is_not_restarted() {
     fleet.fake(0, true).fails = Some((ExitCause::Interrupted, "signal 9".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(3_000);
+
     let config = fleet.config(0);
     let new = next(&config, |new| new.replicas[1].excluded = true);
     fleet.change(0, &config, new);
     fleet.run(1_000);
+
     let starts = fleet.fake(0, true).starts;
     fleet.run(120_000);
     assert_eq!(fleet.fake(0, true).starts, starts);
@@ -277,6 +301,7 @@ fn the_rejoin_policy_readmits_replicas_at_once_or_after_a_delay() {
         fleet.kill(dbid_of(0, true));
         fleet.run(5_000);
         assert_eq!(fleet.note(0) == "ok", early, "{millis}: {}", fleet.note(0));
+
         fleet.run(millis);
         assert_eq!(fleet.note(0), "ok");
         assert_eq!(fleet.fake(0, true).starts, 2, "started once");
@@ -347,14 +372,17 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
     fleet.add(&[third_replica()]);
     fleet.run(3_000);
     assert_eq!(fleet.config(0).in_sync_set().count(), 3);
+
     let mut fourth = third_replica();
     fourth.0 = Dbid(101);
     fourth.1.instance = InstanceId(0x4444);
     fourth.1.host = "sdw4".to_owned();
+
     let rows = vec![fourth];
     let text = fleet.denied(&addition(vec![host("sdw4")], rows));
     assert!(text.contains("more than 3 replicas"), "{text}");
     assert!(fleet.orders.iter().all(|(dbid, ..)| *dbid != Dbid(101)));
+
     let dbid = dbid_of(0, true);
     fleet.orders.clear();
     fleet.shrinks = false;
@@ -365,6 +393,7 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
         [DesiredState::Down],
         "its data stays while commits rely on it"
     );
+
     fleet.shrinks = true;
     fleet.run(4_000);
     assert_eq!(orders_of(&fleet, dbid), [DesiredState::Down, DesiredState::Removed]);
@@ -382,6 +411,7 @@ fn the_replacement_of_a_lost_primary_takes_over_its_role() {
     fleet.lose_host("sdw1");
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
+
     let (dbid, mut third) = third_replica();
     third.preferred_role = Role::Primary;
     let third = (dbid, third);
@@ -390,6 +420,7 @@ fn the_replacement_of_a_lost_primary_takes_over_its_role() {
     fleet.done(&removal(instance_of(0, false)));
     fleet.run(3_000);
     assert_eq!(fleet.row(dbid_of(0, false)).desired_state, DesiredState::Removed);
+
     fleet.done(&Request::Submit(Task::Rebalance));
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), third.1.instance);
@@ -411,6 +442,7 @@ fn a_replica_that_waits_for_its_removal_is_not_recovered() {
         DesiredState::Removed,
         "until its host is back"
     );
+
     fleet.restore_host("sdw2");
     fleet.run(2_000);
     assert!(fleet.state().instances.iter().all(|at| at.dbid != dbid_of(0, true)));
@@ -423,14 +455,17 @@ fn replicas_that_cannot_be_added_or_removed_are_refused() {
     let text = fleet.denied(&removal(instance_of(0, false)));
     assert!(text.contains("is primary"), "{text}");
     assert!(fleet.denied(&removal(InstanceId(77))).contains("no instance"));
+
     let on = |host: &str| {
         let (dbid, mut row) = third_replica();
         row.host = host.to_owned();
         vec![(dbid, row)]
     };
+
     let mut add = |rows| fleet.denied(&addition(Vec::new(), rows));
     assert!(add(on("sdw1")).contains("a replica on host sdw1 already"));
     assert!(add(on("sdw9")).contains("no host"));
+
     let (_, third) = third_replica();
     assert!(add(vec![(dbid_of(0, true), third)]).contains("already"));
     assert_eq!(fleet.world.catalog.read(Clone::clone), before);
@@ -473,36 +508,44 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.done(&add_standby_request("smdw"));
     fleet.run(100);
+
     let (seen, new) = fleet.swaps.last().cloned().unwrap();
     assert_eq!((seen.0, new.version.0), (1, 2));
     let replica = new.replica(STANDBY).unwrap();
     assert_eq!((replica.in_sync, &replica.addresses[..]), (false, &["smdw:5432".to_owned()][..]));
+
     let asked = fleet.swaps.len();
     fleet.run(1_200);
     assert_eq!(fleet.swaps.len(), asked + 2, "proposed again until it is recorded");
+
     record_own_config(&mut fleet);
     let asked = fleet.swaps.len();
     fleet.run(2_000);
     assert_eq!(fleet.swaps.len(), asked);
     assert_eq!(orders_of(&fleet, Dbid(2)), [DesiredState::New]);
+
     let config = fleet.state().shards[0].clone();
     assert_eq!((config.shard, config.replicas.len()), (CATALOG, 2));
+
     // It comes in sync, and only has to run from now on.
     let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].in_sync = true);
     fleet.world.step(Input::CatalogConfig { config: own.clone() });
     fleet.run(1_000);
     assert_eq!(fleet.row(Dbid(2)).desired_state, DesiredState::Up);
     assert_eq!(fleet.fakes[&Dbid(2)].starts, 1);
+
     // Its removal: stop it, take it out of the in-sync set and the configuration, then remove its
     // data and its row.
     fleet.done(&removal(STANDBY));
     fleet.run(1_000);
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Down));
     assert_eq!(fleet.swaps.len(), asked, "no proposal before it has left the in-sync set");
+
     let own = next(&own, |new| new.replicas[1].in_sync = false);
     fleet.world.step(Input::CatalogConfig { config: own });
     fleet.run(100);
     assert!(fleet.swaps.last().unwrap().1.replica(STANDBY).is_none());
+
     record_own_config(&mut fleet);
     fleet.run(2_000);
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Removed));
@@ -516,10 +559,12 @@ fn with_lost_standby() -> Fleet {
     fleet.run(100);
     record_own_config(&mut fleet);
     fleet.run(1_000);
+
     let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].in_sync = true);
     fleet.world.step(Input::CatalogConfig { config: own.clone() });
     fleet.run(1_000);
     fleet.lose_host("smdw");
+
     let own = next(&own, |new| new.replicas[1].in_sync = false);
     fleet.world.step(Input::CatalogConfig { config: own });
     fleet.run(1_000);
@@ -537,7 +582,9 @@ fn a_new_standby_is_created_while_the_host_of_the_old_one_is_lost() {
         addition(Vec::new(), vec![(Dbid(3), row)])
     };
     assert!(fleet.denied(&other()).contains("there is a standby already, on host smdw"));
+
     fleet.done(&removal(STANDBY));
+
     // The configuration still names the old standby.
     assert!(fleet.denied(&other()).contains("there is a standby already, on host smdw"));
     fleet.run(1_000);
@@ -545,7 +592,9 @@ fn a_new_standby_is_created_while_the_host_of_the_old_one_is_lost() {
     fleet.done(&other());
     fleet.run(1_000);
     assert!(fleet.swaps.last().unwrap().1.replica(InstanceId(0xC2)).is_some());
+
     record_own_config(&mut fleet);
+
     // The lost host is back, and removes its data.
     fleet.restore_host("smdw");
     fleet.run(2_000);
@@ -561,9 +610,11 @@ fn a_manually_started_standby_is_removed_when_its_host_returns() {
     fleet.done(&removal(STANDBY));
     fleet.run(1_000);
     record_own_config(&mut fleet);
+
     let run = fleet.row(Dbid(2)).run;
     let fake = fleet.fakes.get_mut(&Dbid(2)).unwrap();
-    (fake.run, fake.done) = (run + 3, run + 3);
+    fake.run = run + 3;
+    fake.done = run + 3;
     fleet.restore_host("smdw");
     fleet.run(3_000);
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Removed));
@@ -577,12 +628,15 @@ fn an_invalid_standby_is_refused() {
     let mut other_port = catalog_row(STANDBY, "sdw1");
     other_port.desired_state = DesiredState::New;
     other_port.addresses = vec!["sdw1:9999".to_owned()];
+
     let rows = vec![(Dbid(2), other_port)];
     let text = fleet.denied(&addition(Vec::new(), rows));
     assert!(text.contains("port 5432"), "{text}");
+
     fleet.done(&add_standby_request("smdw"));
     let mut second = catalog_row(InstanceId(0xC2), "sdw1");
     second.desired_state = DesiredState::New;
+
     let rows = vec![(Dbid(3), second)];
     let text = fleet.denied(&addition(Vec::new(), rows));
     assert!(text.contains("there is a standby already, on host smdw"), "{text}");
@@ -597,6 +651,7 @@ fn a_new_coordinator_continues_adding_a_standby() {
     fleet.restart(4, false);
     fleet.run(1_000);
     assert!(fleet.swaps.last().unwrap().1.replica(STANDBY).is_some());
+
     let floor = DurableMark::NONE;
     assert_eq!(fleet.swaps.last().unwrap().1.replica(STANDBY).unwrap().durable, floor);
     assert_eq!(ShardId(-1), CATALOG);

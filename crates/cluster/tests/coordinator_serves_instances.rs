@@ -18,15 +18,19 @@ fn swap_request(op: u64, seen: &ShardConfig, new: ShardConfig) -> Message {
 #[test]
 fn an_instance_gets_its_configuration_on_connect_and_on_every_change() {
     let mut world = World::with_pair();
-    let (a, b) = (world.connect(A), world.connect(B));
+    let a = world.connect(A);
+    let b = world.connect(B);
     assert_eq!((world.pushed(a), world.pushed(b)), (vec![5], vec![5]));
+
     world.say(a, swap_request(9, &pair(), next(&pair(), |new| new.epoch = epoch(2))));
     assert_eq!(world.pushed(b), [5], "nothing is sent before it is applied");
     world.apply();
     assert_eq!(world.pushed(b), [5, 6]);
+
     let (won, current) = world.swapped(a, 9).unwrap();
     assert!(won && current.epoch == epoch(2));
     world.step(Input::Closed(b));
+
     let again = LinkId(77);
     world.hello(again, Role::Instance, B);
     assert_eq!(world.pushed(again), [6], "it gets the configuration again after a reconnect");
@@ -40,6 +44,7 @@ fn every_message_carries_cluster_shard_epochs_version_and_session() {
         Action::Send { link, envelope, .. } if *link == a => Some(*envelope),
         _ => None,
     });
+
     let expected = Envelope {
         epoch: epoch(1),
         coordinator_epoch: 3,
@@ -63,14 +68,17 @@ fn a_read_returns_the_applied_configuration() {
 #[test]
 fn the_log_order_decides_between_concurrent_swaps() {
     let mut world = World::with_pair();
-    let (a, b) = (world.connect(A), world.connect(B));
+    let a = world.connect(A);
+    let b = world.connect(B);
     let of = |nonce| next(&pair(), |new| new.epoch = Epoch { number: 2, nonce });
     world.say(a, swap_request(1, &pair(), of(1)));
     world.say(a, swap_request(2, &pair(), of(2)));
     assert_eq!(world.waiting.len(), 2);
     assert_eq!(world.swapped(a, 1), None, "no reply before the record is applied");
+
     world.apply();
-    let (first, second) = (world.swapped(a, 1).unwrap(), world.swapped(a, 2).unwrap());
+    let first = world.swapped(a, 1).unwrap();
+    let second = world.swapped(a, 2).unwrap();
     assert_eq!((first.0, second.0), (true, false));
     assert_eq!(first.1, second.1, "the loser gets the recorded configuration");
     assert_eq!(world.config().epoch.nonce, 1);
@@ -84,10 +92,12 @@ fn a_retried_swap_is_logged_once_and_answered_to_the_last_request() {
     let new = next(&pair(), |new| new.epoch = epoch(2));
     world.say(LinkId(0xA), swap_request(1, &pair(), new.clone()));
     world.step(Input::Closed(LinkId(0xA)));
+
     let again = LinkId(81);
     world.hello(again, Role::Instance, A);
     world.say(again, swap_request(2, &pair(), new.clone()));
     assert_eq!(world.waiting.len(), 1);
+
     world.apply();
     assert!(world.swapped(again, 2).unwrap().0);
     world.say(again, swap_request(3, &pair(), new));
@@ -116,9 +126,11 @@ fn reports_are_recorded_with_the_next_change() {
     world.report(B, epoch(1), 500, None);
     world.report(B, epoch(1), 400, None);
     assert!(world.waiting.is_empty(), "a report alone is not logged");
+
     world.say(a, swap_request(1, &pair(), next(&pair(), |new| new.epoch = epoch(2))));
     world.apply();
     assert_eq!(world.config().replica(B).unwrap().durable.lsn, Lsn(500));
+
     world.report(B, epoch(0), 900, None);
     let config = world.config();
     world.say(a, swap_request(2, &config, next(&config, |_| {})));
@@ -129,6 +141,7 @@ fn reports_are_recorded_with_the_next_change() {
         "a report of a lower epoch is \
         ignored"
     );
+
     world.report(B, epoch(2), 300, Some(300));
     let config = world.config();
     world.say(a, swap_request(3, &config, next(&config, |_| {})));
@@ -155,6 +168,7 @@ fn a_late_or_duplicate_truncation_report_lowers_no_floor() {
         if first {
             world.report(A, epoch(2), 300, Some(300));
         }
+
         world.report(A, epoch(2), 700, None);
         world.report(A, epoch(2), 300, Some(300));
         let mut asked = 2;
@@ -165,14 +179,17 @@ fn a_late_or_duplicate_truncation_report_lowers_no_floor() {
             asked += 1;
             world.config().replica(A).unwrap().durable
         };
+
         let mark = DurableMark { epoch: 2, lsn: Lsn(700) };
         assert_eq!(record(&mut world), mark, "{first}");
+
         // A new coordinator epoch knows only what the catalog has recorded.
         world.step(Input::Serving(None));
         world.begin(7);
         world.connect(A);
         world.report(A, epoch(2), 300, Some(300));
         assert_eq!(record(&mut world), mark, "{first}, after a restart");
+
         world.report(A, epoch(2), 800, None);
         assert_eq!(record(&mut world).lsn, Lsn(800));
     }
@@ -188,6 +205,7 @@ fn a_connection_with_a_wrong_envelope_is_refused_with_the_reason() {
         world.frame(link, envelope, hello(Role::Instance, A));
         (world.refusal(link), world.is_closed(link), world.alarms())
     };
+
     let refused = |reason, alarms| (Some(reason), true, alarms);
     assert_eq!(
         at(|envelope| envelope.cluster = ClusterId(9)),
@@ -204,6 +222,7 @@ fn a_connection_with_a_wrong_envelope_is_refused_with_the_reason() {
     );
     assert_eq!(at(|envelope| envelope.version.0 = 6), refused(RefusalReason::StaleVersion, 1));
     assert_eq!(at(|envelope| envelope.epoch = epoch(2)), refused(RefusalReason::StaleEpoch, 1));
+
     let foreign = |envelope: &mut Envelope| envelope.epoch = Epoch { number: 1, nonce: 1 };
     assert_eq!(at(foreign), refused(RefusalReason::EpochConflict, 1));
     assert_eq!(at(|envelope| envelope.epoch = epoch(1)), (None, false, 0));
@@ -221,6 +240,7 @@ fn an_invalid_handshake_is_refused_with_the_reason() {
     assert_eq!(greet(hello(Role::Instance, C)), Some(RefusalReason::NotInConfiguration));
     assert_eq!(greet(hello(Role::Primary, A)), Some(RefusalReason::NotInConfiguration));
     assert_eq!(greet(hello(Role::Operator, A)), Some(RefusalReason::WrongShard));
+
     let other_log = match hello(Role::Instance, A) {
         Message::Hello { role, from, to, capabilities: abilities, history, .. } => {
             Message::Hello { role, from, to, log: LogId(5), capabilities: abilities, history }
@@ -228,6 +248,7 @@ fn an_invalid_handshake_is_refused_with_the_reason() {
         other => other,
     };
     assert_eq!(greet(other_log), Some(RefusalReason::WrongLog));
+
     let newer = match hello(Role::Instance, A) {
         Message::Hello { role, from, to, log, capabilities: mut abilities, history } => {
             abilities.protocols = (7, 9);
@@ -251,6 +272,7 @@ fn every_message_after_the_handshake_is_fenced() {
         );
         world.refusal(a)
     };
+
     assert_eq!(
         after(|envelope| envelope.session = SessionId(1)),
         Some(RefusalReason::UnexpectedMessage)
@@ -261,6 +283,7 @@ fn every_message_after_the_handshake_is_fenced() {
         Some(RefusalReason::WrongCluster)
     );
     assert_eq!(after(|envelope| envelope.version.0 = 99), Some(RefusalReason::StaleVersion));
+
     let mut world = World::with_pair();
     let a = world.connect(A);
     world.say(a, Message::Ready { at: Lsn(0) });
@@ -272,6 +295,7 @@ fn the_coordinator_serves_only_while_its_own_replica_is_primary() {
     let mut world = World::not_serving(vec![create(pair())]);
     world.connect(A);
     assert_eq!(world.refusal(LinkId(0xA)), Some(RefusalReason::NotReady));
+
     world.step(Input::Serving(Some(epoch(3))));
     world.apply();
     let a = LinkId(60);
@@ -280,6 +304,7 @@ fn the_coordinator_serves_only_while_its_own_replica_is_primary() {
     world.out.clear();
     world.step(Input::Serving(None));
     assert!(world.is_closed(a));
+
     world.apply();
     assert_eq!(world.sent(a), [], "the outcome belongs to an epoch that has ended");
     world.step(Input::Frame {
@@ -301,16 +326,19 @@ fn a_coordinator_over_the_catalog_of_another_cluster_does_not_serve() {
 #[test]
 fn silent_connections_are_closed_and_idle_ones_get_keepalives() {
     let mut world = World::with_pair();
-    let (a, b) = (world.connect(A), world.connect(B));
+    let a = world.connect(A);
+    let b = world.connect(B);
     for _ in 0..4 {
         let due = world.coordinator.deadline().unwrap().since(world.now);
         world.now = world.now.plus(due);
         world.step(Input::Tick);
         world.say(a, Message::Keepalive);
     }
+
     assert!(world.sent(a).contains(&Message::Keepalive));
     world.pass(2_000);
     assert!(world.is_closed(b) && !world.is_closed(a));
+
     let gone = Action::Event(Event::InstanceDisconnected { shard: SHARD, instance: B });
     assert!(world.out.contains(&gone));
 }
@@ -321,6 +349,7 @@ fn a_new_connection_replaces_the_old_one_of_an_instance() {
     let old = world.connect(A);
     world.hello(LinkId(70), Role::Instance, A);
     assert!(world.is_closed(old));
+
     world.say(LinkId(70), Message::ReadConfig { op: 5 });
     assert!(
         world.sent(LinkId(70)).contains(&Message::ConfigUpdate { op: 5, config: Some(pair()) })
@@ -334,6 +363,7 @@ fn a_swap_that_failed_to_append_can_be_retried() {
     let new = next(&pair(), |new| new.epoch = epoch(2));
     world.say(a, swap_request(1, &pair(), new.clone()));
     world.waiting.clear();
+
     let ticket = world.out.iter().find_map(|out| match out {
         Action::Append { ticket, .. } => Some(*ticket),
         _ => None,
@@ -347,11 +377,13 @@ fn a_swap_that_failed_to_append_can_be_retried() {
 #[test]
 fn an_instance_may_look_up_but_not_administer() {
     use outrigger_cluster::admin::{Answer, LossPolicy, Request};
+
     let mut world = World::with_pair();
     let a = world.connect(A);
     let request = |request: Request| crate::support::request_message(1, &request);
     world.say(a, request(Request::Promote { shard: SHARD, loss: LossPolicy::None }));
     world.say(a, request(Request::LookUp { shard: SHARD }));
+
     let answers: Vec<_> = world
         .sent(a)
         .into_iter()

@@ -33,6 +33,7 @@ fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
     let mut fleet = Fleet::with_cluster(4, 4, false);
     fleet.kill(dbid_of(2, false));
     fleet.run(1_000);
+
     let ClusterRunState::ShutDown { reason } = fleet.up() else { panic!("{:?}", fleet.up()) };
     assert!(reason.contains("content 2") && reason.contains("its process exited"), "{reason}");
     assert!((0..4).all(|shard| !fleet.running(dbid_of(shard, false))));
@@ -41,6 +42,7 @@ fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
         "the coordinator keeps running to report the state"
     );
     assert_eq!(fleet.history("the cluster is down"), 1);
+
     fleet.run(5_000);
     assert_eq!(fleet.history("the cluster is down"), 1, "once");
 }
@@ -51,9 +53,11 @@ fn without_mirrors_a_short_silence_shuts_nothing_down() {
     fleet.fake(0, false).silent = true;
     fleet.run(800);
     assert_eq!(fleet.up(), ClusterRunState::Running);
+
     fleet.fake(0, false).silent = false;
     fleet.run(3_000);
     assert_eq!(fleet.up(), ClusterRunState::Running);
+
     fleet.fake(0, false).silent = true;
     fleet.run(1_500);
     assert!(matches!(fleet.up(), ClusterRunState::ShutDown { .. }));
@@ -65,6 +69,7 @@ fn a_shutdown_that_failed_to_append_is_retried() {
     fleet.applies = false;
     fleet.kill(dbid_of(0, false));
     assert_eq!(fleet.world.waiting.len(), 1);
+
     fleet.world.waiting.clear();
     let ticket = fleet.world.out.iter().rev().find_map(|out| match out {
         Action::Append { ticket, .. } => Some(*ticket),
@@ -72,6 +77,7 @@ fn a_shutdown_that_failed_to_append_is_retried() {
     });
     fleet.world.step(Input::AppendFailed { ticket: ticket.unwrap(), text: "full".to_owned() });
     assert!(fleet.world.waiting.is_empty(), "not at once");
+
     fleet.applies = true;
     fleet.run(500);
     assert!(matches!(fleet.up(), ClusterRunState::ShutDown { .. }));
@@ -83,13 +89,16 @@ fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
     fleet.kill(dbid_of(0, false));
     fleet.run(1_000);
     fleet.bad = vec![(dbid_of(0, false), "the data directory is missing".to_owned())];
+
     let text = fleet.failures_of(Task::Start);
     assert!(text.contains("content 0") && text.contains("directory is missing"), "{text}");
     fleet.bad.clear();
     fleet.lose_host("sdw2");
+
     let text = waiting_start(&mut fleet);
     assert!(text.contains("content 1") && text.contains("the agent of host sdw2"), "{text}");
     assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, false))), "nothing is served");
+
     fleet.restore_host("sdw2");
     fleet.settle();
     assert_eq!(fleet.up(), ClusterRunState::Running);
@@ -104,6 +113,7 @@ fn a_start_of_a_running_cluster_starts_the_instances_that_are_missing() {
     fleet.kill(mirror);
     fleet.run(2_000);
     assert!(!fleet.running(mirror));
+
     fleet.submit(Task::Start);
     fleet.settle();
     assert!(fleet.running(mirror));
@@ -117,9 +127,11 @@ fn a_start_waits_while_instances_are_still_stopping() {
     fleet.kill(dbid_of(0, false));
     fleet.run(2_000);
     assert!(!fleet.up().is_running());
+
     fleet.fake(1, false).process = ProcessState::Running { pid: 7 };
     fleet.status("sdw2");
     assert!(waiting_start(&mut fleet).contains("is still going down"));
+
     fleet.fake(1, false).process = ProcessState::Stopped;
     fleet.status("sdw2");
     fleet.run(2_000);
@@ -133,6 +145,7 @@ fn a_start_asks_an_agent_again_that_disconnects_before_it_answers() {
     fleet.run(1_000);
     fleet.unresponsive.insert("sdw2".to_owned());
     assert!(waiting_start(&mut fleet).contains("sdw2 has not answered"));
+
     fleet.lose_host("sdw2");
     fleet.unresponsive.clear();
     fleet.restore_host("sdw2");
@@ -145,6 +158,7 @@ fn a_stop_stops_primaries_then_mirrors_then_the_coordinator() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.done(&STOP);
     fleet.run(2_000);
+
     let downs = stop_order(&fleet);
     assert_eq!(downs.len(), 5, "{downs:?}");
     let mut primaries = downs[..2].to_vec();
@@ -161,6 +175,7 @@ fn a_stop_waits_for_a_lost_host_for_a_limited_time() {
     fleet.done(&STOP);
     fleet.run(2_000);
     assert!(fleet.running(dbid_of(1, true)), "the lost host may still have a primary");
+
     fleet.run(10_000);
     assert!(!fleet.running(dbid_of(1, true)));
     assert!(stop_order(&fleet).contains(&Dbid(1)), "the coordinator stops, too");
@@ -180,6 +195,7 @@ fn a_stop_reaches_a_host_that_reconnects() {
     fleet.done(&STOP);
     fleet.run(3_000);
     assert!(!stop_order(&fleet).contains(&Dbid(1)));
+
     fleet.restore_host("sdw1");
     fleet.run(3_000);
     let left: Vec<_> = fleet.fakes.keys().filter(|dbid| fleet.running(**dbid)).collect();
@@ -195,6 +211,7 @@ fn a_new_coordinator_stops_no_cluster_before_it_knows_all_processes() {
     fleet.done(&STOP);
     fleet.run(3_000);
     assert!(!stop_order(&fleet).contains(&Dbid(1)), "sdw1 has not been heard yet");
+
     fleet.restore_host("sdw1");
     fleet.run(3_000);
     let left: Vec<_> = fleet.fakes.keys().filter(|dbid| fleet.running(**dbid)).collect();
@@ -211,6 +228,7 @@ fn a_coordinator_started_in_a_stopped_cluster_keeps_running() {
     fleet.orders.clear();
     fleet.run(3_000);
     assert!(!stop_order(&fleet).contains(&Dbid(1)), "{:?}", fleet.orders);
+
     fleet.done(&Request::Submit(Task::Start));
     fleet.settle();
     assert_eq!([fleet.note(0), fleet.note(1)], ["ok", "ok"]);
@@ -225,10 +243,12 @@ fn a_host_is_stopped_after_its_primaries_were_switched_over() {
     assert_eq!(fleet.switchovers, [(instance_of(0, false), instance_of(0, true))]);
     assert_eq!(fleet.primary(0), instance_of(0, true));
     assert!(!fleet.running(dbid_of(0, false)) && !fleet.running(dbid_of(3, true)));
+
     let others = [dbid_of(0, true), dbid_of(1, false), dbid_of(3, false)];
     assert!(others.into_iter().all(|dbid| fleet.running(dbid)));
     assert_eq!(fleet.history("double fault"), 0);
     assert_eq!(fleet.world.coordinator.counters().promotions, 1, "by the switchover alone");
+
     // It stays down until an administrator recovers it.
     fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
     fleet.run(3_000);
@@ -240,6 +260,7 @@ fn a_host_that_is_still_needed_is_not_stopped() {
     let mut fleet = Fleet::with_cluster(4, 4, true);
     assert!(fleet.denied(&stop_host("nowhere")).contains("no host"));
     assert!(fleet.denied(&stop_host("cdw")).contains("no standby is in sync"));
+
     fleet.kill(dbid_of(0, true));
     fleet.run(2_000);
     let text = fleet.denied(&stop_host("sdw1"));
@@ -259,6 +280,7 @@ fn a_host_whose_primary_does_not_switch_over_is_not_stopped() {
             .denied(&Request::Submit(Task::Switchover(ShardId(2))))
             .contains("(stop host sdw1) is still running")
     );
+
     let text = fleet.finish(id).failures.remove(0);
     assert!(text.contains("content 0 could not switch over"), "{text}");
     assert!(fleet.running(dbid_of(0, false)));
@@ -292,6 +314,7 @@ fn a_failover_that_the_catalog_does_not_commit_stays_visible() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.applies = false;
     fleet.kill(dbid_of(0, false));
+
     for _ in 0..30 {
         fleet.run(100);
         let shard = fleet.state().shards.into_iter().find(|at| at.shard == ShardId(0)).unwrap();
@@ -307,6 +330,7 @@ fn unbalanced() -> Fleet {
     for shard in [0, 1] {
         fleet.kill(dbid_of(shard, false));
     }
+
     fleet.run(2_000);
     fleet.done(&Request::Submit(Task::Recover(outrigger_cluster::admin::RecoverMode::Auto)));
     fleet.run(3_000);
@@ -321,9 +345,11 @@ fn a_rebalance_switches_one_pair_at_a_time() {
     // The first pair cannot come in sync again while its old primary sends nothing.
     fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().quiet = true;
     assert_eq!(fleet.submit(Task::Rebalance), fleet.submit(Task::Rebalance));
+
     fleet.run(3_000);
     assert_eq!(fleet.switchovers.len(), 1, "{:?}", fleet.switchovers);
     assert_eq!(fleet.primary(0), instance_of(0, false));
+
     fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().quiet = false;
     fleet.run(3_000);
     assert_eq!(fleet.switchovers.len(), 2, "{:?}", fleet.switchovers);
@@ -352,6 +378,7 @@ fn a_rebalance_waits_for_the_first_heartbeat_of_a_returned_replica() {
     fleet.submit(Task::Rebalance);
     fleet.run(500);
     assert_eq!(fleet.primary(0), instance_of(0, true));
+
     fleet.fakes.get_mut(&dbid_of(0, false)).unwrap().silent = false;
     fleet.run(3_000);
     assert!((0..4).all(|shard| fleet.primary(shard) == instance_of(shard, false)));
@@ -398,10 +425,13 @@ fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_ti
     fleet.fake(0, true).quiet = true;
     fleet.submit(Task::Rebalance);
     fleet.run(3_000);
+
     let mut alone = fleet.config(0);
     alone.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == alone.primary);
     fleet.force_config(0, alone);
-    let (seen, mut excluding) = (fleet.config(0), fleet.config(0));
+
+    let seen = fleet.config(0);
+    let mut excluding = fleet.config(0);
     excluding.version = seen.version.next();
     excluding.replicas.iter_mut().for_each(|it| it.excluded = !it.in_sync);
     fleet.change(0, &seen, excluding);
@@ -415,12 +445,14 @@ fn a_stopped_cluster_is_neither_probed_nor_failed_over() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.done(&STOP);
     fleet.run(3_000);
+
     let pings = |fleet: &Fleet| {
         fleet.world.out.iter().filter(|out| matches!(out, Action::Ping { .. })).count()
     };
     let before = pings(&fleet);
     fleet.run(5_000);
     assert_eq!(pings(&fleet), before);
+
     let promote = Request::Promote { shard: ShardId(0), loss: LossPolicy::None };
     fleet.denied(&promote);
     assert!(matches!(fleet.fake(0, false).process, ProcessState::Stopped));

@@ -48,6 +48,7 @@ fn a_lost_connection_and_one_refusal_prove_a_death() {
     world.set(0, Answers::Refuses);
     world.tell(Input::Disconnected { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
+
     world.run(2);
     assert_eq!(reason(world.health(A)), FailureReason::Refused);
     assert!(detected_after(&world, A, began) < 1);
@@ -68,8 +69,10 @@ fn one_refusal_only_raises_suspicion() {
     let mut world = World::of(2);
     world.tell(Input::ConnectionRefused { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
+
     world.run(10);
     assert_eq!(world.health(A), Health::Up);
+
     // A second refusal long afterwards counts as a first one.
     world.tell(Input::ConnectionRefused { instance: A });
     world.run(10);
@@ -84,6 +87,7 @@ fn more_retries_take_more_refusals() {
         options.fts_probe_retries = retries;
         options
     };
+
     for retries in [0, 1, 5] {
         let mut world = World::with(1, options(retries));
         for refusal in 0..=retries {
@@ -113,6 +117,7 @@ fn a_silent_instance_is_asked_as_soon_as_it_connects() {
     world.up(0, 2);
     world.tell(Input::Connected { instance: A });
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
+
     world.run(1);
     assert_eq!(world.health(A), Health::Up);
 }
@@ -132,11 +137,14 @@ fn an_answer_from_before_the_connection_was_lost_clears_no_suspicion() {
     let mut world = World::of(1);
     world.set(0, Answers::Silent);
     world.run(100);
+
     let last = *world.asked[&A].last().unwrap();
     world.tell(Input::Disconnected { instance: A });
+
     // The heartbeat was sent before the process died.
     world.tell(Input::Heartbeat { from: A, heartbeat: Heartbeat { counter: last, ..beat(A, 1) } });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
+
     world.tell(Input::ConnectionRefused { instance: A });
     assert_eq!(reason(world.health(A)), FailureReason::Refused);
 }
@@ -147,10 +155,12 @@ fn silence_means_suspect_at_half_the_timeout_and_dead_at_the_timeout() {
     world.set(0, Answers::Silent);
     let heard = world.known(A).unwrap().last_heard.unwrap();
     world.run(1_000);
+
     let changes: Vec<_> =
         world.changes.iter().map(|(at, _, health)| (at - heard.0, *health)).collect();
     let silent = Health::Dead { reason: FailureReason::Silent, since: heard };
     assert_eq!(changes, [(250_000, Health::Suspect { since: heard }), (500_000, silent)]);
+
     // It is probed all the time, and responds again.
     world.up(0, 1);
     world.run(101);
@@ -174,11 +184,13 @@ fn a_slow_instance_does_not_delay_others() {
     let mut world = World::of(16);
     world.slow.insert(InstanceId(3), 10_000_000);
     world.set(5, Answers::Refuses);
+
     let began = world.now;
     world.asked.clear();
     world.run(1_000);
     assert!(detected_after(&world, InstanceId(5), began) <= 101);
     assert!(detected_after(&world, InstanceId(3), began) <= 500);
+
     for other in [0, 1, 2, 4, 6, 15].map(InstanceId) {
         assert_eq!((world.health(other), world.asked[&other].len()), (Health::Up, 10));
     }
@@ -210,11 +222,13 @@ fn deaths_while_the_coordinator_was_suspended_are_detected_afterwards() {
     world.set(0, Answers::Silent);
     world.set(1, Answers::Refuses);
     world.sleep_through(30_000);
+
     let began = world.now;
     world.run(1_000);
     assert_eq!(world.dead(), [A, B].into());
     assert!(detected_after(&world, B, began) <= 2);
     assert!(detected_after(&world, A, began) <= 501);
+
     // The silence is counted from the end of the suspension, and never starts in the future.
     let Health::Dead { since, .. } = world.health(A) else { panic!() };
     assert!(since.0 <= world.now);
@@ -225,6 +239,7 @@ fn late_and_duplicate_heartbeats_have_no_effect() {
     let mut world = World::of(1);
     let old = *world.asked[&A].last().unwrap();
     world.set(0, Answers::Silent);
+
     for _ in 0..5 {
         world.run(100);
         world.tell(Input::Heartbeat {
@@ -232,6 +247,7 @@ fn late_and_duplicate_heartbeats_have_no_effect() {
             heartbeat: Heartbeat { counter: old, ..beat(A, 1) },
         });
     }
+
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
     assert_eq!(world.detector.counters().late, 5);
 }
@@ -242,6 +258,7 @@ fn delayed_heartbeats_keep_nobody_alive() {
     world.slow.insert(A, 2_000_000);
     world.run(1_500);
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
+
     // The instance dies; its earlier responses arrive late, one by one.
     world.set(0, Answers::Silent);
     world.run(3_000);
@@ -255,6 +272,7 @@ fn a_heartbeat_counts_from_its_request_and_not_its_arrival() {
     world.slow.insert(A, 300_000);
     world.run(2_000);
     assert!(world.dead().is_empty());
+
     world.set(0, Answers::Silent);
     let began = world.now;
     world.run(1_000);
@@ -294,6 +312,7 @@ fn a_heartbeat_of_another_cluster_shard_or_instance_is_refused_and_counted() {
         Heartbeat { shard: ShardId(9), ..own },
         Heartbeat { instance: B, ..own },
     ];
+
     for beat in wrong {
         let mut world = World::of(1);
         world.set(0, Answers::With(beat));
@@ -311,10 +330,12 @@ fn a_second_process_with_the_same_instance_id_is_detected() {
     world.up(0, 2);
     world.run(100);
     assert_eq!(world.detector.counters().restarts, 1);
+
     // The replaced process responds to newer probes.
     world.up(0, 1);
     world.run(100);
     assert_eq!((world.strangers.clone(), world.health(A)), (vec![A], Health::Up));
+
     world.run(1_000);
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
 }
@@ -324,11 +345,13 @@ fn a_late_heartbeat_of_an_exited_process_is_ignored() {
     let mut world = World::of(1);
     world.set(0, Answers::Silent);
     world.run(100);
+
     let last = *world.asked[&A].last().unwrap();
     world.tell(Input::Exited { instance: A, incarnation: Some(1) });
     world.tell(Input::Heartbeat { from: A, heartbeat: Heartbeat { counter: last, ..beat(A, 1) } });
     assert_eq!(reason(world.health(A)), FailureReason::Exited);
     assert_eq!((world.detector.counters().late, world.strangers.len()), (1, 0));
+
     // The new process is recognized.
     world.up(0, 2);
     world.run(100);
@@ -372,6 +395,7 @@ fn recovery_that_advances_is_not_dead_however_long_it_takes() {
         let at = Some(Lsn(at * 4096));
         assert_eq!(world.health(A), Health::Recovering { at, advancing: true });
     }
+
     world.up(0, 2);
     world.run(100);
     assert_eq!(world.health(A), Health::Up);
@@ -386,6 +410,7 @@ fn stalled_recovery_is_dead() {
     world.run(3_000);
     assert_eq!(reason(world.health(A)), FailureReason::Stalled);
     assert!((2_000..=2_101).contains(&detected_after(&world, A, began)));
+
     // It makes progress after all.
     world.set(0, Answers::With(recovering(A, 2, Some(8192))));
     world.run(100);
@@ -436,11 +461,14 @@ fn a_hanging_disk_fails_the_instance() {
         world.run(100);
         assert_eq!(world.health(A).is_dead(), dead, "{age}");
     }
+
     assert_eq!(reason(world.health(A)), FailureReason::Disk);
+
     // The disk accepts writes again.
     world.up(0, 1);
     world.run(100);
     assert_eq!(world.health(A), Health::Up);
+
     let stuck = Heartbeat { oldest_write_micros: Some(2_500_000), ..beat(A, 1) };
     world.set(0, Answers::With(stuck));
     world.run(100);
@@ -463,6 +491,7 @@ fn an_instance_with_stalled_threads_is_stuck_until_they_progress() {
     let mut world = World::of(1);
     assert!(run_with_progress(&mut world, 20, |at| 5 + at).iter().all(|dead| !dead));
     let dead = run_with_progress(&mut world, 40, |_| 30);
+
     // The first response is the baseline for the others.
     assert_eq!(dead.iter().position(|dead| *dead), Some(30));
     assert_eq!(reason(world.health(A)), FailureReason::Stuck);
@@ -487,8 +516,10 @@ fn a_resumed_process_is_not_stuck() {
     options.fts_probe_timeout_millis = 60_000;
     let mut world = World::with(1, options);
     assert!(run_with_progress(&mut world, 5, |at| 5 + at).iter().all(|dead| !dead));
+
     world.set(0, Answers::Silent);
     world.run(20_000);
+
     // The thread that responds resumes first.
     assert!(run_with_progress(&mut world, 10, |_| 9).iter().all(|dead| !dead));
     assert!(run_with_progress(&mut world, 10, |at| 10 + at).iter().all(|dead| !dead));
@@ -514,17 +545,20 @@ fn an_instance_that_reports_its_failure_is_believed() {
 #[test]
 fn a_new_instance_has_time_to_start() {
     let mut world = World::of(1);
-    let (late, never) = (InstanceId(2), InstanceId(3));
+    let late = InstanceId(2);
+    let never = InstanceId(3);
     world.set(2, Answers::Refuses);
     world.set(3, Answers::Silent);
     world.watch(late);
     world.watch(never);
     world.run(1_900);
     assert!(world.dead().is_empty());
+
     world.up(2, 1);
     world.run(200);
     assert_eq!(world.health(late), Health::Up);
     assert_eq!(reason(world.health(never)), FailureReason::Silent);
+
     // From now on it is treated like any other instance.
     world.set(2, Answers::Refuses);
     world.run(102);
@@ -682,11 +716,14 @@ fn an_instance_is_idle_until_it_makes_progress() {
     heartbeat.phase = InstancePhase::Promoting;
     world.set(0, Answers::With(heartbeat));
     world.run(5_000);
+
     let idle = idle_of(&world, A, Micros(0));
     assert!((4_700..=5_000).contains(&idle), "{idle}");
+
     // Time before `from` does not count.
     let from = Micros(world.detector.awake().0 - 1_000_000);
     assert!((800..=1_000).contains(&idle_of(&world, A, from)));
+
     // A restart, another phase and a further block all count as progress.
     for change in 0..4_u64 {
         match change {
@@ -701,17 +738,20 @@ fn an_instance_is_idle_until_it_makes_progress() {
                     Some(ReplicaProgress { applied: Lsn(4096), ..heartbeat.progress.unwrap() })
             }
         }
+
         world.set(0, Answers::With(heartbeat));
         world.run(1_000);
         let idle = idle_of(&world, A, Micros(0));
         assert!((700..=1_000).contains(&idle), "{change}: {idle}");
     }
+
     // A primary is not idle, however long a commit waits for a mirror. Neither is a recovering
     // instance.
     heartbeat.phase = InstancePhase::Primary;
     world.set(0, Answers::With(heartbeat));
     world.run(20_000);
     assert_eq!(idle_of(&world, A, Micros(0)), 0);
+
     world.set(0, Answers::With(recovering(A, 2, Some(1))));
     world.run(20_000);
     assert_eq!(idle_of(&world, A, Micros(0)), 0);

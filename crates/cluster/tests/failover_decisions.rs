@@ -88,6 +88,7 @@ impl Case {
             catalog_trust: self.proof,
             now: NOW,
         };
+
         let decision = decide(&sight, &DetectOptions::default());
         assert_eq!(decision, decide(&sight, &DetectOptions::default()));
         decision
@@ -125,13 +126,16 @@ fn the_mirror_of_a_primary_that_answers_and_never_serves_is_promoted() {
     assert_eq!(case(9_999_999).decide(), Decision::Nothing);
     assert_eq!(case(10_000_000).decide(), PROMOTE_B);
     assert_eq!(case(u64::MAX).decide(), PROMOTE_B);
+
     // S9: a switchover through the mirror is only for a primary that the coordinator cannot reach.
     let hears = case(10_000_000).mirror(|it| it.primary_last_heard = Some(ago(1)));
     assert_eq!(hears.decide(), PROMOTE_B);
+
     // S3, S6 and S8 still apply.
     let mut lacks = Case::out_of_sync(UP, UP);
     lacks.replicas[0].idle_micros = 10_000_000;
     assert!(matches!(lacks.decide(), Decision::DoubleFault { .. }));
+
     let below = case(10_000_000).mirror(|it| it.below_floor = true);
     assert!(matches!(below.decide(), Decision::DoubleFault { .. }));
     let mut unproved = case(10_000_000);
@@ -209,9 +213,11 @@ fn the_switchover_target_becomes_the_next_primary() {
         PrimaryChange::Switchover { to: B, since: ago(10), answer: SwitchoverAnswer::SteppedDown };
     case.under_way = Some(stepped_down);
     assert_eq!(case.decide(), PROMOTE_B);
+
     // The target died meanwhile, so the old primary takes a new epoch by itself.
     case.replicas[1].health = dead(FailureReason::Exited);
     assert_eq!(case.decide(), Decision::MirrorDown { mirrors: vec![B] });
+
     case = Case::out_of_sync(UP, UP);
     case.under_way = Some(stepped_down);
     assert_eq!(case.decide(), Decision::Nothing);
@@ -224,6 +230,7 @@ fn a_planned_switchover_is_left_alone() {
     case.under_way =
         Some(PrimaryChange::Switchover { to: B, since, answer: SwitchoverAnswer::Awaited });
     assert_eq!(case.decide(), Decision::Nothing);
+
     // The primary dies meanwhile.
     case.replicas[0].health = dead(FailureReason::Exited);
     assert_eq!(case.decide(), PROMOTE_B);
@@ -350,8 +357,8 @@ fn without_mirrors_a_failed_instance_takes_the_cluster_down() {
     ] {
         let mut case = Case::of(dead(reason), UP);
         case.mirrors = Mirrors::Absent;
-        (case.config, case.replicas) =
-            (next(&pair(), |new| drop(new.replicas.pop())), vec![case.replicas[0]]);
+        case.config = next(&pair(), |new| drop(new.replicas.pop()));
+        case.replicas = vec![case.replicas[0]];
         assert_eq!(case.decide(), Decision::Shutdown { instance: A, reason });
     }
 }
@@ -412,8 +419,10 @@ fn the_responsive_mirror_with_the_longest_log_is_promoted() {
     case.config = next(&case.config, |new| new.replicas.push(replica(C, true, 0)));
     case.replicas.push(ReplicaView { durable: Some(Lsn(1)), ..replica_view(C, UP) });
     assert_eq!(case.decide(), Decision::Promote { to: C });
+
     case.replicas[1].health = UP;
     assert_eq!(case.decide(), PROMOTE_B);
+
     // A replica that is not in sync is never chosen, however long its log is.
     case.config.replicas[1].in_sync = false;
     assert_eq!(case.decide(), Decision::Promote { to: C });
@@ -468,6 +477,7 @@ fn a_killed_primary_is_failed_over_within_one_interval() {
         if line {
             world.tell(Input::Disconnected { instance: InstanceId(0) });
         }
+
         let (took, decision) = until_decided(&mut world, &shard(0), 1_000);
         assert_eq!(decision, Decision::Promote { to: InstanceId(1) });
         assert!(took <= if line { 1 } else { 101 }, "{took} ms");
@@ -487,9 +497,11 @@ fn a_silent_host_is_failed_over_at_the_timeout() {
 fn a_partitioned_primary_is_switched_over_and_then_failed_over() {
     let mut world = World::of(2);
     world.set(0, Answers::Silent);
+
     // The replication stream sends something at least every 200 ms.
     let hears = Heartbeat { stream_age_micros: Some(199_000), ..beat(InstanceId(1), 1) };
     world.set(1, Answers::With(hears));
+
     let (took, decision) = until_decided(&mut world, &shard(0), 2_000);
     assert_eq!(decision, Decision::SwitchoverThrough { mirror: InstanceId(1) });
     let (more, decision) = until_decided(&mut world, &shard(0), 2_000);
@@ -503,15 +515,18 @@ fn an_isolated_coordinator_promotes_nobody_then_or_afterwards() {
     let config = shard(0);
     world.set(0, Answers::Silent);
     world.set(1, Answers::Silent);
+
     for _ in 0..3_000 {
         world.run(1);
         let decision = decided(&world, &config);
         assert!(!matches!(decision, Decision::Promote { .. }), "{decision:?}");
     }
+
     // The mirror's answer arrives first.
     world.slow.insert(InstanceId(0), 50_000);
     world.up(0, 1);
     world.up(1, 1);
+
     for _ in 0..1_000 {
         world.run(1);
         let decision = decided(&world, &config);
@@ -532,6 +547,7 @@ fn five_pairs_are_decided_independently() {
     world.set(8, Answers::Refuses); // shard 4: both are lost
     world.set(9, Answers::Refuses);
     world.run(102);
+
     let wanted = [
         Decision::Nothing,
         Decision::MirrorDown { mirrors: vec![InstanceId(3)] },
@@ -553,6 +569,7 @@ fn healths() -> impl Strategy<Value = Health> {
         FailureReason::Stalled,
         FailureReason::Failed,
     ];
+
     prop_oneof![
         Just(UP),
         (0_u64..2_000).prop_map(|millis| Health::Suspect { since: ago(millis) }),

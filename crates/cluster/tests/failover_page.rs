@@ -26,6 +26,7 @@ fn tests_below(directory: &Path) -> BTreeSet<String> {
             found.extend(named.map(str::to_owned));
         }
     }
+
     found
 }
 
@@ -58,10 +59,12 @@ fn every_test_named_on_the_page_exists() {
     let mut named = names(&section(&page, "Event, what happens, how long"));
     let cases = section(&read("docs/failover-warehousepg.md"), "WarehousePG's cases");
     named.append(&mut names(&cases));
+
     let there = tests_below(&root().join("crates"));
     assert!(named.len() > 40, "{} names", named.len());
     let missing: Vec<_> = named.difference(&there).collect();
     assert!(missing.is_empty(), "{missing:?}");
+
     let crates = root().join("crates");
     let paths = paths(&cases);
     let lost: Vec<_> = paths

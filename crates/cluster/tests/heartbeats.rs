@@ -66,7 +66,8 @@ fn responses_are_no_longer_than_requests() {
 #[test]
 fn every_bit_flip_is_detected() {
     for bit in 0..DATAGRAM_BYTES * 8 {
-        let (mut request, mut heartbeat) = (REQUEST.encode(), HEARTBEAT.encode());
+        let mut request = REQUEST.encode();
+        let mut heartbeat = HEARTBEAT.encode();
         request[bit / 8] ^= 1 << (bit % 8);
         heartbeat[bit / 8] ^= 1 << (bit % 8);
         assert!(HeartbeatRequest::decode(&request).is_err(), "bit {bit}");
@@ -90,6 +91,7 @@ fn a_newer_layout_is_distinguished_from_corruption() {
     let found = HeartbeatError::Version { found: 2, known: HEARTBEAT_VERSION };
     assert_eq!(Heartbeat::decode(&newer), Err(HeartbeatError::Checksum));
     assert_eq!(Heartbeat::decode(&resealed(newer.clone())), Err(found));
+
     // A newer layout may also be longer.
     newer.resize(300, 0);
     assert_eq!(Heartbeat::decode(&resealed(newer)), Err(found));
@@ -102,6 +104,7 @@ fn the_wrong_kind_and_unknown_flags_are_refused() {
         HeartbeatRequest::decode(&HEARTBEAT.encode()),
         Err(HeartbeatError::Malformed { .. })
     ));
+
     for at in [7, DATAGRAM_BYTES - 5] {
         let mut odd = HEARTBEAT.encode().to_vec();
         odd[at] = 1;
@@ -123,10 +126,12 @@ fn unknown_values_round_trip_as_unknown() {
         ..HEARTBEAT
     };
     assert_eq!(Heartbeat::decode(&heartbeat.encode()), Ok(heartbeat));
+
     // The highest age is distinguished from "unknown".
     let old = Heartbeat { probe_age_micros: Some(u64::MAX), ..HEARTBEAT };
     let read = Heartbeat::decode(&old.encode()).unwrap();
     assert_eq!(read.probe_age_micros, Some(u64::MAX - 1));
+
     // So is a full disk.
     let full = Heartbeat { free_mib: Some(0), ..HEARTBEAT };
     assert_eq!(Heartbeat::decode(&full.encode()), Ok(full));
@@ -259,8 +264,10 @@ fn the_layout_on_the_wire_stays_as_released() {
         ("turning", WITH_LIVENESS.encode()),
         ("roomy", WITH_FREE_SPACE.encode()),
     ];
+
     for (name, datagram) in all {
-        let (path, now) = (corpus.join(name), [&[0][..], &datagram].concat());
+        let path = corpus.join(name);
+        let now = [&[0][..], &datagram].concat();
         if std::env::var_os("OUTRIGGER_BLESS").is_some() && !path.exists() {
             std::fs::create_dir_all(&corpus).unwrap();
             std::fs::write(&path, &now).unwrap();

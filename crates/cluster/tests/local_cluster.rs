@@ -58,12 +58,15 @@ fn a_requested_switchover_makes_the_chosen_mirror_the_primary() {
     let cluster = LocalCluster::new().unwrap();
     let a = open(&cluster, &dir.path().join("a")).unwrap();
     assert!(a.wait_serving(TIMEOUT));
+
     let other = open(&cluster, &dir.path().join("other")).unwrap();
     let b = open(&cluster, &dir.path().join("b")).unwrap();
     assert!(cluster.wait_in_sync(&a, 3));
+
     commit(&a);
     a.request_switchover(b.instance(), Duration::from_secs(5)).unwrap();
     assert!(b.wait_serving(TIMEOUT), "{:?}", b.status());
+
     commit(&b);
     assert!(a.append(b"x").is_err());
     other.close().unwrap();

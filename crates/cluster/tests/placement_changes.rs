@@ -32,6 +32,7 @@ fn mirrors_added_later_match_the_initial_plan() {
         let again = add_mirrors(&later, mirroring).unwrap_err();
         assert!(matches!(again, PlacementError::HasMirrors { shard: ShardId(0), .. }), "{again}");
     }
+
     let bare = plan(&layout_request(4, 4, Mirroring::None)).unwrap();
     assert!(matches!(
         add_mirrors(&bare, Mirroring::Spread),
@@ -56,14 +57,17 @@ fn an_expansion_forms_its_own_ring_and_moves_nothing() {
     let before = group_layout();
     let after = expand(&before, &hosts(&["n0", "n1"]), Mirroring::Group).unwrap();
     assert!(after.instances.starts_with(&before.instances));
+
     let as_named = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
         pairs.iter().map(|(one, other)| ((*one).to_owned(), (*other).to_owned())).collect()
     };
     let expected = as_named(&[("n0", "n1"), ("n0", "n1"), ("n1", "n0"), ("n1", "n0")]);
     assert_eq!(pairs(&after)[8..], expected);
     assert_eq!(mirrors_on(&after, "n0"), 2);
+
     let spread = expand(&before, &hosts(&["n0", "n1", "n2"]), Mirroring::Spread).unwrap();
     assert_eq!(pairs(&spread)[8..10], as_named(&[("n0", "n1"), ("n0", "n2")]));
+
     // A second expansion continues with the next numbers.
     let twice = expand(&after, &hosts(&["n2", "n3"]), Mirroring::Group).unwrap();
     assert_eq!(twice.instances.last().unwrap().dbid, Dbid(2 + 2 * 16));
@@ -74,10 +78,12 @@ fn an_expansion_that_is_too_small_is_refused() {
     let before = group_layout();
     let few = expand(&before, &hosts(&["n0"]), Mirroring::Group).unwrap_err();
     assert!(matches!(few, PlacementError::TooFewNewHosts { hosts: 1, .. }), "{few}");
+
     let few = expand(&before, &hosts(&["n0", "n1"]), Mirroring::Spread).unwrap_err();
     assert_eq!(few, PlacementError::TooFewNewHostsToSpread { hosts: 2, primaries: 2 });
     let none = expand(&before, &[], Mirroring::Group).unwrap_err();
     assert_eq!(none, PlacementError::NoHosts);
+
     let known = expand(&before, &hosts(&["n0", "h1"]), Mirroring::Group).unwrap_err();
     assert_eq!(known, PlacementError::DuplicateHost { name: "h1".to_owned() });
     let bare = expand(&before, &hosts(&["n0", "n1"]), Mirroring::None).unwrap_err();
@@ -105,10 +111,12 @@ fn the_inverse_moves_undo_a_mirror_move() {
         port: 6510,
         ..old.clone()
     };
+
     let moved = move_mirrors(&before, &[MirrorMove { dbid, to: to.clone() }]).unwrap();
     assert_eq!(moved.layout.instance(dbid).unwrap().location, to);
     assert_eq!(moved.inverse, [MirrorMove { dbid, to: old.clone() }]);
     assert_eq!(move_mirrors(&moved.layout, &moved.inverse).unwrap().layout, before);
+
     let idle = move_mirrors(&before, &[MirrorMove { dbid, to: old }]).unwrap();
     assert_eq!((idle.layout, idle.inverse, idle.unchanged), (before, vec![], vec![dbid]));
 }
@@ -127,6 +135,7 @@ fn an_unsafe_mirror_move_is_refused() {
         change(&mut to);
         move_mirrors(&before, &[MirrorMove { dbid, to }]).map(|_| ()).unwrap_err()
     };
+
     let onto = |host: &'static str| {
         to(&|place| {
             place.host = host.to_owned();
@@ -150,9 +159,11 @@ fn an_unsafe_mirror_move_is_refused() {
         to(&|place| place.data_dir = "mirror".to_owned()),
         PlacementError::DirectoryPath { .. }
     ));
+
     let refused = |moves: &[MirrorMove]| move_mirrors(&before, moves).map(|_| ()).unwrap_err();
     let there = MirrorMove { dbid, to: old.clone() };
     assert_eq!(refused(&[there.clone(), there]), PlacementError::DuplicateMove { dbid });
+
     let with = |dbid: u16| refused(&[MirrorMove { dbid: Dbid(dbid), to: old.clone() }]);
     assert_eq!(with(99), PlacementError::NoInstance { dbid: Dbid(99) });
     assert_eq!(with(1), PlacementError::CatalogInstance { dbid: Dbid(1) });
@@ -164,7 +175,8 @@ fn an_unsafe_mirror_move_is_refused() {
 fn a_location_stays_taken_until_its_mirror_has_moved() {
     // The new mirror is built while the old one still runs, so both exist for a while.
     let before = group_layout();
-    let ((one, old), (other, target)) = (mirror(&before, 0), mirror(&before, 2));
+    let (one, old) = mirror(&before, 0);
+    let (other, target) = mirror(&before, 2);
     let moves = [
         MirrorMove {
             dbid: one,
@@ -199,6 +211,7 @@ fn group_becomes_spread_by_moves() {
             MirrorMove { dbid: mirror.dbid, to }
         })
         .collect();
+
     let moved = move_mirrors(&before, &moves).unwrap();
     assert_eq!(pairs(&moved.layout), pairs(&wanted));
     assert_eq!(move_mirrors(&moved.layout, &moved.inverse).unwrap().layout, before);
@@ -214,10 +227,12 @@ fn failed_mirrors_go_to_the_lowest_free_ports_of_another_host() {
     assert_eq!(ports, [6000, 6001]);
     assert_eq!(places[0].location.address, "spare-b", "another network than the primary's");
     assert_eq!(places[0].location.data_dir, "/data/mirror/gpseg0");
+
     let found = recovery_target(&layout, &failed, &host("h2")).unwrap();
     let ports: Vec<_> =
         failed.iter().map(|dbid| found.layout.instance(*dbid).unwrap().location.port).collect();
     assert_eq!(ports, [6002, 6003], "after the ports of its own primaries");
+
     let refusal = recovery_target(&layout, &failed, &host("h0")).unwrap_err();
     assert!(matches!(refusal, PlacementError::SameHost { .. }), "{refusal}");
 }
@@ -229,14 +244,17 @@ fn a_failed_former_primary_can_be_relocated() {
     for one in layout.instances.iter_mut().filter(|one| one.shard == shard) {
         one.role = if one.role == Role::Primary { Role::Mirror } else { Role::Primary };
     }
+
     let dbid = mirror(&layout, 0).0;
     let acting = layout.replica(shard, Role::Primary).unwrap().location.host.clone();
     assert_eq!(dbid, Dbid(2));
+
     let onto = layout.host(&acting).unwrap().clone();
     assert!(matches!(
         recovery_target(&layout, &[dbid], &onto),
         Err(PlacementError::SameHost { .. })
     ));
+
     let found = recovery_target(&layout, &[dbid], &host("h3")).unwrap();
     assert_eq!(found.layout.instance(dbid).unwrap().location.data_dir, "/data/primary/gpseg0");
 }
@@ -247,9 +265,11 @@ fn the_host_placeholder_keeps_directories_apart_on_one_machine() {
     for (at, host) in wanted.hosts.iter_mut().enumerate() {
         host.addresses = vec![format!("127.0.0.{}", at + 1)];
     }
+
     wanted.standby = None;
     wanted.directories.primaries = vec!["/data/{host}/primary".to_owned()];
     wanted.directories.mirrors = vec!["/data/{host}/mirror".to_owned()];
+
     let layout = plan(&wanted).unwrap();
     let dbid = mirror(&layout, 0).0;
     let found = recovery_target(&layout, &[dbid], &wanted.hosts[2]).unwrap();
@@ -262,6 +282,7 @@ fn rack_mirroring_never_puts_both_replicas_into_one_rack() {
     for (at, host) in wanted.hosts.iter_mut().enumerate() {
         host.rack = Some(format!("r{}", at % 2));
     }
+
     let layout = plan(&wanted).unwrap();
     let (dbid, _) = mirror(&layout, 0);
     let refusal = recovery_target(&layout, &[dbid], &wanted.hosts[2]).unwrap_err();

@@ -16,6 +16,7 @@ fn partners(layout: &Layout, primaries: usize) -> Vec<Vec<usize>> {
     for (at, (primary, _)) in pairs.iter().enumerate() {
         assert_eq!(number(primary), at / primaries, "content {at} is on its host");
     }
+
     pairs
         .chunks(primaries)
         .map(|of_host| of_host.iter().map(|(_, mirror)| number(mirror)).collect())
@@ -67,6 +68,7 @@ fn block_spreads_mirrors_evenly_within_each_block() {
     assert_eq!(partners[0], [1, 2, 3, 1, 2, 3, 1, 2]);
     assert_eq!(partners[5], [6, 7, 4, 6, 7, 4, 6, 7]);
     assert_eq!(failure_impact(&layout).most_acting_primaries, 11);
+
     let of = |hosts, block| {
         plan(&layout_request(hosts, 2, Mirroring::Block { hosts: block })).unwrap_err()
     };
@@ -86,6 +88,7 @@ fn rack_goes_to_the_next_host_of_another_rack() {
         partners(&rack(&["r1", "r2", "r1", "r2"]).unwrap(), 2),
         [[1; 2], [2; 2], [3; 2], [0; 2]]
     );
+
     let large = PlacementError::RackTooLarge { rack: "r1".to_owned(), hosts: 3, of: 4 };
     assert_eq!(rack(&["r1", "r1", "r1", "r2"]).unwrap_err(), large);
     let unnamed = plan(&layout_request(4, 2, Mirroring::Rack)).unwrap_err();
@@ -97,6 +100,7 @@ fn a_mirror_never_shares_its_primarys_storage_system() {
     let storage = [Some("a"), Some("a"), Some("b"), Some("b")];
     let layout = plan(&with_storage(layout_request(4, 3, Mirroring::Group), &storage)).unwrap();
     assert_eq!(partners(&layout, 3), [[2; 3], [3; 3], [0; 3], [1; 3]]);
+
     let of = |mirroring, primaries, storage: &[Option<&str>]| {
         plan(&with_storage(layout_request(storage.len(), primaries, mirroring), storage))
             .unwrap_err()
@@ -105,6 +109,7 @@ fn a_mirror_never_shares_its_primarys_storage_system() {
     let storage = [Some("a"), Some("a"), None, Some("a")];
     assert_eq!(of(Mirroring::Group, 2, &storage), too_large);
     assert_eq!(of(Mirroring::Block { hosts: 4 }, 2, &storage), too_large);
+
     let storage = [Some("a"), Some("a"), None, None];
     let few = PlacementError::StorageLeavesTooFew {
         host: "h0".to_owned(),
@@ -121,6 +126,7 @@ fn mirrors_need_a_second_host() {
         let refusal = plan(&layout_request(1, 1, mirroring)).unwrap_err();
         assert!(matches!(refusal, PlacementError::TooFewHosts { hosts: 1, .. }), "{refusal}");
     }
+
     let alone = plan(&layout_request(1, 3, Mirroring::None)).unwrap();
     assert_eq!(alone.instances.len(), 4);
     let impact = failure_impact(&alone);
@@ -138,16 +144,19 @@ fn the_standby_is_on_another_host_with_other_storage() {
     let mut same = layout_request(2, 1, Mirroring::None);
     same.standby =
         Some(CoordinatorPlacement { host: "h0".to_owned(), data_dir: "/data/standby".to_owned() });
+
     let shard = ShardId(-1);
     assert_eq!(plan(&same).unwrap_err(), PlacementError::SameHost { shard, host: "h0".to_owned() });
     let mut shared = layout_request(2, 1, Mirroring::None);
     for host in &mut shared.hosts {
         host.storage = Some("san".to_owned());
     }
+
     assert!(matches!(
         plan(&shared).unwrap_err(),
         PlacementError::SameStorage { shard: ShardId(-1), .. }
     ));
+
     let mut unknown = layout_request(2, 1, Mirroring::None);
     unknown.coordinator.host = "mdw".to_owned();
     assert!(matches!(plan(&unknown).unwrap_err(), PlacementError::UnknownHost { .. }));
@@ -172,10 +181,13 @@ fn dbids_addresses_ports_and_directories_follow_the_host_order() {
         .map(|one| {
             let place = &one.location;
             let role = if one.role == Role::Primary { 'p' } else { 'm' };
-            let (dbid, shard, port) = (one.dbid, one.shard, place.port);
+            let dbid = one.dbid;
+            let shard = one.shard;
+            let port = place.port;
             format!("{dbid} {shard} {role} {} {port} {}", place.address, place.data_dir)
         })
         .collect();
+
     assert_eq!(
         rows,
         [
@@ -215,36 +227,43 @@ fn directories_that_collide_are_refused() {
         change(&mut request);
         plan(&request).map(|_| ())
     };
+
     let loopback = |request: &mut LayoutRequest| {
         for (at, host) in request.hosts.iter_mut().enumerate() {
             host.addresses = vec![format!("127.0.0.{}", at + 1)];
         }
         request.standby = None;
     };
+
     // One directory for both is fine on different machines, as in WarehousePG: shard 0 exists on
     // two hosts.
     with(&|request| request.directories.mirrors = vec!["/data/primary".to_owned()]).unwrap();
+
     let refusal = with(&|request| {
         loopback(request);
         request.directories.mirrors = vec!["/data/primary".to_owned()];
     });
     assert!(matches!(refusal.unwrap_err(), PlacementError::DirectoryTaken { .. }));
+
     with(&|request| {
         loopback(request);
         request.directories.primaries = vec!["/data/{host}".to_owned()];
         request.directories.mirrors = vec!["/data/{host}".to_owned()];
     })
     .unwrap();
+
     let refusal = with(&|request| request.coordinator.data_dir = "/data/primary/".to_owned());
     assert!(
         matches!(refusal.unwrap_err(), PlacementError::DirectoryTaken { .. }),
         "one directory contains the \
         other"
     );
+
     let refusal = with(&|request| request.directories.primaries = vec!["/data/../x".to_owned()]);
     assert!(matches!(refusal.unwrap_err(), PlacementError::DirectoryPath { .. }));
     let refusal = with(&|request| request.directories.primaries = vec!["data".to_owned()]);
     assert!(matches!(refusal.unwrap_err(), PlacementError::DirectoryPath { .. }));
+
     let refusal = with(&|request| request.directories.mirrors = vec!["/a".to_owned(); 3]);
     assert!(matches!(refusal.unwrap_err(), PlacementError::DirectoryCount { found: 3, .. }));
 }
@@ -256,16 +275,19 @@ fn ambiguous_hosts_are_refused() {
         change(&mut request.hosts);
         plan(&request).unwrap_err()
     };
+
     let twice = with(&|hosts| hosts.push(host("h0")));
     assert_eq!(twice, PlacementError::DuplicateHost { name: "h0".to_owned() });
     for name in ["", "../x", "a b", ".hidden", "a/b"] {
         let refusal = with(&|hosts| hosts[0].name = name.to_owned());
         assert_eq!(refusal, PlacementError::InvalidHostName { name: name.to_owned() });
     }
+
     let refusal = with(&|hosts| hosts[1].addresses.clear());
     assert_eq!(refusal, PlacementError::NoAddress { host: "h1".to_owned() });
     let refusal = with(&|hosts| hosts[1].addresses = vec!["h0-b".to_owned()]);
     assert!(matches!(refusal, PlacementError::DuplicateAddress { .. }));
+
     let refusal = with(&|hosts| {
         hosts.extend((0..1000).map(|at| host(&format!("x{at}"))));
     });
@@ -282,11 +304,13 @@ fn group_doubles_the_load_of_one_host_and_loses_data_with_two_neighbours() {
     };
     assert_eq!([load(0), load(1), load(2), load(3)], [[8, 4, 4], [4, 8, 4], [4, 4, 8], [8, 4, 4]]);
     assert_eq!(impact.most_acting_primaries, 8);
+
     let pairs: Vec<_> = impact
         .fatal_pairs
         .iter()
         .map(|fatal| format!("{} {} {:?}", fatal.hosts.0, fatal.hosts.1, fatal.shards))
         .collect();
+
     // Pairs with h0 are missing: without a standby, the loss of h0 alone destroys the catalog.
     assert_eq!(pairs, ["h1 h2 [4, 5, 6, 7]", "h2 h3 [8, 9, 10, 11]"]);
     let alone = DataLoss { hosts: "h0".to_owned(), shards: vec![ShardId(-1)] };
@@ -313,14 +337,17 @@ fn the_failure_impact_after_a_failover_counts_acting_primaries() {
         .filter(|one| one.location.host == "h0")
         .map(|one| one.dbid)
         .collect();
+
     for one in &mut layout.instances {
         if one.location.host == "h1" && one.role == Role::Mirror {
             one.role = Role::Primary;
         }
     }
+
     layout.instances.retain(|one| !lost.contains(&one.dbid));
     let impact = failure_impact(&layout);
     let fatal: Vec<_> = impact.fatal_hosts.iter().map(|fatal| fatal.hosts.as_str()).collect();
+
     // h1 has the only replicas of shards 0 and 1 and of the catalog; h3 has those of 6 and 7.
     assert_eq!(fatal, ["h1", "h3"]);
     assert_eq!(impact.fatal_hosts[0].shards, [-1, 0, 1].map(ShardId));
@@ -328,6 +355,7 @@ fn the_failure_impact_after_a_failover_counts_acting_primaries() {
         impact.host_losses.iter().map(|loss| loss.host.as_str()).collect::<Vec<_>>(),
         ["h1", "h2", "h3"]
     );
+
     let h1_lost = &impact.host_losses[0];
     assert_eq!(h1_lost.load.iter().map(|load| load.after).collect::<Vec<_>>(), [4, 2]);
     assert_eq!(impact.most_acting_primaries, 4);

@@ -51,18 +51,19 @@ fn assert_rules(layout: &Layout, mirrors_per_host: Option<usize>) {
         assert!(host.agent_port != Some(one.location.port));
         assert!(host.addresses.contains(&one.location.address));
     }
+
     for mirror in layout.segments(Role::Mirror) {
         let primary = layout.replica(mirror.shard, Role::Primary).unwrap();
-        let (one, other) = (
-            layout.host(&primary.location.host).unwrap(),
-            layout.host(&mirror.location.host).unwrap(),
-        );
+        let one = layout.host(&primary.location.host).unwrap();
+        let other = layout.host(&mirror.location.host).unwrap();
         assert_ne!(one.name, other.name);
         assert!(one.storage.is_none() || one.storage != other.storage);
+
         if layout.mirroring == Mirroring::Rack {
             assert_ne!(one.rack, other.rack);
         }
     }
+
     if let Some(expected) = mirrors_per_host {
         for host in &layout.hosts {
             assert_eq!(mirrors_on(layout, &host.name), expected, "mirrors on {}", host.name);
@@ -96,11 +97,13 @@ fn exists(request: &LayoutRequest, hosts: &[usize], need: usize, together: usize
         if slot == need {
             return search(may, (at + 1, 0, 0), taken, &mut Vec::new(), need, together);
         }
+
         (from..taken.len()).any(|other| {
             let count = here.iter().filter(|one| **one == other).count();
             if !may(at, other) || taken[other] == need || count == together {
                 return false;
             }
+
             taken[other] += 1;
             here.push(other);
             let found = search(may, (at, slot + 1, other), taken, here, need, together);
@@ -109,8 +112,10 @@ fn exists(request: &LayoutRequest, hosts: &[usize], need: usize, together: usize
             found
         })
     }
+
     let may = |one: usize, other: usize| {
-        let (one, other) = (&request.hosts[hosts[one]], &request.hosts[hosts[other]]);
+        let one = &request.hosts[hosts[one]];
+        let other = &request.hosts[hosts[other]];
         one.name != other.name
             && (one.storage.is_none() || one.storage != other.storage)
             && (request.mirroring != Mirroring::Rack || one.rack != other.rack)

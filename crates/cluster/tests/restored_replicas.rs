@@ -28,7 +28,8 @@ fn report(
     epoch: Epoch,
     lsn: u64,
 ) -> Vec<(Dbid, CaveatKind)> {
-    let (config, at) = (fleet.config(0), Lsn(lsn));
+    let config = fleet.config(0);
+    let at = Lsn(lsn);
     let envelope = Envelope {
         cluster: CLUSTER,
         shard: ShardId(0),
@@ -38,6 +39,7 @@ fn report(
         coordinator_epoch: 3,
     };
     fleet.world.frame(LinkId(link), envelope, hello(Role::Instance, instance_of(0, is_mirror)));
+
     let report = Message::Report { durable: at, commit: at, applied: at, truncated_to: None };
     fleet.world.frame(LinkId(link), Envelope { epoch, ..envelope }, report);
     fleet.carry_out();
@@ -91,12 +93,14 @@ fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_un
     let dbid = dbid_of(0, false);
     let found = report(&mut fleet, 501, false, Epoch { number: 1, nonce: 7 }, 2 * WRITTEN);
     assert_eq!(found, [(dbid, CaveatKind::HasLostCommits)]);
+
     fleet.fake(0, false).fails = Some((ExitCause::Failed, "needs a base backup".to_owned()));
     fleet.kill(dbid);
     let recover = |mode| Request::Submit(Task::Recover(mode));
     fleet.done(&recover(RecoverMode::Auto));
     fleet.settle();
     assert_eq!(fleet.row(dbid).desired_state, DesiredState::Up);
+
     fleet.fake(0, false).fails = None;
     fleet.fake(0, false).silent = false;
     fleet.done(&recover(RecoverMode::Full));
@@ -130,6 +134,7 @@ fn two_epochs_with_one_number_show_in_the_state_until_the_replica_is_replaced() 
         let found = report(&mut fleet, link, true, Epoch { nonce: 99, ..config.epoch }, 4_096);
         assert_eq!(found, [(dbid_of(0, true), CaveatKind::EpochConflict)]);
     }
+
     assert_eq!(report(&mut fleet, 503, true, config.epoch, 4_096), []);
     assert_eq!(fleet.history("two epochs have one number"), 1);
 }

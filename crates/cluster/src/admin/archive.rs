@@ -48,6 +48,7 @@ pub(super) fn describe_settings(encoded: &[u8]) -> String {
         location: Location,
         options: ArchiveOptions,
     }
+
     match outrigger_net::rpc::decode::<Written>(encoded) {
         Ok(it) => format!("archive to {}, keeping {}", it.location.url, it.options.retention()),
         Err(_) => "change the settings of the archive, and write none".to_owned(),

@@ -83,6 +83,7 @@ impl Journal {
         let previous = self.previous.take();
         let now = Index::new(&state);
         let subjects = subjects(&state, &now);
+
         let mut known = std::mem::take(&mut self.incidents);
         for subject in subjects {
             let incident = known.remove(&subject).unwrap_or_else(|| Incident {
@@ -92,6 +93,7 @@ impl Journal {
             });
             self.incidents.insert(subject, incident);
         }
+
         self.deaths.retain(|_, at| utc_micros.saturating_sub(*at) < DEATH_MICROS);
         let before = previous.as_ref().map(Index::new);
         self.find_causes(&state, &now, before.as_ref());
@@ -100,6 +102,7 @@ impl Journal {
                 self.find_events(shard, before, &now, utc_micros.saturating_add(CAUSE_MICROS));
             }
         }
+
         for event in &mut self.pending {
             // A primary that is stopped after its switchover has not failed.
             let is_change = matches!(event.kind, EventKind::Replaced(_));
@@ -107,6 +110,7 @@ impl Journal {
             let cause = cause.filter(|(source, _)| !is_change || *source != Source::Order);
             event.cause = event.cause.take().max(cause.cloned());
         }
+
         self.previous = Some(state);
         let due = self.pending.partition_point(|event| event.due_micros <= utc_micros);
         let due: Vec<_> = self.pending.drain(..due).collect();
@@ -148,15 +152,18 @@ impl Journal {
     fn find_causes(&mut self, state: &ClusterState, now: &Index<'_>, before: Option<&Index<'_>>) {
         self.causes.retain(|dbid, _| self.incidents.contains_key(&Subject::Instance(*dbid)));
         for instance in &state.instances {
-            let (dbid, id) = (instance.dbid, instance.row.instance);
+            let dbid = instance.dbid;
+            let id = instance.row.instance;
             if !self.incidents.contains_key(&Subject::Instance(dbid)) {
                 continue;
             }
+
             // What keeps a readmitted replica out is another matter than what put it out.
             let is_excluded = |index: &Index<'_>| index.replica(id).is_some_and(|at| at.excluded);
             if before.is_some_and(is_excluded) && !is_excluded(now) {
                 self.causes.remove(&dbid);
             }
+
             let host = self.incidents.get(&Subject::Host(instance.row.host.clone()));
             if let Some(cause) = cause(instance, host)
                 && self.causes.get(&dbid).is_none_or(|known| known.0 <= cause.0)
@@ -183,6 +190,7 @@ impl Journal {
             let has_failed = matches!(kind, EventKind::Replaced(_))
                 && self.deaths.remove(&id).is_some()
                 && instance.row.desired_state.should_run();
+
             let was_disconnected = matches!(kind, EventKind::Replaced(_))
                 && before.replica(id).is_some_and(|at| !at.is_reachable)
                 && instance.row.desired_state.should_run();
@@ -192,17 +200,21 @@ impl Journal {
             let cause = text.map(|text| (Source::PastSymptom, text.to_owned()));
             self.pending.push(PendingEvent { due_micros, shard, kind, notice, cause });
         };
+
         if let Some(new) =
             now.instances.get(&shard.primary).filter(|_| old.primary != shard.primary)
         {
             add(old.primary, EventKind::Replaced(new.label()));
         }
+
         let is_new_fault =
             shard.condition == ShardCondition::DoubleFault && old.condition != shard.condition;
+
         // A shard without an epoch has never served.
         if is_new_fault && shard.epoch.number > 0 {
             add(shard.primary, EventKind::DoubleFault);
         }
+
         for replica in &shard.replicas {
             let id = replica.instance;
             let wanted = before.instances.get(&id).map(|at| at.row.desired_state);
@@ -236,11 +248,13 @@ impl Journal {
                 format!("no mirror can replace the primary {subject}: {cause}")
             }
         };
+
         if let (EventKind::Replaced(_), Some(roles)) =
             (&kind, self.incidents.get_mut(&Subject::Roles(shard)))
         {
             roles.cause.clone_from(&text);
         }
+
         let about =
             if shard == CATALOG { "standby".to_owned() } else { format!("content {shard}") };
         Some(Notice { text: format!("{about}: {text}"), ..notice })
@@ -250,6 +264,7 @@ impl Journal {
 /// Returns what the state says about the cause of an instance's incident.
 fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
     let is_dead = instance.condition == InstanceCondition::Dead;
+
     // The agent of a new host connects only after its first instances have their rows.
     let is_new = matches!(instance.row.desired_state, DesiredState::New | DesiredState::Rebuild(_));
     let host = host.filter(|_| !is_new);
@@ -277,6 +292,7 @@ fn subjects(state: &ClusterState, index: &Index<'_>) -> Vec<Subject> {
     let votes = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
     found.extend(votes.map(|vote| Subject::Vote(vote.host.clone())));
     found.extend((!state.run_state.is_running()).then_some(Subject::Cluster));
+
     for instance in &state.instances {
         let replica = index.replica(instance.row.instance);
         let is_well = replica.is_some_and(|at| at.in_sync && at.is_reachable)
@@ -287,6 +303,7 @@ fn subjects(state: &ClusterState, index: &Index<'_>) -> Vec<Subject> {
             instance.unreachable_addresses.first().map(|_| Subject::Network(instance.dbid)),
         );
     }
+
     for shard in &state.shards {
         let role = index.instances.get(&shard.primary).map(|at| at.row.preferred_role);
         found.extend((role == Some(Role::Mirror)).then_some(Subject::Roles(shard.shard)));

@@ -240,6 +240,7 @@ impl Agent {
                 self.state.done.remove(dbid);
             }
         }
+
         self.settle(out);
     }
 
@@ -274,6 +275,7 @@ impl Agent {
                 out.push(Action::Respond { op, response: self.inventory(data) })
             }
         }
+
         self.settle(out);
     }
 
@@ -290,11 +292,13 @@ impl Agent {
                          an agent with its own directory",
                         self.state.host
                     );
+
                     return out.push(Action::Respond {
                         op,
                         response: AgentResponse::Denied(text.into()),
                     });
                 }
+
                 self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out);
             }
             AgentRequest::SetDesiredStates {
@@ -308,8 +312,10 @@ impl Agent {
                     return out
                         .push(Action::Respond { op, response: AgentResponse::Denied(denied) });
                 }
+
                 let before = self.state.clone();
                 self.state.coordinator_epoch = coordinator_epoch;
+
                 // Only the orders of a coordinator have a catalog backup, and a number that counts.
                 let stored = &mut self.state.catalog_backup;
                 let newest = (stored.coordinator_epoch, stored.number);
@@ -317,9 +323,11 @@ impl Agent {
                 if !body.is_empty() && (coordinator_epoch, number) > newest {
                     *stored = StoredCatalogBackup { coordinator_epoch, number, body };
                 }
+
                 for (dbid, spec) in specs {
                     self.accept_spec(dbid, spec, is_late);
                 }
+
                 if before == self.state {
                     out.push(Action::Respond { op, response: AgentResponse::Accepted { number } });
                 } else {
@@ -354,9 +362,11 @@ impl Agent {
                     && local.process == (ProcessState::Running { pid })
                     && !local.stopping
                 {
-                    (local.stopping, local.restarts) = (true, true);
+                    local.stopping = true;
+                    local.restarts = true;
                     out.push(Action::Stop { dbid });
                 }
+
                 let accepted = |()| AgentResponse::Accepted { number: 0 };
                 let response = fenced.map_or_else(AgentResponse::Denied, accepted);
                 out.push(Action::Respond { op, response });
@@ -410,6 +420,7 @@ impl Agent {
             self.state.specs.insert(dbid, spec);
             return;
         };
+
         if known.instance != spec.instance {
             let gone = self
                 .processes
@@ -418,6 +429,7 @@ impl Agent {
             if known.desired_state != DesiredState::Removed || !gone {
                 return;
             }
+
             self.processes.remove(&dbid);
             self.state.done.remove(&dbid);
             self.state.specs.insert(dbid, spec);
@@ -438,6 +450,7 @@ impl Agent {
             local.busy
                 || matches!(local.process, ProcessState::Running { .. } | ProcessState::Starting)
         });
+
         match self.state.specs.get(&dbid) {
             Some(spec) if spec.shard.0 >= 0 => {
                 Err("only a coordinator or standby can be forgotten".into())
@@ -461,6 +474,7 @@ impl Agent {
                 self.processes.get(&dbid).map_or(ProcessState::Stopped, |at| at.process.clone());
             Some(InstanceInventory { dbid, spec, process, data })
         };
+
         AgentResponse::Inventory {
             cluster: self.state.cluster,
             host: self.state.host.clone(),
@@ -480,6 +494,7 @@ impl Agent {
         if cluster != mine {
             return Err(format!("this agent belongs to cluster {mine}, not {cluster}").into());
         }
+
         let known_epoch = self.state.coordinator_epoch;
         if coordinator_epoch < known_epoch {
             let text = format!(
@@ -489,6 +504,7 @@ impl Agent {
             );
             return Err(Denial { reason: DenialReason::StaleEpoch, text });
         }
+
         if !is_plausible_epoch(known_epoch, coordinator_epoch) {
             return Err(format!(
                 "refused a coordinator of epoch {coordinator_epoch}: no elections lead there from \
@@ -518,17 +534,20 @@ impl Agent {
         let rebuilding =
             spec.is_some_and(|spec| matches!(spec.desired_state, DesiredState::Rebuild(_)));
         let Some(local) = self.processes.get_mut(&dbid) else { return false };
+
         let was_stopping = std::mem::take(&mut local.stopping);
         let rebuilt = rebuilding
             && cause.is_success()
             && matches!(local.process, ProcessState::Rebuilding { .. });
         local.last_exit = (!was_stopping && !rebuilt).then(|| text.clone());
         local.starts_again = std::mem::take(&mut local.restarts);
+
         let process = match (was_stopping, rebuilt) {
             (true, _) => ProcessState::Stopped,
             (false, true) => ProcessState::Rebuilt,
             (false, false) => ProcessState::Exited { cause, text },
         };
+
         let has_exited = matches!(process, ProcessState::Exited { .. });
         self.set_process(dbid, process);
         has_exited && is_wanted
@@ -552,8 +571,10 @@ impl Agent {
             .into_iter()
             .partition(|pending| pending.0 <= last_durable_save);
         self.pending_responses = pending;
+
         let ready: Vec<(u64, u64, AgentResponse)> = ready;
         out.extend(ready.into_iter().map(|(_, op, response)| Action::Respond { op, response }));
+
         // ORDER: a specification is durable before it is carried out.
         if self.last_durable_save == self.last_save {
             self.reconcile(out);
@@ -568,6 +589,7 @@ impl Agent {
             if local.busy {
                 continue;
             }
+
             let running = matches!(
                 local.process,
                 ProcessState::Running { .. } | ProcessState::Rebuilding { .. }
@@ -598,6 +620,7 @@ impl Agent {
                 }
                 _ => None,
             };
+
             match action {
                 Some(stop @ Action::Stop { .. }) => {
                     local.stopping = true;
@@ -613,9 +636,11 @@ impl Agent {
                 None => {}
             }
         }
+
         if begun.is_empty() {
             return;
         }
+
         let changed = begun.iter().any(|(dbid, run)| self.state.done.get(dbid) != Some(run));
         self.state.done.extend(begun);
         self.generation = self.generation.saturating_add(1);
@@ -660,6 +685,7 @@ impl Agent {
                 .map_or(ProcessState::Stopped, |local| local.process.clone()),
             last_exit: self.processes.get(dbid).and_then(|local| local.last_exit.clone()),
         };
+
         AgentResponse::Status {
             generation: self.generation,
             cluster: self.state.cluster,

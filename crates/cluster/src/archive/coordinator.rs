@@ -90,21 +90,25 @@ impl ClusterArchive {
             let epoch = epoch.filter(|_| it.cluster == Some(cluster));
             (it.archive_settings.clone(), epoch.map(|epoch| Self::move_epoch(it, epoch)))
         });
+
         if let Some((term, task)) =
             self.running.take_if(|(term, _)| Some(term.epoch) != epoch || term.encoded != encoded)
         {
             task.abort();
             term.reader.get().inspect(|it| it.interrupt());
         }
+
         let Some(epoch) = epoch.filter(|_| self.running.is_none() && !encoded.is_empty()) else {
             return;
         };
         let Some(settings) = rpc::decode::<ArchiveSettings>(&encoded).ok() else { return };
+
         let report = Mutex::new(ArchiveReport {
             settings: settings.clone(),
             since: Time::now(),
             ..ArchiveReport::default()
         });
+
         let term = Arc::new(Term {
             client: self.client.clone(),
             submit: Arc::clone(&self.submit),
@@ -152,7 +156,8 @@ impl ClusterArchive {
         location: Location,
     ) -> Option<impl Future<Output = Result<SourceActivity, ArchiveError>> + use<>> {
         let Term { settings, catalog, .. } = &**self.term()?;
-        let (follow, shards) = (settings.follow.clone()?, catalog.read(|it| it.shards.len()));
+        let follow = settings.follow.clone()?;
+        let shards = catalog.read(|it| it.shards.len());
         Some(detached(move || {
             let source = Inventory::read(&Archive::open(&location)?)?;
             let mut activity = follow.source.activity(&source)?;
@@ -173,8 +178,8 @@ impl ClusterArchive {
     ) -> Option<impl Future<Output = Result<Bytes, ArchiveError>> + use<>> {
         let term = Arc::clone(self.term().filter(|term| term.settings.location.is_some())?);
         Some(async move {
-            let (own, is_change) =
-                (Arc::clone(&term), matches!(request, ArchiveRequest::Change(_)));
+            let own = Arc::clone(&term);
+            let is_change = matches!(request, ArchiveRequest::Change(_));
             let answer = detached(move || own.relay.serve(&own.reader()?, request)).await?;
             if is_change {
                 term.verifier.recheck().await;
@@ -198,7 +203,9 @@ impl ClusterArchive {
             let point = timeout(POINT_TIMEOUT, term.cut(name))
                 .await
                 .map_err(|_| ArchiveError::NotRestorable(cause.to_owned()))?;
-            let (cluster, time) = (term.cluster, point.cut.began);
+            let cluster = term.cluster;
+
+            let time = point.cut.began;
             detached(move || {
                 Archive::open(&location)?.create_point(cluster, &point, POINT_TIMEOUT)
             })
@@ -254,10 +261,12 @@ impl Term {
             first.chain(std::iter::repeat(SURVEY_INTERVAL.min(self.settings.options.interval / 2)))
         {
             let is_claimed = self.recorded_shards.lock().is_some();
-            let (mut settings, own) = (self.settings.clone(), self.catalog.read(layout));
+            let mut settings = self.settings.clone();
+            let own = self.catalog.read(layout);
             if let Some(follow) = settings.follow.as_mut().filter(|it| it.is_in_transit(&own)) {
                 follow.mode = FollowMode::Follow;
             }
+
             let order =
                 Order { coordinator_epoch: self.epoch, settings: Some(settings), is_claimed };
             let survey = surveyor.ask(&self.catalog, &order).await;
@@ -280,6 +289,7 @@ impl Term {
                     follow.next_change(&self.settings, &layout, &shards, may_move, &it)
                 });
             }
+
             let error = change.as_ref().err();
             Failure::record(&mut self.report.lock().source_failure, "following the source", error);
             if let Ok(Some(change)) = change {
@@ -291,15 +301,20 @@ impl Term {
 
     async fn keep_recording(&self, mut latest: watch::Receiver<Survey>) {
         let mut handle: Option<Archive> = None;
+
         // When the open period of which map was recorded.
         let mut open: Option<(Instant, u64)> = None;
         while latest.changed().await.is_ok() {
             let Survey { layout, cut, is_settled, has_archive, shards } =
                 latest.borrow_and_update().clone();
             let Some(has_archive) = has_archive else { continue };
-            let (cluster, epoch, map) = (self.cluster, self.epoch, layout.fingerprint());
+
+            let cluster = self.cluster;
+            let epoch = self.epoch;
+            let map = layout.fingerprint();
             let is_current = is_settled
                 && open.is_some_and(|(at, of)| of == map && at.elapsed() < REFRESH_INTERVAL);
+
             // A second site follows a new shard from an archived position before its first row.
             let is_cut = |shard| cut.as_ref().is_some_and(|cut| cut.positions.contains_key(shard));
             let ready = shards.iter().filter(|it| {
@@ -307,6 +322,7 @@ impl Term {
                     || layout.shards.contains(&it.shard)
                     || (it.archive.restorable_until.is_some() && is_cut(&it.shard))
             });
+
             let ready = ready.count();
             if let Some(location) = self.settings.location.clone().filter(|_| !is_current) {
                 let until =
@@ -320,18 +336,23 @@ impl Term {
                             error => error,
                         })?;
                     }
+
                     archive
                         .record_layout(cluster, epoch, &layout, is_settled, cut.as_ref())
                         .map(|()| archive)
                 };
+
                 let result = detached(record).await;
                 let mut report = self.report.lock();
                 Failure::record(&mut report.failure, "archiving the layout", result.as_ref().err());
                 open = (result.is_ok() && is_settled && until.is_some())
                     .then(|| (Instant::now(), map));
+
                 let Ok(archive) = result else { continue };
-                (handle, report.layout_until) = (Some(archive), until.or(report.layout_until));
+                handle = Some(archive);
+                report.layout_until = until.or(report.layout_until);
             }
+
             // ORDER: the archive has closed its period before rows may move to new shards.
             *self.recorded_shards.lock() = Some(ready);
         }

@@ -114,6 +114,7 @@ impl InstanceArchive {
         else {
             return self.host.close();
         };
+
         let mut closed = Ok(());
         let status = archiver.finish(&self.path.with_file_name("wal"), max_wait, || {
             closed = self.host.close();
@@ -142,6 +143,7 @@ impl InstanceArchive {
         let mut state = self.state.lock();
         let state = state.as_mut().filter(|it| it.coordinator_epoch <= order.coordinator_epoch)?;
         state.coordinator_epoch = order.coordinator_epoch;
+
         let mut report = ShardReport::default();
         let Some(wanted) = order.settings else {
             let archiver = self.host.archiver();
@@ -150,14 +152,17 @@ impl InstanceArchive {
                 .inspect(|it| it.flush());
             return Some(Outcome::default());
         };
+
         let is_usable = order.is_claimed || wanted.location.is_none();
         let location = if is_usable { &wanted.location } else { &state.settings.location }.clone();
         self.set_settings(state, ArchiveSettings { location, ..wanted.clone() });
         self.start_missing(state);
+
         if state.settings.location == wanted.location {
             report.archive.failure.clone_from(&state.archive_failure);
             report.archive = self.host.archiver().map_or(report.archive, |it| it.status());
         }
+
         report.follow.failure.clone_from(&state.follow_failure);
         report.follow = state.follower.as_ref().map_or(report.follow, Follower::status);
         let has_archive = state
@@ -172,8 +177,10 @@ impl InstanceArchive {
     /// Stops what has other settings, and saves the new ones.
     fn set_settings(&self, state: &mut State, new: ArchiveSettings) {
         if state.settings.follow != new.follow {
-            (state.follower, state.follow_failure) = (None, None);
+            state.follower = None;
+            state.follow_failure = None;
         }
+
         if (&state.settings.location, &state.settings.options) != (&new.location, &new.options) {
             self.host.stop_archiver();
             state.archive_failure = None;
@@ -181,6 +188,7 @@ impl InstanceArchive {
                 self.host.replica().retain_log(RetainReason::Archive, None);
             }
         }
+
         if state.settings != new || state.is_unsaved {
             let saved =
                 super::save(&self.path, &Saved { settings: new.clone(), last_upload: None });
@@ -205,6 +213,7 @@ impl InstanceArchive {
                 .and_then(|it| self.host.start_archiver(it, options, false));
             started(archiver, &mut state.archive_failure);
         }
+
         if let (Some(FollowSettings { location, source, mode }), None) = (follow, &state.follower) {
             let follower = Archive::open(&location).and_then(|it| {
                 Follower::start(self.host.replica(), store, required(self.marks)?, it, source, mode)

@@ -17,6 +17,7 @@ pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> V
     let ArchiveSettings { location: Some(_), follow, .. } = ArchiveSettings::of(catalog) else {
         return Vec::new();
     };
+
     let shards: BTreeSet<_> =
         catalog.instances.values().map(|it| it.shard).filter(|it| it.0 >= 0).collect();
     let mut lines = Vec::new();
@@ -37,6 +38,7 @@ pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> V
         };
         lines.push(format!("the archive of content {shard} {lack}"));
     }
+
     let map = catalog.partition_map.as_ref().filter(|_| follow.is_none());
     if map.is_some_and(|map| map.moves.is_some() || map.shards != shards) {
         lines.push("during an expansion, the archive cannot restore the last seconds".to_owned());

@@ -61,6 +61,7 @@ mod tests {
         let path = dir.path().join("settings");
         save(&path, &ArchiveSettings::default()).unwrap();
         assert_eq!(load(&path), Some(ArchiveSettings::default()));
+
         let sound = std::fs::read(&path).unwrap();
         for at in 0..sound.len() {
             let mut flipped = sound.clone();

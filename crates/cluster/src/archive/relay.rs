@@ -58,6 +58,7 @@ impl RelayServer {
                 })?
             }
         };
+
         let part = rest.split_to(rest.len().min(PART_BYTES));
         let mut open = self.0.lock();
         open.extend((part.len() == PART_BYTES).then_some((id, rest)));
@@ -86,13 +87,16 @@ impl Relay {
 
     /// Sends one request.
     pub fn ask(&self, request: ArchiveRequest) -> Result<Bytes> {
-        let (Self { client, address, max_wait }, request) = (self, Request::Archive(request));
+        let Self { client, address, max_wait } = self;
+        let request = Request::Archive(request);
+
         // The store is the likely cause of a silence, so this limit comes before the request's own.
         let asked = admin_rpc::ask(client, address, &request, *max_wait * 2);
         let limited = async { tokio::time::timeout(*max_wait, asked).await };
         let answer = process::runtime().map_err(failed)?.block_on(limited).map_err(|_| {
             ArchiveError::Unavailable(format!("no answer through {address} within {max_wait:?}"))
         })?;
+
         match answer.map_err(failed)? {
             Answer::Archive(part) => Ok(part),
             Answer::Denied(denial) => Err(failed(denial.text)),

@@ -127,6 +127,7 @@ pub fn run(task: &Path, open: OpenStore<'_>, marks: Option<MarkCodec>) -> Result
         let marks = super::instance::required(marks)?;
         first_records = marks.first_records(ClusterId(cluster), plan.end.lsn, time);
     }
+
     let mut printed = Instant::now();
     stage(&Archive::open(&from)?, &plan, &data_dir, open, &first_records, &mut |bytes| {
         if printed.elapsed() >= PROGRESS_INTERVAL {

@@ -76,7 +76,9 @@ impl FollowSettings {
                 Change::SetPartitionMap { expected, map: PartitionMap { version, ..map }.into() }
             }));
         }
-        let (mut next, is_last) = (self.clone(), self.mode == FollowMode::PreparePromotion);
+
+        let mut next = self.clone();
+        let is_last = self.mode == FollowMode::PreparePromotion;
         if let Some(expanded) = self.next_source(shards.len(), source)? {
             let layout = expanded.layout_in(source)?;
             // A site in transit depends on the archive, so it crosses an expansion in one go.
@@ -87,6 +89,7 @@ impl FollowSettings {
         } else if is_last {
             next.mode = FollowMode::Promote;
         }
+
         Ok((next != *self).then(|| {
             let value = ArchiveSettings { follow: Some(next), ..settings.clone() }.encode();
             Change::SetArchiveSettings { expected: settings.encode(), value }
@@ -121,12 +124,16 @@ mod tests {
             map: Some(RowMap { version: count.into(), moves: None, value: vec![count] }),
             is_key_value: true,
         });
+
         let dir = tempfile::tempdir().unwrap();
         let location = Location::new(format!("file://{}", dir.path().display()));
         let archive = Archive::open(&location).unwrap();
         archive.record_layout(ClusterId(1), 1, &new, true, Some(&Cut::default())).unwrap();
-        let (mut source, inventory) = (FollowSource::default(), Inventory::read(&archive).unwrap());
+
+        let mut source = FollowSource::default();
+        let inventory = Inventory::read(&archive).unwrap();
         source.layout = new.fingerprint();
+
         let follow = FollowSettings { location, source, mode: FollowMode::PreparePromotion };
         let next = |shards: &[ShardReport]| {
             follow.next_change(&ArchiveSettings::default(), &old, shards, true, &inventory).unwrap()
@@ -134,6 +141,7 @@ mod tests {
         let mut shards = [0, 1].map(|shard| ShardReport { shard, ..ShardReport::default() });
         shards[0].follow.has_layout = true;
         assert!(next(&shards).is_none());
+
         shards[1].follow.has_layout = true;
         assert!(matches!(next(&shards), Some(Change::SetPartitionMap { expected: 1, .. })));
     }

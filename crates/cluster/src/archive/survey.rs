@@ -42,8 +42,10 @@ impl Surveyor {
         Self { client: client.clone(), connections: BTreeMap::new() }
     }
     pub(super) async fn ask(&mut self, catalog: &Catalog, order: &Order) -> Survey {
-        let (mut known, mut asked) = (std::mem::take(&mut self.connections), JoinSet::new());
-        let (began, mut shards) = (Time::now(), BTreeMap::new());
+        let mut known = std::mem::take(&mut self.connections);
+        let mut asked = JoinSet::new();
+        let began = Time::now();
+        let mut shards = BTreeMap::new();
         let layout = catalog.read(|state| {
             for (shard, entry) in &state.shards {
                 shards.insert(shard.0, Vec::new());
@@ -55,8 +57,10 @@ impl Surveyor {
                         instance: replica.instance,
                         role: Role::Operator,
                     };
+
                     let open = known.remove(&replica.instance).filter(|it| !it.is_closed());
-                    let (client, order) = (self.client.clone(), order.clone());
+                    let client = self.client.clone();
+                    let order = order.clone();
                     let request = timeout(REQUEST_TIMEOUT, async move {
                         let connection = match open {
                             Some(connection) => connection,
@@ -64,6 +68,7 @@ impl Surveyor {
                         };
                         Some((target, connection.call(&order).await.ok()?, connection))
                     });
+
                     // A replica that is out gets its orders, but a lost host may delay no round.
                     if replica.in_sync {
                         asked.spawn(async move { request.await.ok()? });
@@ -72,17 +77,22 @@ impl Surveyor {
                     }
                 }
             }
+
             layout(state)
         });
-        let (mut positions, mut failures, mut any_archive) = (BTreeMap::new(), 0, None);
+
+        let mut positions = BTreeMap::new();
+        let mut failures = 0;
+        let mut any_archive = None;
         for (target, Outcome { position, mut report, has_archive }, connection) in
             asked.join_all().await.into_iter().flatten()
         {
-            let (shard, address) =
-                (target.shard.0, target.addresses.first().map_or("", String::as_str));
+            let shard = target.shard.0;
+            let address = target.addresses.first().map_or("", String::as_str);
             self.connections.insert(target.instance, connection);
             any_archive = any_archive.max(Some(has_archive));
             positions.extend(position.map(|it| (shard, it)));
+
             for failure in report.archive.failure.iter_mut().chain(&mut report.follow.failure) {
                 failures += 1;
                 let cause = if failures > MAX_FAILURES { "see its log" } else { &failure.cause };
@@ -90,6 +100,7 @@ impl Surveyor {
             }
             shards.entry(shard).or_default().push(report);
         }
+
         // ORDER: the map is read before and after all positions.
         let is_cut = layout.map.is_some()
             && layout.shards.iter().all(|shard| positions.contains_key(shard))
@@ -98,6 +109,7 @@ impl Surveyor {
                 .follow
                 .is_some_and(|it| it.is_in_transit(&layout))
             && layout == catalog.read(self::layout);
+
         Survey {
             has_archive: any_archive,
             cut: is_cut.then(|| Cut { began, ended: Time::now(), positions }),
@@ -128,6 +140,7 @@ fn merge(shard: i32, reports: &[ShardReport]) -> ShardReport {
     let newest = archives().max_by_key(|it| (it.restorable_until, std::cmp::Reverse(it.lag_bytes)));
     let mut archive = newest.cloned().unwrap_or_default();
     archive.failure = Failure::most_relevant(archives().flat_map(|it| &it.failure)).cloned();
+
     let follow = reports
         .iter()
         .map(|it| &it.follow)

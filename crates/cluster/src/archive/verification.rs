@@ -41,7 +41,8 @@ impl Verifier {
 
     /// Brings the report up to date, if that is quick.
     pub(super) async fn recheck(&self) {
-        let (now, mut checked) = (Some(Instant::now()), self.checked.subscribe());
+        let now = Some(Instant::now());
+        let mut checked = self.checked.subscribe();
         self.wake.notify_one();
         drop(timeout(RECHECK_TIMEOUT, checked.wait_for(|began| *began >= now)).await);
     }
@@ -53,7 +54,9 @@ impl Verifier {
         interval: Duration,
     ) {
         loop {
-            let (archive, began, now) = (archive.clone(), Instant::now(), Time::now());
+            let archive = archive.clone();
+            let began = Instant::now();
+            let now = Time::now();
             let check = move || archive.check_owner(cluster).and_then(|()| archive.check_health());
             let result = detached(check).await;
             self.report.lock().record(&result, now);
@@ -71,12 +74,14 @@ impl Verifier {
     ) {
         let done = Arc::<Mutex<BTreeSet<u64>>>::default();
         loop {
-            let (archive, shared) = (archive.clone(), Arc::clone(&done));
+            let archive = archive.clone();
+            let shared = Arc::clone(&done);
             let result = detached(move || {
                 archive.check_owner(cluster)?;
                 archive.read_back(Time::now(), interval, &mut shared.lock())
             })
             .await;
+
             let error = result.as_ref().err();
             Failure::record(&mut self.read_failure.lock(), "reading the archive back", error);
             if result.is_ok() {

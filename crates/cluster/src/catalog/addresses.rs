@@ -22,6 +22,7 @@ pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState,
         if host.addresses.is_empty() || host.agent_addresses.is_empty() {
             return Err(format!("host {name} has no address"));
         }
+
         // Until the change is recorded, that agent would get the orders for the other host.
         let is_at = |other: &&Host| {
             other.agent_addresses.iter().any(|at| host.agent_addresses.contains(at))
@@ -32,12 +33,15 @@ pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState,
                 other.name
             ));
         }
+
         for instance in new.instances.values_mut().filter(|instance| instance.host == *name) {
             instance.addresses = instance_addresses(instance, row, host);
         }
+
         row.addresses.clone_from(&host.addresses);
         row.agent_addresses.clone_from(&host.agent_addresses);
     }
+
     Ok(new)
 }
 

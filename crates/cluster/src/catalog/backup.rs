@@ -45,7 +45,8 @@ impl CatalogBackup {
 impl Encoding for CatalogBackup {
     fn encode(&self) -> Result<Bytes, CodecError> {
         let bytes = rpc::encode_compressed(self)?;
-        let (found, cap) = (bytes.len(), MAX_BACKUP_BYTES);
+        let found = bytes.len();
+        let cap = MAX_BACKUP_BYTES;
         if found > cap {
             Err(CodecError::TooLong { what: "a backup", found, cap })
         } else {

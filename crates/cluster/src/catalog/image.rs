@@ -42,9 +42,11 @@ pub(super) fn restore(
         }
         bytes.extend_from_slice(&piece);
     }
+
     if bytes.is_empty() {
         return Ok(CatalogState::default());
     }
+
     rpc::decode(&bytes).map_err(|cause| StoreError::Corrupt {
         place: "a catalog that is being restored".to_owned(),
         what: cause.to_string(),

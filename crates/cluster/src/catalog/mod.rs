@@ -172,10 +172,12 @@ impl StateStore for Catalog {
             inner.check()?;
             (image::encode(&inner.state, inner.applied), inner.applied)
         };
+
         // ORDER: decoded before it replaces the checkpoint, for which log is recycled.
         if let Ok(Err(error)) = body.as_ref().map(|body| image::decode(body)) {
             return Err(StoreError::UnreadableSnapshot { reason: error.to_string() });
         }
+
         let result = body.map_err(other).and_then(|body| file.save(&body).map_err(other));
         let mut inner = self.inner.write();
         result.map_err(|error| inner.fail(error))?;
@@ -202,11 +204,14 @@ impl StateStore for Catalog {
         let mut file = self.checkpoint_file.lock();
         let mut inner = self.inner.write();
         inner.check()?;
+
         if inner.applied != Lsn::ZERO || inner.state != CatalogState::default() {
             return Err(StoreError::NotEmpty { applied: inner.applied });
         }
+
         let state = image::restore(pairs)?;
         let body = image::encode(&state, at).map_err(other)?;
+
         // ORDER: durable as a whole before it becomes visible. A crash before that leaves the
         // catalog empty.
         file.save(&body).map_err(|error| inner.fail(other(error)))?;

@@ -194,11 +194,13 @@ impl CatalogState {
             let text = format!("{administrator} asked to {title} (operation {id})");
             self.add_history(at, Dbid(0), truncate_text(text));
         }
+
         if let Some(outcome) = outcome {
             let text = format!("operation {id} ({title}): {outcome}");
             let text = failures.iter().fold(text, |text, failure| format!("{text}; {failure}"));
             self.add_history(at, Dbid(0), truncate_text(text));
         }
+
         self.operations.retain(|other| other.id != *id);
         self.operations.push(operation.clone());
         let is_finished = |operation: &Operation| operation.outcome.is_some();

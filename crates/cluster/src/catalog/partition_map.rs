@@ -57,6 +57,7 @@ impl CatalogState {
         if let Some(shard) = new.shards.iter().find(|shard| !self.shards.contains_key(shard)) {
             return Err(CatalogError::NoShard { shard: *shard });
         }
+
         let before = self.partition_map.replace(Arc::clone(new)).and_then(|map| map.moves);
         let text = match (before, new.moves) {
             (None, Some(MoveProgress { planned, .. })) => {

@@ -125,7 +125,8 @@ pub enum Change {
 impl Encoding for Record {
     fn encode(&self) -> Result<Bytes, CodecError> {
         let bytes = rpc::encode(self)?;
-        let (found, cap) = (bytes.len(), MAX_RECORD_BYTES);
+        let found = bytes.len();
+        let cap = MAX_RECORD_BYTES;
         if found > cap {
             Err(CodecError::TooLong { what: "a record", found, cap })
         } else {

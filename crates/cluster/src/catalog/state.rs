@@ -261,6 +261,7 @@ impl CatalogState {
                         format!("the cluster is {}", describe_run_state(up)),
                     );
                 }
+
                 self.run_state = up.clone();
                 Ok(())
             }
@@ -312,14 +313,17 @@ impl CatalogState {
                 if self.shards.len() >= MAX_SHARDS {
                     return Err(CatalogError::TooManyShards);
                 }
+
                 let found = *segment_bytes;
                 if !is_segment_size(found) {
                     return Err(CatalogError::SegmentBytes { found });
                 }
+
                 self.check_unassigned(
                     *shard,
                     config.replicas.iter().map(|replica| replica.instance),
                 )?;
+
                 let mut register = Register::default();
                 register.create(config.clone())?;
                 let created = ShardEntry { log: *log, segment_bytes: found, register };
@@ -332,12 +336,15 @@ impl CatalogState {
                 let Some(row) = self.shards.get_mut(shard) else {
                     return Err(CatalogError::NoShard { shard: *shard });
                 };
+
                 reports.iter().for_each(|report| row.record_report(*shard, report));
                 free?;
                 let before = row.register.config().cloned();
+
                 // A replica that an agent manages stays excluded until it is recovered.
                 row.register.manual_rejoin = self.instances.values().any(|row| row.shard == *shard);
                 row.register.compare_and_swap(*seen, new, *proposer, rules)?;
+
                 let after = row.register.config().cloned();
                 if let (Some(before), Some(after)) = (before, after) {
                     self.mark_loss_accepted(*shard, &before, &after);
@@ -355,6 +362,7 @@ impl CatalogState {
         if !empty || self.run_state != ClusterRunState::Creating {
             return Err(CatalogError::NotEmpty);
         }
+
         let (restored, _) = super::image::decode(body).map_err(|_| CatalogError::NotACatalog)?;
         match (self.cluster, restored.cluster) {
             (Some(expected), Some(found)) if expected != found => {
@@ -362,6 +370,7 @@ impl CatalogState {
             }
             _ => {}
         }
+
         let before = std::mem::replace(self, restored);
         self.cluster = before.cluster.or(self.cluster);
         let known = self.history.len();
@@ -375,6 +384,7 @@ impl CatalogState {
         if !self.hosts.contains_key(&row.host) {
             return Err(CatalogError::NoHost);
         }
+
         let same_place = |other: &Instance| {
             other.host == row.host
                 && (other.data_dir == row.data_dir || other.addresses == row.addresses)
@@ -388,13 +398,15 @@ impl CatalogState {
         if self.is_data_needed(row) {
             return Err(CatalogError::DataNeeded { dbid });
         }
+
         match self.instances.get(&dbid) {
             Some(old) if old.shard != row.shard || old.instance != row.instance => {
                 return Err(CatalogError::IdentityMismatch { dbid });
             }
             None if self.instances.len() >= MAX_INSTANCES => return Err(CatalogError::TooManyRows),
             None => {
-                let (shard, host) = (row.shard, &row.host);
+                let shard = row.shard;
+                let host = &row.host;
                 self.add_history(at, dbid, format!("added for contentid {shard} on host {host}"));
             }
             // The row was derived before a later order was recorded. Agents ignore lower numbers,
@@ -406,6 +418,7 @@ impl CatalogState {
             }
             Some(_) => {}
         }
+
         self.instances.insert(dbid, row.clone());
         Ok(())
     }
@@ -418,6 +431,7 @@ impl CatalogState {
         let Some(config) = shard.and_then(|shard| shard.register.config()) else {
             return false;
         };
+
         let primary = config.primary == row.instance;
         match row.desired_state {
             DesiredState::Rebuild(_) => primary || config.is_in_sync(row.instance),
@@ -432,6 +446,7 @@ impl CatalogState {
         if config.epoch.number == 0 {
             return;
         }
+
         for row in self.instances.values_mut().filter(|row| row.shard == shard) {
             let made = matches!(row.desired_state, DesiredState::New | DesiredState::Rebuild(_));
             if made && config.is_in_sync(row.instance) {
@@ -445,6 +460,7 @@ impl CatalogState {
         if self.shard_of(row.instance).is_some() {
             return Err(CatalogError::InstanceInUse { dbid });
         }
+
         let text = format!("removed, was for contentid {} on host {}", row.shard, row.host);
         self.instances.remove(&dbid);
         self.add_history(at, dbid, text);
@@ -492,6 +508,7 @@ impl CatalogState {
             if after.replica(row.instance).is_none() {
                 continue;
             }
+
             let now = SegmentStatus::of(after, row.instance);
             if known != Some(now) {
                 let SegmentStatus { role, mode, status } = now;
@@ -502,6 +519,7 @@ impl CatalogState {
                 changed.push((*dbid, text));
             }
         }
+
         for (dbid, text) in changed {
             self.add_history(at, dbid, text);
         }

@@ -69,15 +69,18 @@ pub fn newest_backup(
             agent: other.agent.clone(),
         });
     }
+
     if cluster == ClusterId::default() {
         return Err(CatalogRecoveryError::NoCluster { agent: first.agent.clone() });
     }
+
     let holder = hosts.iter().max_by_key(|at| (at.backup.coordinator_epoch, at.backup.number));
     let holder =
         holder.filter(|at| !at.backup.body.is_empty()).ok_or(CatalogRecoveryError::NoBackup)?;
     let backup = CatalogBackup::decode(&holder.backup.body).map_err(|error| {
         CatalogRecoveryError::UnreadableBackup { host: holder.host.clone(), error }
     })?;
+
     match backup.rows.cluster {
         Some(other) if other != cluster => Err(CatalogRecoveryError::MixedClusters {
             one: cluster,
@@ -130,7 +133,8 @@ pub(super) fn matching_control_data(
     holding: &InstanceInventory,
 ) -> Option<&ControlState> {
     let DataDirState::Replica(accepted) = &holding.data else { return None };
-    let (id, order) = (&accepted.identity, &holding.spec);
+    let id = &accepted.identity;
+    let order = &holding.spec;
     let theirs = (id.cluster, id.shard, id.instance, id.log);
     (theirs == (cluster, order.shard, order.instance, order.log)).then_some(&**accepted)
 }

@@ -90,6 +90,7 @@ pub fn plan(
     if backup.rows.run_state == ClusterRunState::Creating {
         return Err(CatalogRecoveryError::ClusterIncomplete);
     }
+
     let mut doubts: Vec<_> = inventory
         .unreachable
         .iter()
@@ -99,9 +100,11 @@ pub fn plan(
         })
         .collect();
     check_voters(inventory, force, &mut doubts)?;
+
     let old_replicas = check_old_replicas(inventory, force, &mut doubts)?;
     let rows = &holder.backup;
     doubts.push(Caveat::BackupAge { host: holder.host.clone(), epoch: rows.coordinator_epoch });
+
     let (dbid, coordinator) = place_coordinator(inventory, &backup, target)?;
     let mut builder =
         StateBuilder { inventory, backup: &backup, cluster, shards: Vec::new(), caveats: doubts };
@@ -110,9 +113,11 @@ pub fn plan(
     if let Some(moves) = state.move_progress() {
         builder.caveats.push(Caveat::MovesInProgress { buckets: moves.planned });
     }
+
     let StateBuilder { shards, caveats: mut doubts, .. } = builder;
     doubts.extend([Caveat::NoStandby, Caveat::HistoryLost]);
     state.history = history_of(&doubts);
+
     let highest_epoch = inventory.highest_coordinator_epoch().max(inventory.voters.promised);
     let voters = backup.voters.clone();
     Ok(CatalogRecoveryPlan {
@@ -135,7 +140,8 @@ fn check_voters(
     doubts: &mut Vec<Caveat>,
 ) -> Result<(), CatalogRecoveryError> {
     let voters = &inventory.voters;
-    let (answered, all) = (voters.answered, voters.voters);
+    let answered = voters.answered;
+    let all = voters.voters;
     let reported = inventory.highest_coordinator_epoch();
     if force == Force::No && answered <= all / 2 {
         return Err(CatalogRecoveryError::NoMajority { answered, voters: all });
@@ -146,6 +152,7 @@ fn check_voters(
             promised: voters.promised,
         });
     }
+
     if answered < all {
         doubts.push(Caveat::MissingVoters { answered, voters: all });
     }
@@ -161,12 +168,15 @@ fn check_old_replicas(
     let newest = &inventory.voters.newest;
     let mut old_replicas = Vec::new();
     for (host, holding) in inventory.catalog_instances() {
-        let (dbid, instance) = (holding.dbid, holding.spec.instance);
+        let dbid = holding.dbid;
+        let instance = holding.spec.instance;
         let running = is_running(&holding.process);
+
         // A replica that the configuration no longer names has an older catalog, which must not be
         // started.
         let counts = newest.replica(instance).is_some();
         let there = matching_control_data(host.cluster, holding).is_some();
+
         if counts && there {
             if force == Force::No {
                 let acting = newest.primary == instance;
@@ -177,6 +187,7 @@ fn check_old_replicas(
                     let verb = format!("`outrigger activate-standby --standby {first}`");
                     ("standby", format!("{verb} makes it the coordinator"))
                 };
+
                 let path = holding.spec.data_dir.clone();
                 return Err(CatalogRecoveryError::CatalogExists {
                     host: host.host.clone(),
@@ -188,11 +199,14 @@ fn check_old_replicas(
             }
             doubts.push(Caveat::CatalogAbandoned { host: host.host.clone(), dbid });
         } else if counts && running && force == Force::No {
-            let (host, path) = (host.host.clone(), holding.spec.data_dir.clone());
+            let host = host.host.clone();
+            let path = holding.spec.data_dir.clone();
             return Err(CatalogRecoveryError::CatalogRunning { host, dbid, path });
         }
+
         old_replicas.push((host.host.clone(), dbid, running));
     }
+
     Ok(old_replicas)
 }
 
@@ -213,6 +227,7 @@ fn place_coordinator(
         reason: reason.to_owned(),
     };
     let row = backup.rows.hosts.get(&host).ok_or_else(|| no("the catalog has no such host"))?;
+
     let there = inventory.hosts.iter().find(|at| at.host == host);
     let there = there.ok_or_else(|| no("its agent did not answer"))?;
     let same = was.filter(|(_, row)| row.host == host);
@@ -222,6 +237,7 @@ fn place_coordinator(
                                               --data-dir")
     })?;
     let taken = there.instances.iter().find(|at| at.spec.data_dir == data_dir);
+
     if let Some(taken) = taken {
         let reason = match &taken.data {
             DataDirState::Empty if taken.spec.shard == CATALOG => None,
@@ -235,6 +251,7 @@ fn place_coordinator(
             return Err(CatalogRecoveryError::DirectoryInUse { host, path: data_dir, reason });
         }
     }
+
     let port = was.map(|(_, row)| row.port()).filter(|port| *port > 0);
     let port = port.ok_or_else(|| no("the coordinator's port is unknown"))?;
     let addresses = match same {
@@ -242,6 +259,7 @@ fn place_coordinator(
         None => row.addresses.iter().map(|address| join_address(address, port)).collect(),
     };
     let dbid = was.map_or(Dbid(1), |(dbid, _)| *dbid);
+
     let coordinator = Instance {
         shard: CATALOG,
         instance: target.instance,
@@ -269,6 +287,7 @@ impl StateBuilder<'_> {
         let mut state = CatalogState { cluster: Some(self.cluster), ..self.backup.rows.clone() };
         state.instances.retain(|_, row| row.shard != CATALOG);
         self.add_missing_rows(&mut state);
+
         let wanted: BTreeSet<_> = state.instances.values().map(|row| row.shard).collect();
         for shard in wanted {
             match self.shard(shard, &state)? {
@@ -276,12 +295,14 @@ impl StateBuilder<'_> {
                 None => state.instances.retain(|_, row| row.shard != shard),
             }
         }
+
         for (dbid, row) in &state.instances {
             let config = state.shards.get(&row.shard).and_then(|at| at.register.config());
             if config.is_some_and(|config| config.replica(row.instance).is_none()) {
                 self.caveats.push(Caveat::NotAReplica { dbid: *dbid, shard: row.shard });
             }
         }
+
         // The replicas know the floor that is in force, whereas the backup may be older.
         let configs = state.shards.values().filter_map(|row| row.register.config());
         match configs.map(|config| config.min_in_sync).all(|it| it.copies == Copies::Count(2)) {
@@ -299,6 +320,7 @@ impl StateBuilder<'_> {
             if order.shard == CATALOG {
                 continue;
             }
+
             match state.instances.get_mut(&holding.dbid) {
                 Some(row) if row.instance == order.instance => row.run = row.run.max(order.run),
                 Some(_) => {}
@@ -326,11 +348,13 @@ impl StateBuilder<'_> {
         if configs().any(|config| config.version == newest.version && config != newest) {
             return Err(CatalogRecoveryError::ConflictingValues { shard, version: newest.version });
         }
+
         let newer = |(_, replica): &(InstanceId, &ControlState)| {
             replica.version > newest.version || replica.epoch.number > newest.epoch.number
         };
         if let Some((instance, replica)) = self.inventory.replicas(shard).find(newer) {
-            let (reported, epoch) = (replica.version, replica.epoch.number);
+            let reported = replica.version;
+            let epoch = replica.epoch.number;
             let newest = newest.version;
             return Err(CatalogRecoveryError::NewerVersionKnown {
                 shard,
@@ -356,16 +380,19 @@ impl StateBuilder<'_> {
             self.caveats.push(Caveat::NeverCreated { shard });
             return Ok(None);
         };
+
         let rowless =
             config.replicas.iter().find(|replica| state.row_of(replica.instance).is_none());
         if let Some(replica) = rowless {
             return Err(CatalogRecoveryError::UnknownReplica { shard, instance: replica.instance });
         }
+
         let missing = self.missing_reports(state, shard, Some(&config));
         let reported = config.replicas.len().saturating_sub(missing.len());
         if !missing.is_empty() {
             self.caveats.push(Caveat::MissingReports { shard, missing });
         }
+
         let mut floors = BTreeMap::new();
         let mut about = Identity::default();
         for (instance, replica) in self.inventory.replicas(shard) {
@@ -374,6 +401,7 @@ impl StateBuilder<'_> {
                 floors.insert(instance, known.durable.max(replica.durable));
             }
         }
+
         let Identity { log, segment_bytes, .. } = about;
         let register = Register::from_parts(Some(config.clone()), floors);
         self.shards.push(RecoveredShard { shard, config, reported });
@@ -465,6 +493,7 @@ impl CatalogRecoveryPlan {
             .settings
             .retain(|key, _| key != VERIFIED_EPOCH && !key.starts_with(LOSS_ACCEPTED_PREFIX));
         state.settings.insert(UNVERIFIED_EPOCH.to_owned(), epoch.max(1));
+
         let epoch =
             epoch.saturating_add(crate::settings::mark(&state, crate::settings::RESTORED_EPOCH));
         if let Some(map) = &mut state.partition_map {
@@ -472,6 +501,7 @@ impl CatalogRecoveryPlan {
             let map = Arc::make_mut(map);
             map.version = map.version.max(PartitionMap::first_version(epoch).saturating_sub(1));
         }
+
         let body = encode_image(&state, Lsn::ZERO).map_err(CatalogRecoveryError::TooLarge)?;
         if body.len() > MAX_RESTORED_BYTES {
             return Err(CatalogRecoveryError::TooLarge(CodecError::TooLong {

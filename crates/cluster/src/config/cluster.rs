@@ -125,6 +125,7 @@ impl ClusterConfig {
             let setting = Setting::find(settings::table(), name);
             setting.and_then(|it| it.parse(&text_of(value))).map_err(|cause| (name, cause))?;
         }
+
         let ClusterSettings { coordinator_failover, coordinator_takeover, .. } =
             settings::listed(&self.settings());
         if coordinator_failover == CoordinatorFailover::Manual
@@ -159,6 +160,7 @@ impl ClusterConfig {
             .check()
             .map_err(of("archive_interval"))?;
         self.archive_options().check().map_err(of("archive_keep"))?;
+
         if self.follow.is_some() && !self.program.is_empty() {
             return Err(
                 ("follow", "only the key-value server can follow an archive".to_owned()).into()
@@ -188,6 +190,7 @@ impl ClusterConfig {
             storage: host.storage.clone(),
             carries_segments: host.segments,
         };
+
         let CoordinatorSection { host: name, port, data_dir } = self.coordinator.clone();
         let settings: ClusterSettings = settings::listed(&self.settings());
         LayoutRequest {
@@ -217,19 +220,23 @@ impl ClusterConfig {
                 let cause = format!("{} addresses; use {MAX_ADDRESSES} at most", host.agent.len());
                 return Err(wrong("agent", cause));
             }
+
             for agent in &host.agent {
                 if let Some(other) = agents.insert(agent, &host.name) {
                     let cause = format!("{agent} is already the agent of host {other}");
                     return Err(wrong("agent", cause));
                 }
             }
+
             if host.agent.windows(2).any(|two| port_of(&two[0]) != port_of(&two[1])) {
                 let cause = "all addresses of an agent must have the same port".to_owned();
                 return Err(wrong("agent", cause));
             }
+
             for address in &host.addresses {
                 check_name(address).map_err(|cause| wrong("addresses", cause))?;
             }
+
             for (key, label) in [("rack", &host.rack), ("storage", &host.storage)] {
                 if label.as_ref().is_some_and(String::is_empty) {
                     return Err(wrong(
@@ -239,6 +246,7 @@ impl ClusterConfig {
                 }
             }
         }
+
         let known = |name: &str| self.hosts.iter().any(|host| host.name == name);
         let unknown = |key: &str, name: &str| {
             InvalidValue::from((
@@ -252,6 +260,7 @@ impl ClusterConfig {
         if !known(&self.coordinator.host) {
             return Err(unknown("coordinator.host", &self.coordinator.host));
         }
+
         match &self.standby {
             Some(standby) if !known(&standby.host) => Err(unknown("standby.host", &standby.host)),
             _ => Ok(()),
@@ -270,6 +279,7 @@ impl ClusterConfig {
             PlacementError::NoRack { host } => (host, "name"),
             _ => return None,
         };
+
         // If two hosts have the same name, the later one is reported.
         let at = self.hosts.iter().rposition(|host| host.name == *name)?;
         Some((format!("host[{at}].{key}"), refusal.to_string()).into())
@@ -282,6 +292,7 @@ impl ClusterConfig {
                 "{found} directories; give one for all, or {slots}, one for each \
                                  primary"
             );
+
             if found == 1 || found == slots {
                 Ok(())
             } else {
@@ -289,6 +300,7 @@ impl ClusterConfig {
             }
         };
         count("data_dirs", self.data_dirs.len())?;
+
         match self.mirror_data_dirs.len() {
             0 if self.layout_request().mirroring == Mirroring::None => Ok(()),
             found => count("mirror_data_dirs", found),
@@ -328,6 +340,7 @@ impl ConfigFile for ClusterConfig {
             .map_err(|_| ("name", "use letters, digits, '.', '_' and '-'".to_owned()))?;
         check_range("segments_per_host", u64::from(self.segments_per_host), 1, 128)?;
         self.check_settings()?;
+
         if !is_segment_bytes(self.segment_bytes) {
             let cause = format!("{} is not a power of two from 1 MiB to 1 GiB", self.segment_bytes);
             return Err(("segment_bytes", cause).into());
@@ -340,9 +353,11 @@ impl ConfigFile for ClusterConfig {
                          each agent's file";
             return Err(("program", cause.to_owned()).into());
         }
+
         self.check_archives()?;
         self.check_data_dirs()?;
         self.check_hosts()?;
+
         match plan(&self.layout_request()) {
             Err(refusal) => self.blamed_key(&refusal).map_or(Ok(()), Err),
             Ok(_) => Ok(()),

@@ -80,6 +80,7 @@ fn collect(
         let place = format!("{places}{}", key.get_ref());
         let line = line_of(text, key.span().start);
         let below = format!("{name}.");
+
         if known.iter().any(|key| key.name.starts_with(&below)) {
             match value.get_ref() {
                 DeValue::Table(table) => {
@@ -95,6 +96,7 @@ fn collect(
                 _ => {}
             }
         }
+
         all.push(FoundKey { name, path: place, line, value: value.span() });
     }
 }
@@ -117,6 +119,7 @@ pub(super) fn reject_unknown(found: &[FoundKey], known: &[Key]) -> Result<(), (u
         known.iter().filter_map(rest).any(|rest| rest.is_empty() || rest.starts_with('.'))
     };
     let Some(unknown) = found.iter().find(|found| !is_known(&found.name)) else { return Ok(()) };
+
     let (table, name) = split(&unknown.name);
     // The names that are valid there: keys, and the first part of tables.
     let mut names: Vec<&str> = known
@@ -125,6 +128,7 @@ pub(super) fn reject_unknown(found: &[FoundKey], known: &[Key]) -> Result<(), (u
         .map(|rest| rest.split_once('.').map_or(rest, |(first, _)| first))
         .collect();
     names.dedup();
+
     let hint = match closest(name, names.iter().copied()) {
         Some(closest) => format!("did you mean {table}{closest}?"),
         None => format!("the keys are {}", names.join(", ")),

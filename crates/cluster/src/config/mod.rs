@@ -61,6 +61,7 @@ fn read_text(path: &Path) -> Result<String, Error> {
     let mut text = String::new();
     let file = File::open(path).map_err(unreadable)?;
     file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(unreadable)?;
+
     if text.len() as u64 > MAX_FILE_BYTES {
         return Err(Error::path(
             path,
@@ -81,11 +82,13 @@ fn parse<C: ConfigFile>(path: &Path, text: &str) -> Result<C, Error> {
     let found = keys::find_keys(text, &known)
         .map_err(|error| wrong(line_of(text, &error), error.message().to_owned()))?;
     keys::reject_unknown(&found, &known).map_err(|(line, cause)| wrong(line, cause))?;
+
     let config: C = toml::from_str(text).map_err(|error| {
         let holding = error.span().and_then(|span| keys::innermost_at(&found, span.start));
         let key = holding.map_or_else(String::new, |key| format!("{}: ", key.name));
         wrong(line_of(text, &error), format!("{key}{}", error.message()))
     })?;
+
     config.check().map_err(|InvalidValue { key, cause }| {
         let place = found.iter().find(|found| found.path == key);
         let (line, name) = place.map_or((0, &key), |found| (found.line, &found.name));

@@ -93,14 +93,16 @@ fn documented_cluster_defaults_are_the_defaults() {
         keys.map(|key| format!("{} = {}\n", key.name.trim_start_matches("host."), key.default))
             .collect()
     };
-    let (given, bare) =
-        (cluster(&defaults(false), &defaults(true)).unwrap(), cluster("", "").unwrap());
+
+    let given = cluster(&defaults(false), &defaults(true)).unwrap();
+    let bare = cluster("", "").unwrap();
     assert_eq!(given.layout_request(), bare.layout_request());
     assert_eq!(
         (given.segment_bytes, given.archive_options()),
         (bare.segment_bytes, bare.archive_options())
     );
     assert_eq!(settings::listed::<ClusterSettings>(&given.settings()), ClusterSettings::default());
+
     let standby = "standby = { host = \"sdw2\", data_dir = \"/data/standby\" }";
     let config = cluster(standby, "rack = \"r\"\nstorage = \"s\"").unwrap();
     let shape = config.layout_request();
@@ -229,6 +231,7 @@ fn an_agent_can_have_an_address_on_each_network() {
     assert_eq!(config.hosts[2].agent, ["10.0.0.3:7070", "10.0.1.3:7070"]);
     assert_eq!(config.hosts[1].agent, ["10.0.0.2:7070"]);
     assert_eq!(config.layout_request().hosts[2].agent_port, Some(7070));
+
     let many: Vec<_> = (0..17).map(|host| format!("10.0.9.{host}:7070")).collect();
     for (agent, expected) in [
         ("[]", "line 21: host.agent: no address is given"),
@@ -258,6 +261,7 @@ fn mirrors_require_data_dirs() {
         error.starts_with("c.toml: mirror_data_dirs: 0 directories; give one for all"),
         "{error}"
     );
+
     let text = format!("mirroring = \"none\"\n{text}");
     parse::<ClusterConfig>(Path::new("c.toml"), &text).unwrap();
 }
@@ -265,6 +269,7 @@ fn mirrors_require_data_dirs() {
 #[test]
 fn a_rejoin_policy_has_a_time_with_its_unit() {
     use std::time::Duration;
+
     let policy = |text: &str| {
         let config = cluster(&format!("auto_rejoin = {text:?}"), "").unwrap();
         settings::listed::<ClusterSettings>(&config.settings()).auto_rejoin
@@ -274,6 +279,7 @@ fn a_rejoin_policy_has_a_time_with_its_unit() {
     assert_eq!(policy("after 30s"), AutoRejoin::After(Duration::from_secs(30)));
     assert_eq!(policy("after 250ms"), AutoRejoin::After(Duration::from_millis(250)));
     assert_eq!(policy("after 24h"), AutoRejoin::After(Duration::from_secs(86_400)));
+
     for wrong in
         ["", "after", "after 30", "after s", "after -1s", "Manual", "after 99999999999999999999s"]
     {
@@ -285,29 +291,36 @@ fn a_rejoin_policy_has_a_time_with_its_unit() {
 #[test]
 fn the_reference_is_derived_from_the_definitions() {
     use outrigger_node::settings::{ReplicaSettings, Setting, Settings};
+
     let keys = |table: Vec<Setting>| table.into_iter().map(Key::from).collect::<Vec<_>>();
     let mut layout = ClusterConfig::keys();
     layout.truncate(layout.len() - settings::table().len());
+
     let tables = [
         keys(ReplicaSettings::table()),
         keys([ClusterSettings::table(), settings::StoreSettings::table()].concat()),
         layout,
         AgentConfig::keys(),
     ];
+
     let row = |Key { name, unit, default, meaning }: Key| {
         let default =
             if default.is_empty() { "must be given".to_owned() } else { format!("`{default}`") };
         format!("| `{name}` | {unit} | {default} | {meaning} |\n")
     };
+
     let mut tables = tables.into_iter().map(|keys| keys.into_iter().map(row).collect::<String>());
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/settings.md");
-    let (page, mut derived) = (std::fs::read_to_string(path).unwrap(), String::new());
+    let page = std::fs::read_to_string(path).unwrap();
+
+    let mut derived = String::new();
     for line in page.split_inclusive('\n').filter(|line| !line.starts_with("| `")) {
         derived.push_str(line);
         if line.starts_with("|---") {
             derived.push_str(&tables.next().unwrap());
         }
     }
+
     assert_eq!(tables.next(), None);
     if std::env::var_os("UPDATE_DOCS").is_some() {
         return std::fs::write(path, derived).unwrap();

@@ -33,10 +33,12 @@ impl Coordinator {
 
 fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, String> {
     let new = readdressed(state, hosts)?;
+
     // A process listens on other addresses only after a start.
     let mut changes = vec![Change::SetRunState(ClusterRunState::Stopped)];
     let moved = new.instances.iter().filter(|(dbid, row)| state.instances.get(dbid) != Some(row));
     changes.extend(moved.map(|(dbid, row)| Change::PutInstance { dbid: *dbid, row: row.clone() }));
+
     for (shard, row) in &state.shards {
         let Some(config) = row.register.config() else { continue };
         let mut replicas = config.replicas.clone();
@@ -45,10 +47,12 @@ fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, String> 
                 replica.addresses.clone_from(&row.addresses);
             }
         }
+
         if replicas != config.replicas {
             changes.push(set_replicas(*shard, config, replicas));
         }
     }
+
     // ORDER: the hosts come last, so that their rows show that the change is complete.
     for host in new.hosts.into_values().filter(|host| state.hosts.get(&host.name) != Some(host)) {
         let text = format!("host {} is now at {}", host.name, host.addresses.join(", "));

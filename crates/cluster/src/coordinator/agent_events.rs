@@ -22,10 +22,12 @@ impl Coordinator {
         if let Some(check) = &mut self.operations.start_check {
             check.forget(host);
         }
+
         let instances = self.agents.set_connected(host, connected, self.now);
         if connected || self.catalog.epoch().is_none() {
             return;
         }
+
         for instance in instances {
             self.detect(detect::Input::AgentDisconnected { instance }, out);
         }
@@ -70,12 +72,14 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return;
         }
+
         if self.agents.needs_specs(self.catalog.revision(), self.now) {
             let (specs, addresses, backup) = self.catalog.read(|state| {
                 let stops = self.is_stopping_cluster;
                 if !instance_specs::is_up(state) {
                     self.agents.expire_specs(state, self.now);
                 }
+
                 let hosts = state.hosts.values();
                 let addresses = hosts.map(|host| (host.name.clone(), host.agent_addresses.clone()));
                 (
@@ -84,6 +88,7 @@ impl Coordinator {
                     CatalogBackup::from_state(state, self.catalog.voters()).encode(),
                 )
             });
+
             // LIMIT: a catalog that is too large for a backup is stored at no agent. An event
             // reports this.
             let backup = backup.unwrap_or_else(|error| {
@@ -94,6 +99,7 @@ impl Coordinator {
             self.agents.connect(addresses, out);
             self.agents.set_specs(specs, &backup);
         }
+
         self.agents.send_specs(&self.catalog, self.now, out);
     }
 }

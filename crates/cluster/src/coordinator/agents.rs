@@ -87,6 +87,7 @@ impl Agents {
         self.specs_revision = None;
         self.specs_expire = None;
         self.epoch_start = now;
+
         if !self.addresses.is_empty() {
             self.addresses.clear();
             out.push(Action::ConnectAgents { agents: Vec::new() });
@@ -134,11 +135,13 @@ impl Agents {
             let request = AgentRequest::Claim { cluster, host: host.to_owned() };
             out.push(Action::AskAgent { host: host.to_owned(), request });
         }
+
         let agent = self.hosts.entry(host.to_owned()).or_default();
         agent.is_refusing |= agent.sent.as_ref().is_some_and(|sent| !sent.confirmed);
         if agent.last_refusal.as_ref() == Some(&text) {
             return;
         }
+
         let kind = match reason {
             DenialReason::StaleEpoch => AlarmKind::Superseded,
             _ => AlarmKind::Other,
@@ -189,6 +192,7 @@ impl Agents {
                 _ => None,
             }
         });
+
         let news = news.collect();
         agent.statuses = Some(instances.into_iter().map(|seen| (seen.dbid, seen)).collect());
         news
@@ -279,6 +283,7 @@ impl Agents {
             if agent.sent.as_ref().is_some_and(same) {
                 continue;
             }
+
             self.last_specs_number = self.last_specs_number.saturating_add(1);
             agent.sent = Some(SentSpecs {
                 number: self.last_specs_number,
@@ -303,6 +308,7 @@ impl Agents {
             if sent.confirmed || waits {
                 continue;
             }
+
             sent.sent_at = Some(now);
             let request = AgentRequest::SetDesiredStates {
                 number: sent.number,
@@ -340,7 +346,9 @@ mod tests {
     #[test]
     fn an_instance_that_was_never_started_has_not_ended() {
         let ends = |run| {
-            let (dbid, instance, process) = (Dbid(2), InstanceId(2), ProcessState::Stopped);
+            let dbid = Dbid(2);
+            let instance = InstanceId(2);
+            let process = ProcessState::Stopped;
             let status =
                 InstanceStatus { dbid, shard: CATALOG, instance, run, process, last_exit: None };
             Agents::default().set_statuses("sdw1", vec![status]).len()

@@ -54,6 +54,7 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return;
         }
+
         let reports = self.reports.take_due(self.now);
         if !reports.is_empty() {
             // If this fails, the next reports follow within a second.
@@ -70,6 +71,7 @@ impl Coordinator {
                 break;
             }
         }
+
         let Some(BatchAnswer { requester, result }) = self.batches.take_answer(id) else { return };
         self.operation_batch_decided(id, result.as_ref().err());
         match (requester, result) {
@@ -125,6 +127,7 @@ impl Coordinator {
             if result.is_ok() {
                 self.note_recorded(outcome.shard, &pending, out);
             }
+
             match pending {
                 PendingRecord::RecordClusterId | PendingRecord::Reports => {}
                 PendingRecord::Batch { id } => {
@@ -160,9 +163,11 @@ impl Coordinator {
         else {
             return;
         };
+
         if matches!(pending, PendingRecord::Promote { .. } | PendingRecord::FailOver { .. }) {
             self.counters.promotions = self.counters.promotions.saturating_add(1);
         }
+
         self.note_uncompared(shard, &config, out);
         let ShardConfig { version, epoch, primary, .. } = config;
         out.push(Action::Event(Event::ConfigRecorded { shard, version, epoch, primary }));

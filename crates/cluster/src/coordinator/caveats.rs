@@ -68,6 +68,7 @@ impl Coordinator {
         {
             self.caveats.clear(instance, kind);
         }
+
         let config = self.catalog.config(shard).filter(|config| !config.is_in_sync(instance));
         let Some(config) = config else { return };
         let had = config.replica(config.primary).map(|it| it.durable).unwrap_or_default();
@@ -75,6 +76,7 @@ impl Coordinator {
         let should_run = |state: &CatalogState| {
             state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
         };
+
         if report.epoch < had.epoch && report.commit > had.lsn && !is_accepted {
             let text = format!(
                 "has commits up to {}, but its primary went on from {} or earlier, as after a \
@@ -97,7 +99,8 @@ impl Coordinator {
     ) {
         let Some(config) = self.catalog.config(envelope.shard) else { return };
         self.caveats.unheard.remove(&instance);
-        let (own, recorded) = (envelope.epoch, config.epoch);
+        let own = envelope.epoch;
+        let recorded = config.epoch;
         let (kind, text) = if own.number == recorded.number && own != recorded {
             let text = format!(
                 "is in epoch {own}, but {recorded} is recorded: two epochs have one number, and \
@@ -126,7 +129,8 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) {
         for replica in &config.replicas {
-            let (instance, kind) = (replica.instance, CaveatKind::NotCompared);
+            let instance = replica.instance;
+            let kind = CaveatKind::NotCompared;
             if replica.in_sync {
                 // It may be in sync before its next report. What still holds is found again.
                 self.caveats.found.remove(&instance);
@@ -179,6 +183,7 @@ impl Coordinator {
         if self.caveats.has(instance, kind) {
             return;
         }
+
         let dbid = self.catalog.dbid_of(instance);
         let text = format!("dbid {dbid} of content {shard} {text}");
         self.add_history(dbid, text.clone(), out);

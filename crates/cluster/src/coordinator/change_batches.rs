@@ -88,7 +88,9 @@ impl ChangeBatches {
     ) -> u64 {
         let answer = answer.into();
         self.last_id = self.last_id.wrapping_add(1);
-        let (queued, in_flight, failure) = (VecDeque::from(changes), 0, None);
+        let queued = VecDeque::from(changes);
+        let in_flight = 0;
+        let failure = None;
         let is_confirmed = requester.is_none() || queued.is_empty();
         let batch =
             ChangeBatch { queued, in_flight, requester, answer, failure, order, is_confirmed };
@@ -112,6 +114,7 @@ impl ChangeBatches {
         if batch.failure.is_some() || batch.must_wait() {
             return None;
         }
+
         let change = if batch.is_confirmed {
             batch.queued.pop_front()?
         } else {
@@ -149,6 +152,7 @@ impl ChangeBatches {
             {
                 batch.failure = Some("the command has ended".to_owned());
             }
+
             if let Err(reason) = result {
                 batch.failure.get_or_insert(reason);
             }
@@ -160,6 +164,7 @@ impl ChangeBatches {
         if !self.batches.get(&id)?.is_over() {
             return None;
         }
+
         let ChangeBatch { requester, answer, failure, .. } = self.batches.remove(&id)?;
         let result = match failure {
             None => Ok(answer),
@@ -192,9 +197,11 @@ mod tests {
         let (mut batches, id) = batch(BatchOrder::Concurrent);
         batches.change_decided(id, Ok(()), |_| true);
         assert!(batches.next_change(id).is_some() && batches.next_change(id).is_some());
+
         batches.change_decided(id, Ok(()), |_| true);
         assert!(batches.take_answer(id).is_none());
         batches.change_decided(id, Ok(()), |_| true);
+
         let answer = batches.take_answer(id).map(|answer| answer.result);
         assert_eq!(answer, Some(Ok("done".to_owned().into())));
         assert!(batches.is_empty());

@@ -42,6 +42,7 @@ impl Coordinator {
                 self.deny(requester, text, out)
             };
         }
+
         // An interrupted creation can only be continued, not replaced by another one.
         let other =
             known.iter().find(|(dbid, row)| !wanted.get(*dbid).is_some_and(|at| same(row, at)));
@@ -52,10 +53,12 @@ impl Coordinator {
             );
             return self.deny(requester, text, out);
         }
+
         if self.batches.is_creating() {
             let text = "the cluster is being created already; try again later".to_owned();
             return self.deny(requester, text, out);
         }
+
         let name = spec.name.clone();
         match self.creation_changes(spec) {
             Ok(mut changes) => {
@@ -63,6 +66,7 @@ impl Coordinator {
                     changes
                         .push(Change::CreateCluster { cluster: self.catalog.identity().cluster });
                 }
+
                 changes.push(Change::SetName(name));
                 changes.push(Change::SetRunState(ClusterRunState::Running));
                 self.submit_changes(
@@ -87,15 +91,18 @@ impl Coordinator {
                  MiB to 1 GiB"
             ));
         }
+
         let of_restore = [settings::RESTORED_SHARDS, settings::RESTORED_EPOCH];
         for (name, value) in settings.iter().filter(|(name, _)| !of_restore.contains(&&**name)) {
             settings::check(name, *value)?;
         }
+
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;
         let floor = settings::number(&settings, min_in_sync::SETTING)
             .unwrap_or_else(|| self.catalog.settings().min_in_sync.into());
         let mut changes: Vec<_> = hosts.into_iter().map(Change::PutHost).collect();
         changes.extend(settings.into_iter().map(|(key, value)| Change::Set { key, value }));
+
         let shards: BTreeSet<_> =
             rows.iter().map(|(_, row)| row.shard).filter(|shard| shard.0 >= 0).collect();
         let there: BTreeSet<ShardId> =
@@ -103,12 +110,14 @@ impl Coordinator {
         for (dbid, row) in &rows {
             changes.push(Change::PutInstance { dbid: *dbid, row: row.clone() });
         }
+
         for shard in shards.difference(&there) {
             let replicas: Vec<_> = rows.iter().filter(|(_, row)| row.shard == *shard).collect();
             let primary = replicas.iter().find(|(_, row)| row.preferred_role == Role::Primary);
             let Some((_, primary)) = primary else {
                 return Err(format!("content {shard} has no primary"));
             };
+
             let replica = |row: &Instance| ReplicaInfo {
                 instance: row.instance,
                 addresses: row.addresses.clone(),
@@ -117,6 +126,7 @@ impl Coordinator {
                 excluded: false,
                 kind: ReplicaKind::Full,
             };
+
             let config = ShardConfig {
                 version: ConfigVersion(1),
                 epoch: Epoch::NONE,
@@ -128,6 +138,7 @@ impl Coordinator {
             let log = LogId(self.random.next());
             changes.push(Change::CreateShard { shard: *shard, log, segment_bytes, config });
         }
+
         Ok(changes)
     }
 }
@@ -143,6 +154,7 @@ fn validate_rows(
         if !state.hosts.contains_key(&row.host) && !hosts.iter().any(|host| host.name == row.host) {
             return Err(format!("instance {dbid} is on host {:?}, which is not listed", row.host));
         }
+
         for (other_dbid, other) in after {
             let both = format!("instances {dbid} and {other_dbid}");
             let same_host = other.host == row.host;
@@ -156,6 +168,7 @@ fn validate_rows(
             if same_host && (other.data_dir == row.data_dir || other.addresses == row.addresses) {
                 return Err(format!("{both} have the same data directory or address"));
             }
+
             let primary = Role::Primary;
             if other.shard == row.shard
                 && other.preferred_role == primary
@@ -165,5 +178,6 @@ fn validate_rows(
             }
         }
     }
+
     Ok(())
 }

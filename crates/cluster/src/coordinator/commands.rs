@@ -37,17 +37,21 @@ impl Coordinator {
                 return;
             }
         };
+
         if !service.permits(Principal::identify(None, role)) {
             self.deny(requester, "only an administrator may send this request".to_owned(), out);
             return;
         }
+
         let entry = self.connections.administrator(requester).zip(request.change());
         // Only an empty catalog can be restored, so nothing may be added before that. An operation
         // makes its own entry.
         let entry =
             entry.filter(|_| !matches!(request, Request::Restore { .. } | Request::Submit(_)));
         let denials = self.counters.denials;
+
         self.carry_out(requester, request, out);
+
         // The entry does not wait for the outcome, which may come under another coordinator.
         if let Some((name, change)) = entry.filter(|_| self.counters.denials == denials) {
             self.add_history(Dbid(0), format!("{name} asked to {change}"), out);
@@ -114,9 +118,11 @@ impl Coordinator {
                     Ok(changes) => changes,
                     Err(text) => return self.deny(requester, text, out),
                 };
+
                 // ORDER: a setting is shown only when it holds for every shard.
                 let text = format!("{key} is now {value}");
                 changes.push(Change::Set { key, value });
+
                 let id =
                     self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
                 self.advance_batch(id, out);
@@ -204,6 +210,7 @@ impl Coordinator {
         if loss != LossPolicy::None {
             return self.promote_with_loss(requester, shard, loss, None, out);
         }
+
         let register =
             self.reports.register(shard, &self.catalog).ok_or_else(|| no_shard(shard))?;
         let config = register.config().ok_or_else(|| no_shard(shard))?.clone();
@@ -215,6 +222,7 @@ impl Coordinator {
             )
             .into());
         }
+
         let answers = self.detection.is_up(primary);
         if answers || self.is_reachable(shard, primary) {
             return Err(format!(
@@ -224,6 +232,7 @@ impl Coordinator {
             )
             .into());
         }
+
         let since = self.catalog.served_micros(self.now);
         if since < self.options.silence_millis.saturating_mul(1000) {
             return Err(format!(
@@ -234,17 +243,21 @@ impl Coordinator {
             )
             .into());
         }
+
         let is_reachable = |instance| self.is_reachable(shard, instance);
         let to = register
             .candidate(is_reachable)
             .ok_or_else(|| no_candidate(&self.catalog, shard, &config, is_reachable))?;
         let nonce = self.random.next();
         let new = register.promotion(to, nonce).map_err(|conflict| conflict.to_string())?;
+
         // The register checks this again when the change is applied.
-        let (seen, rules) = (config.version, self.catalog.rules());
+        let seen = config.version;
+        let rules = self.catalog.rules();
         register
             .decide(seen, &new, Initiator::Coordinator, rules)
             .map_err(|conflict| conflict.to_string())?;
+
         let reports = self.reports.take_unrecorded(shard);
         let change =
             Change::SwapConfig { shard, seen, new, proposer: Initiator::Coordinator, reports };
@@ -302,6 +315,7 @@ fn no_candidate(
             format!("{} is {condition}", catalog.name_of(replica.instance))
         })
         .collect();
+
     let reasons =
         if reasons.is_empty() { "it has no other replica".to_owned() } else { reasons.join("; ") };
     let text =

@@ -69,8 +69,10 @@ impl Connections {
     }
 
     pub(super) fn insert(&mut self, link: LinkId, peer: Peer, now: Micros) {
-        let (last_received, last_sent) = (now, now);
-        let (administrator, notified_version) = (None, None);
+        let last_received = now;
+        let last_sent = now;
+        let administrator = None;
+        let notified_version = None;
         let connection =
             Connection { peer, administrator, last_received, last_sent, notified_version };
         self.open.insert(link, connection);
@@ -167,6 +169,7 @@ impl Connections {
             });
             instances.collect()
         });
+
         for (link, config) in due {
             if self.peer(link).is_some_and(|it| it.shard == CATALOG || is_verified(it.shard)) {
                 let update = Message::ConfigUpdate { op: 0, config: Some(config) };
@@ -178,7 +181,8 @@ impl Connections {
     /// Returns the connections to instances that were silent for too long, and the idle ones that
     /// need a keepalive.
     pub(super) fn silent_and_idle(&self, now: Micros) -> (Vec<LinkId>, Vec<LinkId>) {
-        let (mut silent, mut idle) = (Vec::new(), Vec::new());
+        let mut silent = Vec::new();
+        let mut idle = Vec::new();
         for (id, connection) in self.instances() {
             if now.since(connection.last_received) >= self.silence_micros {
                 silent.push(id);

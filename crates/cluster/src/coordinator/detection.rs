@@ -72,6 +72,7 @@ impl Detection {
         {
             self.due.extend(self.watched.get(instance));
         }
+
         let mut actions = Vec::new();
         self.detector.step(now, event, &mut actions);
         for action in actions {
@@ -117,21 +118,26 @@ impl Detection {
         if wanted == self.watched {
             return;
         }
+
         let gone: Vec<_> =
             self.watched.keys().filter(|at| !wanted.contains_key(*at)).copied().collect();
         for instance in gone {
             self.step(detect::Input::Unwatch { instance }, catalog, now, out);
         }
+
         for (instance, shard) in &wanted {
             if self.watched.contains_key(instance) {
                 continue;
             }
-            let (instance, shard) = (*instance, *shard);
+
+            let instance = *instance;
+            let shard = *shard;
             self.step(detect::Input::Watch { instance, shard }, catalog, now, out);
             if connections.is_reachable(shard, instance, now) {
                 self.step(detect::Input::Connected { instance }, catalog, now, out);
             }
         }
+
         self.watched = wanted;
     }
 
@@ -212,10 +218,12 @@ impl Detection {
             if let Some(flapping) = flapping.filter(|it| it.replica == replica.instance) {
                 replica.attempts = self.new_attempts(flapping);
             }
+
             let floor = register.durable_floor(replica.instance);
             replica.below_floor = self.is_below_floor(shard, replica.instance, floor);
             replica.durable = replica.durable.or(Some(floor.lsn));
         }
+
         replicas
     }
 
@@ -228,7 +236,8 @@ impl Detection {
     /// Returns how long the recorded primary has answered without starting to serve. The time
     /// before it became primary does not count, nor does that in which it waits for the floor.
     fn idle_micros(&mut self, shard: ShardId, config: &ShardConfig) -> u64 {
-        let (now, is_excused) = (self.detector.awake(), self.waits_for_floor(config));
+        let now = self.detector.awake();
+        let is_excused = self.waits_for_floor(config);
         let known = self.epochs.entry(shard).or_insert((config.epoch, now));
         if known.0 != config.epoch || is_excused {
             *known = (config.epoch, now);
@@ -292,6 +301,7 @@ impl Detection {
         if known.0 != floor {
             *known = (floor, now);
         }
+
         let since = known.1;
         let Some(seen) = self.observation(instance) else { return false };
         let later = self.detector.was_heard_after(instance, since);

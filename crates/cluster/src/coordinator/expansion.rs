@@ -52,9 +52,11 @@ pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
         state.partition_map.as_ref().filter(|_| ArchiveSettings::of(state).follow.is_none())?;
     if let Some(MoveProgress { moved, planned }) = map.moves {
         let text = format!("{moved} of {planned} buckets of rows have moved");
-        let (done, total) = (moved.into(), planned.into());
+        let done = moved.into();
+        let total = planned.into();
         return Some(Wait { text, done, total, position: done, is_blocked: false });
     }
+
     let empty = state.shards.keys().find(|shard| !map.shards.contains(shard))?;
     let text = format!("content {empty} gets its rows once all new contents are in sync");
     Some(Wait { text, ..Wait::default() })
@@ -68,11 +70,13 @@ pub(super) fn check_ready(state: &CatalogState) -> Result<(), String> {
              is complete"
         ));
     }
+
     let late: Vec<_> = state
         .data_shards()
         .filter(|shard| !state.is_fully_in_sync(*shard))
         .map(|shard| format!("content {shard}"))
         .collect();
+
     if !late.is_empty() {
         let late = late.join(", ");
         return Err(format!("not in sync: {late}; use `outrigger recover` first"));
@@ -107,6 +111,7 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
             None => rows.push((*dbid, row.clone())),
         }
     }
+
     let hosts = spec.hosts.iter().filter(|host| !state.hosts.contains_key(&host.name));
     Ok(ClusterSpec {
         hosts: hosts.cloned().collect(),

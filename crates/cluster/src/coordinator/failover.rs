@@ -36,6 +36,7 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return;
         }
+
         let changed = self.primary_changes.observe(&self.catalog);
         if changed {
             self.detection.set_options(
@@ -44,18 +45,22 @@ impl Coordinator {
             );
             self.detection.watch(&self.connections, &self.catalog, self.now, out);
         }
+
         self.detect(detect::Input::Tick, out);
+
         // ORDER: a decision needs to know whether its shard is verified (S8).
         self.advance_verification(out);
         let mut due = self.detection.take_due();
         if changed {
             due.extend(self.catalog.read(|state| state.shards.keys().copied().collect::<Vec<_>>()));
         }
+
         due.extend(self.primary_changes.unsettled());
         if !self.catalog.is_running() {
             self.primary_changes.clear();
             return;
         }
+
         for shard in due {
             let decision = self.decide(shard);
             self.counters.evaluations = self.counters.evaluations.saturating_add(1);
@@ -86,12 +91,14 @@ impl Coordinator {
         let register = self.reports.register(shard, &self.catalog);
         let Some(register) = register else { return Decision::Nothing };
         let Some(config) = register.config() else { return Decision::Nothing };
+
         let mut replicas = self.detection.replica_views(shard, config, &register);
         let isolated_micros =
             self.detection.isolated_micros(shard, self.is_isolated(shard, config));
         for primary in replicas.iter_mut().filter(|replica| replica.instance == config.primary) {
             primary.isolated_micros = isolated_micros;
         }
+
         let catalog_trust =
             if self.is_verified(shard) { CatalogTrust::Verified } else { CatalogTrust::Unverified };
         let view = ShardView {
@@ -133,6 +140,7 @@ impl Coordinator {
             }
             Decision::DoubleFault { replicas } => {
                 let last = self.primary_changes.decision(shard);
+
                 // A shard without an epoch has never served, and `init` reports why.
                 let has_served = self.catalog.config(shard).is_some_and(|it| it.epoch.number > 0);
                 if has_served && !matches!(last, Some(Decision::DoubleFault { .. })) {
@@ -182,15 +190,18 @@ impl Coordinator {
         let Some(config) = self.catalog.config(shard).filter(|_| self.is_verified(shard)) else {
             return;
         };
+
         let stays_out = config.is_in_sync(mirror) || config.is_excluded(mirror);
         if stays_out || !self.primary_changes.propose_exclusion(shard, config.version) {
             return;
         }
+
         let seen = config.version;
         let mut new = ShardConfig { version: seen.next(), ..config };
         for replica in new.replicas.iter_mut().filter(|replica| replica.instance == mirror) {
             replica.excluded = true;
         }
+
         let dbid = self.catalog.dbid_of(mirror);
         let text = format!(
             "dbid {dbid} connected {attempts} times and never caught up, as when large packets are \
@@ -208,9 +219,11 @@ impl Coordinator {
         {
             return;
         }
+
         let nonce = self.random.next();
         let Some(register) = self.reports.register(shard, &self.catalog) else { return };
         let Some(config) = register.config() else { return };
+
         let stepped_down = matches!(
             self.primary_changes.pending(shard, config.epoch),
             Some(PrimaryChange::Switchover { answer: SwitchoverAnswer::SteppedDown, .. })
@@ -221,10 +234,13 @@ impl Coordinator {
             register.promotion(to, nonce)
         };
         let Ok(new) = new else { return };
-        let (seen, epoch) = (config.version, config.epoch);
+
+        let seen = config.version;
+        let epoch = config.epoch;
         let reports = self.reports.take_unrecorded(shard);
         let change =
             Change::SwapConfig { shard, seen, new, proposer: Initiator::Coordinator, reports };
+
         if self.append(change, PendingRecord::FailOver { shard }, out) {
             if !stepped_down {
                 let change = PrimaryChange::Promotion { to, since: self.now };
@@ -259,7 +275,9 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) {
         let link = self.connections.to(shard, through).next();
-        let (Some(link), Some(config)) = (link, self.catalog.config(shard)) else { return };
+        let Some(link) = link else { return };
+        let Some(config) = self.catalog.config(shard) else { return };
+
         let timeout_millis = millis(self.catalog.settings().switchover_timeout);
         let answer = SwitchoverAnswer::Awaited;
         let change = PrimaryChange::Switchover { to, since: self.now, answer };
@@ -278,6 +296,7 @@ impl Coordinator {
         if self.records.has_shutdown() || self.primary_changes.is_backing_off(shard, self.now) {
             return;
         }
+
         let (dbid, host) = self.catalog.read(|state| {
             state.row_of(instance).map(|(dbid, row)| (dbid, row.host.clone())).unwrap_or_default()
         });
@@ -286,6 +305,7 @@ impl Coordinator {
              {}",
             reason.as_str()
         );
+
         let text = format!("the cluster is shutting down: {reason}");
         out.push(Action::Event(Event::Alarm { kind: AlarmKind::Other, text }));
         if !self.append(
@@ -304,6 +324,7 @@ fn describe_fault(catalog: &ServedCatalog, shard: ShardId, replica: &ReplicaFaul
         .read(|state| Some(state.shards.get(&shard)?.register.durable_floor(replica.instance).lsn));
     let durable = replica.durable.max(floor).unwrap_or_default();
     let sync = if replica.in_sync { "in sync" } else { "not in sync" };
+
     let seen = match replica.health {
         Some(detect::Health::Dead { reason, .. }) => reason.as_str(),
         Some(detect::Health::Up) if catalog.is_primary(shard, replica.instance) => {

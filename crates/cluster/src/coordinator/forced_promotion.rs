@@ -158,6 +158,7 @@ impl Coordinator {
             )
             .into());
         }
+
         let here = |at: &InstanceId| !missing.contains(at) && self.is_reachable(shard, *at);
         let whole = config.in_sync_set().filter(here);
         let best = whole.max_by_key(|at| (self.reports.log_end(shard, *at), *at == config.primary));
@@ -186,6 +187,7 @@ impl Coordinator {
             .iter()
             .map(|replica| register.durable_floor(replica.instance).lsn)
             .max();
+
         let what =
             describe_loss(of, end, config.epoch, stepped_down_at, reported.unwrap_or_default());
         let seen = config.version;
@@ -194,11 +196,13 @@ impl Coordinator {
         register
             .decide(seen, &new, Initiator::Operator, self.catalog.rules())
             .map_err(|conflict| conflict.to_string())?;
+
         let text = format!("data loss is accepted for contentid {shard}: {what}");
         self.add_history(self.catalog.dbid_of(to), text, out);
         let reports = self.reports.take_unrecorded(shard);
         let change =
             Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports };
+
         if self.append(change, PendingRecord::Promote { requester, shard, to }, out) {
             Ok(())
         } else {
@@ -232,10 +236,13 @@ impl Coordinator {
         if self.step_downs.contains(shard) {
             return Err(format!("a promotion of content {shard} is already in progress").into());
         }
-        let (primary, epoch) = (config.primary, config.epoch);
+
+        let primary = config.primary;
+        let epoch = config.epoch;
         let link = self.connections.to(shard, primary).next();
         let link = link.filter(|_| self.is_reachable(shard, primary));
         let Some(link) = link else { return Err(self.not_stepped_down(primary).into()) };
+
         let timeout_millis = millis(self.catalog.settings().switchover_timeout);
         let deadline = self.now.plus(timeout_millis.saturating_mul(2000));
         let request =
@@ -250,10 +257,12 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return;
         }
+
         for (shard, request) in self.step_downs.take_finished(&self.catalog, self.now) {
             let config = self.catalog.config(shard);
             let is_current = config.is_some_and(|config| config.epoch == request.epoch);
-            let (requester, loss) = (request.requester, LossPolicy::Accepted);
+            let requester = request.requester;
+            let loss = LossPolicy::Accepted;
             let result = match request.stepped_down_at {
                 Some(at) if is_current => {
                     self.promote_with_loss(requester, shard, loss, Some(at), out)
@@ -309,6 +318,7 @@ fn describe_loss(
             )
         }
     };
+
     let most = stepped_down_at.unwrap_or(reported);
     if of < recorded.number {
         // LSNs of different histories cannot be compared: the replica may have log that a later
@@ -318,6 +328,7 @@ fn describe_loss(
              the start of the next epoch, or after that LSN, {until}"
         );
     }
+
     let bytes = most.since(end);
     format!("at most {bytes} bytes of log are lost: the commits after LSN {end}, {until}")
 }

@@ -33,6 +33,7 @@ impl Coordinator {
             self.refuse(link, &envelope, RefusalReason::NotReady, text, out);
             return;
         }
+
         let sender = match &message {
             Message::Hello { from, .. } => *from,
             _ => self.connections.peer(link).map(|peer| peer.instance).unwrap_or_default(),
@@ -42,6 +43,7 @@ impl Coordinator {
             Some(peer) => fence(&self.catalog, &peer, &envelope)
                 .and_then(|()| self.handle_message(link, peer, &envelope, message, out)),
         };
+
         if let Err((reason, text, alarm)) = taken {
             if alarm {
                 let kind = match reason {
@@ -50,13 +52,16 @@ impl Coordinator {
                     }
                     _ => AlarmKind::Other,
                 };
+
                 // An instance that is ahead proves it; an equal number with another nonce does not.
                 if reason != RefusalReason::EpochConflict {
                     self.verification.contradict();
                 }
+
                 self.note_contradiction(sender, &envelope, out);
                 out.push(Action::Event(Event::Alarm { kind, text: text.clone() }));
             }
+
             self.refuse(link, &envelope, reason, text, out);
         }
     }
@@ -74,6 +79,7 @@ impl Coordinator {
                 "the first message must be a Hello".to_owned(),
             );
         };
+
         let identity = *self.catalog.identity();
         let session = envelope.session;
         let shard = envelope.shard;
@@ -84,6 +90,7 @@ impl Coordinator {
                     let text = format!("this is content {CATALOG}, not {shard}");
                     return refuse(RefusalReason::WrongShard, text);
                 }
+
                 if envelope.cluster == ClusterId::default() {
                     envelope.cluster = identity.cluster;
                 }
@@ -95,6 +102,7 @@ impl Coordinator {
                 return refuse(RefusalReason::NotInConfiguration, text);
             }
         };
+
         let me = LocalIdentity {
             cluster: identity.cluster,
             shard,
@@ -102,16 +110,19 @@ impl Coordinator {
             log,
             capabilities: Capabilities::CURRENT,
         };
+
         let chosen = check_hello(&me, &envelope, &message)
             .map_err(|(reason, text)| (reason, text, false))?;
         let peer = Peer { role, shard, instance: from, session, version: envelope.version };
         fence(&self.catalog, &peer, &envelope)?;
+
         if role == Role::Instance {
             // Only the newest connection of an instance counts.
             let older: Vec<_> = self.connections.to(shard, from).collect();
             older.into_iter().for_each(|link| self.close_link(link, out));
             out.push(Action::Event(Event::InstanceConnected { shard, instance: from }));
         }
+
         self.connections.insert(id, peer, self.now);
         let welcome = Message::Welcome {
             from: identity.instance,
@@ -120,6 +131,7 @@ impl Coordinator {
             history: History::default(),
         };
         self.send(id, welcome, out);
+
         // ORDER: after the welcome, because this may send a heartbeat request over the connection.
         if role == Role::Instance {
             self.detect(detect::Input::Connected { instance: from }, out);
@@ -154,6 +166,7 @@ fn log_of(catalog: &ServedCatalog, shard: ShardId, instance: InstanceId) -> Resu
             }
         };
     }
+
     catalog.read(|state| {
         let Some(row) = state.shards.get(&shard) else {
             return refuse(
@@ -164,6 +177,7 @@ fn log_of(catalog: &ServedCatalog, shard: ShardId, instance: InstanceId) -> Resu
                 ),
             );
         };
+
         let replica = row.register.config().and_then(|config| config.replica(instance));
         if replica.is_none() {
             let text = format!("instance {instance} has no replica of content {shard}");
@@ -191,9 +205,11 @@ fn fence(catalog: &ServedCatalog, link: &Peer, envelope: &Envelope) -> Result<()
             "the message belongs to another session".to_owned(),
         );
     }
+
     if link.role != Role::Instance {
         return Ok(());
     }
+
     let own = catalog.epoch_number();
     let lost = "the catalog of this coordinator lacks changes; stop the coordinator and \
                 investigate";
@@ -204,6 +220,7 @@ fn fence(catalog: &ServedCatalog, link: &Peer, envelope: &Envelope) -> Result<()
         );
         return Err((RefusalReason::StaleCoordinator, text, true));
     }
+
     let Some(config) = catalog.config(link.shard) else { return Ok(()) };
     if envelope.version > config.version {
         let text = format!(
@@ -212,6 +229,7 @@ fn fence(catalog: &ServedCatalog, link: &Peer, envelope: &Envelope) -> Result<()
         );
         return Err((RefusalReason::StaleVersion, text, true));
     }
+
     if envelope.epoch.number > config.epoch.number {
         let text = format!(
             "{} is in epoch {}, but the newest one recorded here is {}: {lost}",
@@ -219,6 +237,7 @@ fn fence(catalog: &ServedCatalog, link: &Peer, envelope: &Envelope) -> Result<()
         );
         return Err((RefusalReason::StaleEpoch, text, true));
     }
+
     if envelope.epoch.number == config.epoch.number && envelope.epoch != config.epoch {
         let text = format!(
             "{} is in epoch {}, but {} is recorded: two primaries share an epoch number",

@@ -53,15 +53,18 @@ impl Coordinator {
                 };
                 return Err(format!("host {host} still has dbid {dbid}, {advice}").into());
             }
+
             let config = self.catalog.config_in(state, row.shard);
             let is_named = config.is_some_and(|config| config.replica(row.instance).is_some());
             if is_named || self.agents.is_connected(host) {
                 let text = format!("dbid {dbid} on host {host} is still being removed; try again");
                 return Err(Denial { reason: DenialReason::NotReady, text });
             }
+
             // Its agent will never report that the data is removed.
             changes.push(Change::RemoveInstance { dbid: *dbid });
         }
+
         self.check_vote(state, host, false)?;
         changes.push(Change::RemoveHost { name: host.to_owned() });
         changes.extend(should_vote(state, host).map(|_| set_should_vote(host, None)));

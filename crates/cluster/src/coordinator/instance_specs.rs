@@ -51,6 +51,7 @@ pub(super) fn derive(
     let source = Source { catalog, state, agents, stage };
     let mut specs: BTreeMap<&String, Vec<_>> =
         state.hosts.keys().map(|host| (host, Vec::new())).collect();
+
     for (dbid, row) in &state.instances {
         if let (Some(spec), Some(specs)) = (source.spec(*dbid, row), specs.get_mut(&row.host)) {
             specs.push((*dbid, spec));
@@ -75,8 +76,12 @@ fn shutdown_stage(
     if is_up(state) {
         return ShutdownStage::Up;
     }
-    let (mut primaries, mut data, mut standby) = (false, false, false);
+
+    let mut primaries = false;
+    let mut data = false;
+    let mut standby = false;
     let instances = state.instances.iter();
+
     for (_, row) in instances.filter(|(dbid, row)| agents.may_have_process(**dbid, row, now)) {
         let primary = catalog.config_in(state, row.shard).map(|config| config.primary);
         let primary = primary == Some(row.instance);
@@ -84,6 +89,7 @@ fn shutdown_stage(
         primaries |= row.shard != CATALOG && primary;
         standby |= row.shard == CATALOG && row.instance != catalog.identity().instance;
     }
+
     let all = state.run_state == ClusterRunState::Stopped && stops_coordinator;
     match (primaries, data, standby) {
         (true, _, _) => ShutdownStage::Primaries,
@@ -109,6 +115,7 @@ impl Source<'_> {
             let shard = self.state.shards.get(&row.shard)?;
             (shard.log, shard.segment_bytes)
         };
+
         let config = self.catalog.config_in(self.state, row.shard);
         let source = config.and_then(|config| config.replica(config.primary));
         let voters = if is_catalog { self.catalog.voters().to_vec() } else { Vec::new() };
@@ -122,6 +129,7 @@ impl Source<'_> {
             // find itself missing there, and end.
             return None;
         }
+
         Some(InstanceSpec {
             shard: row.shard,
             instance: row.instance,
@@ -156,6 +164,7 @@ impl Source<'_> {
         let named = config.is_some_and(|config| config.replica(row.instance).is_some());
         let needed = primary || config.is_some_and(|config| config.is_in_sync(row.instance));
         let seen_run = self.agents.last_status(dbid, row).map_or(0, |seen| seen.run);
+
         // An administrator may have started or stopped a coordinator at its agent since.
         let run = if row.shard == CATALOG { row.run.max(seen_run) } else { row.run };
         let wanted = match row.desired_state {
@@ -179,20 +188,24 @@ impl Source<'_> {
         if stage == ShutdownStage::Up || wanted == DesiredState::Removed {
             return Some((wanted, run));
         }
+
         if row.shard == CATALOG {
             let down = if row.instance == self.own_instance() {
                 stage == ShutdownStage::Coordinator
             } else {
                 stage >= ShutdownStage::Standby
             };
+
             // While the other instances stop, the coordinator and the standby remain as
             // administrators want them.
             return down.then_some((DesiredState::Down, run));
         }
+
         let down = primary || stage >= ShutdownStage::Mirrors;
         if !down {
             return Some((wanted, run));
         }
+
         // A number that was not carried out yet stays reserved for its purpose. A start is recorded
         // before the cluster runs, and a stop must not use up its number.
         let seen = self.agents.last_status(dbid, row)?;

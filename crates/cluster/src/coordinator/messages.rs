@@ -61,6 +61,7 @@ impl Coordinator {
                 if !self.reports.record(shard, instance, progress, &self.catalog, self.now) {
                     self.counters.stale_reports = self.counters.stale_reports.saturating_add(1);
                 }
+
                 // S8: from now on this instance durably refuses every earlier coordinator.
                 if envelope.coordinator_epoch >= self.catalog.epoch_number() {
                     self.reports.add_follower(shard, instance);
@@ -92,6 +93,7 @@ impl Coordinator {
                 return refuse(RefusalReason::UnexpectedMessage, text);
             }
         }
+
         Ok(())
     }
 
@@ -103,6 +105,7 @@ impl Coordinator {
             // Only the voters change the configuration of the catalog.
             return;
         }
+
         let proposer = Initiator::Instance(instance);
         let rules = self.catalog.rules();
         let settled = self.catalog.read(|state| {
@@ -110,6 +113,7 @@ impl Coordinator {
             if register.is_recorded(&new) {
                 return Some(true);
             }
+
             // The applied version only increases: a request that cannot win now cannot win later.
             register.decide(seen, &new, proposer, rules).err().map(|conflict| {
                 tracing::debug!(%shard, %instance, %conflict, "an instance proposed a \
@@ -117,6 +121,7 @@ impl Coordinator {
                 false
             })
         });
+
         if let Some(won) = settled {
             self.send_swap_result(requester, shard, won, out);
             return;
@@ -129,8 +134,10 @@ impl Coordinator {
         if self.records.redirect_swap(requester, shard, &new) {
             return;
         }
+
         let reports = self.reports.take_unrecorded(shard);
         let change = Change::SwapConfig { shard, seen, new: new.clone(), proposer, reports };
+
         // If the record cannot be appended, the request remains unanswered, and the instance
         // repeats it.
         self.append(change, PendingRecord::Swap { requester, shard, new }, out);
@@ -158,7 +165,8 @@ impl Coordinator {
             && peer.version < config.version
             && !self.is_verified(peer.shard)
         {
-            (config.version, config.epoch) = (ConfigVersion(0), Epoch::NONE);
+            config.version = ConfigVersion(0);
+            config.epoch = Epoch::NONE;
         }
         self.connections.send(link, message, &self.catalog, self.now, out);
     }
@@ -181,6 +189,7 @@ impl Coordinator {
         else {
             return;
         };
+
         out.push(Action::Event(Event::InstanceDisconnected { shard, instance }));
         if self.connections.to(shard, instance).next().is_none() {
             self.reports.forget_log_end(shard, instance);
@@ -203,6 +212,7 @@ impl Coordinator {
             _ => None,
         });
         let silent = pings.filter(|ping| self.detection.needs_link(ping.to, self.now));
+
         for ping in silent.collect::<Vec<_>>() {
             let link = self.connections.to(ping.shard, ping.to).next();
             if let Some(link) = link {

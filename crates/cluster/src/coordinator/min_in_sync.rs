@@ -13,17 +13,22 @@ pub(super) fn floor(setting: u64) -> MinInSync {
 
 /// Returns the changes that give every shard this floor, or why writes would stop with it.
 pub(super) fn changes(state: &CatalogState, setting: u64) -> Result<Vec<Change>, String> {
-    let (copies, mut changes) = (floor(setting).copies, Vec::new());
+    let copies = floor(setting).copies;
+    let mut changes = Vec::new();
     for shard in state.data_shards() {
         let config = state.shards.get(&shard).and_then(|row| row.register.config());
         let Some(config) = config.filter(|it| it.min_in_sync.copies != copies) else { continue };
-        let (seen, min_in_sync) = (config.version, MinInSync { copies, ..config.min_in_sync });
+        let seen = config.version;
+        let min_in_sync = MinInSync { copies, ..config.min_in_sync };
         let new = ShardConfig { version: seen.next(), min_in_sync, ..config.clone() };
         if new.missing_copies() > 0 {
             return Err(format!("content {shard} has no mirror in sync; recover it first"));
         }
-        let (proposer, reports) = (Initiator::Operator, Vec::new());
+
+        let proposer = Initiator::Operator;
+        let reports = Vec::new();
         changes.push(Change::SwapConfig { shard, seen, new, proposer, reports });
     }
+
     Ok(changes)
 }

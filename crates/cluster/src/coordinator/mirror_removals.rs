@@ -33,6 +33,7 @@ impl Coordinator {
         if !config.is_some_and(|config| self.healthy_mirrors(shard, &config).any(is_removed)) {
             return self.swap_config(swap, out);
         }
+
         let request = heartbeat_request(instance, shard, 0, &self.catalog);
         let body = Bytes::copy_from_slice(&request.encode());
         let message = Message::Request { op: CHECK_OP, service: Service::Heartbeat, body };

@@ -240,30 +240,39 @@ impl Coordinator {
     pub fn step(&mut self, now: Micros, event: Input, out: &mut Vec<Action>) {
         self.now = self.now.max(now);
         self.handle(event, out);
+
         // ORDER: decisions of the catalog come first. The steps below would otherwise repeat
         // changes that are decided already.
         self.take_outcomes(out);
+
         // ORDER: failover comes before every other proposal. It updates the health of instances and
         // the verification (S8), on which the others depend. Of two changes to one shard the first
         // in the log wins, and that must be the one that restores service.
         self.settle_failover(out);
         self.settle_forced_promotions(out);
+
         // ORDER: failover expires old switchover requests, which are then repeated here.
         self.settle_operations(out);
+
         // The order of these does not matter: a change that loses is proposed again.
         self.settle_recovery(out);
         self.settle_removals(out);
         self.settle_reports(out);
+
         // The order of these two does not matter: both follow what the catalog has applied.
         self.settle_standby(out);
         self.settle_agents(out);
+
         // ORDER: an agent gets a voter only after it has accepted its specifications.
         self.settle_votes(out);
+
         // ORDER: the catalog may have applied more meanwhile. The answer to a compare-and-swap
         // contains the new configuration, so it comes before the updates, which then omit it.
         self.take_outcomes(out);
+
         let verified = |shard| self.verification.is_verified(shard, &self.catalog, &self.reports);
         self.connections.push_configs(verified, &self.catalog, self.now, out);
+
         // ORDER: keepalives come last, because every other message makes one unnecessary.
         self.send_keepalives(out);
     }
@@ -355,6 +364,7 @@ impl Coordinator {
         if epoch == self.serving() {
             return;
         }
+
         // Requests of another epoch remain unanswered: their changes may or may not have been
         // recorded.
         self.connections.close_all(out);
@@ -372,16 +382,19 @@ impl Coordinator {
         self.step_downs = StepDownRequests::default();
         self.standby = StandbyChanges::default();
         self.is_stopping_cluster = false;
+
         let cluster = self.catalog.identity().cluster;
         let options = self
             .catalog
             .read(|state| DetectOptions::new(&settings::of(state), &settings::of(state)));
         self.detection = Detection::new(cluster, options, self.now);
         self.catalog.serve(epoch, self.now);
+
         let Some(epoch) = epoch else {
             out.push(Action::Event(Event::ServingStopped));
             return;
         };
+
         match self.catalog.read(|state| state.cluster) {
             Some(found) if found != cluster && Some(found) == self.options.copied_from => {
                 self.append(Change::AdoptCopy { cluster }, PendingRecord::RecordClusterId, out);
@@ -400,6 +413,7 @@ impl Coordinator {
                 self.append(Change::CreateCluster { cluster }, PendingRecord::RecordClusterId, out);
             }
         }
+
         out.push(Action::Event(Event::ServingStarted { epoch }));
     }
 }

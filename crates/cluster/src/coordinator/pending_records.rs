@@ -63,6 +63,7 @@ impl PendingRecords {
         if self.records.len() >= room.max(1) {
             return false;
         }
+
         self.last_ticket = self.last_ticket.saturating_add(1);
         let ticket = Ticket { epoch, number: self.last_ticket };
         match (Record { ticket, at: utc_micros, change }).encode() {

@@ -47,6 +47,7 @@ impl PrimaryChanges {
         if self.revision == revision {
             return false;
         }
+
         self.revision = revision;
         let mirrored = catalog.read(|state| {
             let mut configs = state.shards.values().filter_map(|row| row.register.config());

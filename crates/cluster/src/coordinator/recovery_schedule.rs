@@ -91,6 +91,7 @@ impl RecoverySchedule {
             attempts.retry_at = now.plus(RETRY_MICROS);
             return Some(NextStep::Retry(wanted));
         }
+
         let by_error = cause == ExitCause::Failed;
         if attempts.failures == 0 || attempts.run < run {
             // A new failure: the next attempt follows after a pause that grows.
@@ -104,9 +105,11 @@ impl RecoverySchedule {
                 retry_at: if first { now } else { now.plus(pause) },
             };
         }
+
         if now < attempts.retry_at {
             return None;
         }
+
         // If the catalog does not accept the change, it is proposed again.
         attempts.retry_at = now.plus(RETRY_MICROS);
         Some(escalate(wanted, by_error, attempts.full_failures))
@@ -130,6 +133,7 @@ impl RecoverySchedule {
                 due.insert(shard);
             }
         }
+
         self.readmitted_at.extend(due.iter().map(|shard| (*shard, now)));
         due
     }
@@ -195,20 +199,26 @@ mod tests {
     #[test]
     fn recovery_escalates_to_full_rebuilds_and_ends() {
         let mut schedule = RecoverySchedule::default();
-        let (mut now, mut wanted, mut tried) = (Micros(0), DesiredState::Up, Vec::new());
+        let mut now = Micros(0);
+        let mut wanted = DesiredState::Up;
+        let mut tried = Vec::new();
+
         for run in 1.. {
             match schedule.next_step(Dbid(2), wanted, run, ExitCause::Failed, true, now) {
                 Some(NextStep::Retry(next)) => wanted = next,
                 Some(NextStep::Exclude) => break,
                 None => panic!("not due after the longest pause"),
             }
+
             tried.push(wanted);
             now = now.plus(MAX_PAUSE_MICROS);
+
             // The pause after a failure starts when the failure is first seen.
             let next = schedule.next_step(Dbid(2), wanted, run + 1, ExitCause::Failed, true, now);
             assert_eq!(next, None);
             now = now.plus(MAX_PAUSE_MICROS);
         }
+
         assert_eq!(tried, [DIFFERENTIAL, FULL, FULL, FULL]);
     }
 

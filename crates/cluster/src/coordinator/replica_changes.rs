@@ -34,10 +34,12 @@ impl Coordinator {
                 can_add(&self.catalog, state, &spec.hosts, *dbid, row)?;
                 changes.push(Change::PutInstance { dbid: *dbid, row: row.clone() });
             }
+
             // The voters record the catalog's own configuration: see `settle_standby`.
             if shard == CATALOG || state.shard_of(row.instance).is_some() {
                 continue;
             }
+
             let known = configs.get(&shard).cloned().or_else(|| self.catalog.config(shard));
             let config = known.ok_or_else(|| no_shard(shard))?;
             let seen = config.version;
@@ -51,16 +53,19 @@ impl Coordinator {
                 );
                 return Err(text);
             }
+
             new.replicas.push(new_replica(row.instance, &row.addresses));
             if new.missing_copies() > 0 {
                 // A first mirror raises the floor only when it has caught up.
                 new = new.with_kind(row.instance, ReplicaKind::Learner);
             }
+
             configs.insert(shard, new.clone());
             let proposer = Initiator::Operator;
             let reports = Vec::new();
             changes.push(Change::SwapConfig { shard, seen, new, proposer, reports });
         }
+
         for (key, value) in &spec.settings {
             crate::settings::check(key, *value)?;
             changes.push(Change::Set { key: key.clone(), value: *value });
@@ -178,6 +183,7 @@ fn can_add(
     if shard == CATALOG {
         return can_add_standby(catalog, state, row);
     }
+
     let on_host = |other: &&Instance| other.shard == shard && other.host == row.host;
     if state.instances.values().any(|other| on_host(&other)) {
         return Err(format!("content {shard} has a replica on host {} already", row.host));

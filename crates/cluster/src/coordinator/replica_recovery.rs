@@ -44,13 +44,16 @@ impl Coordinator {
     ) {
         let Readmission { instance, mode, max_rate_bytes } = readmission;
         let mut replicas = config.replicas.clone();
+
         // Only an administrator readmits an instance that was stopped on purpose.
         let stays = |row: &Instance| {
             instance.map_or(!row.desired_state.should_run(), |named| named != row.instance)
         };
         let out = |instance| state.row_of(instance).is_some_and(|(_, row)| stays(row));
+
         for replica in replicas.iter_mut().filter(|replica| !out(replica.instance)) {
             replica.excluded = false;
+
             // The floor keeps a lost mirror in sync, where it cannot be rebuilt. Its primary lets
             // it go only if it has every commit itself.
             if mode != RecoverMode::Auto
@@ -62,14 +65,17 @@ impl Coordinator {
                 replica.kind = ReplicaKind::Incomplete;
             }
         }
+
         // S8: the configuration of an unverified shard cannot change. Its replicas are started all
         // the same, because their reports verify it.
         if replicas != config.replicas && self.is_verified(shard) {
             changes.push(set_replicas(shard, config, replicas));
         }
+
         for replica in &config.replicas {
             let Some((dbid, row)) = state.row_of(replica.instance) else { continue };
             let seen = self.agents.status(dbid, row);
+
             // An instance that has not failed under its current number is being recovered already.
             let runs = row.desired_state.should_run()
                 && seen.is_none_or(|seen| {
@@ -81,6 +87,7 @@ impl Coordinator {
                         _ => true,
                     }
                 });
+
             let safe = replica.in_sync || config.primary == replica.instance;
             // The escalation does not cover primaries and in-sync replicas. If the agent does not
             // report such an instance, it is started again.
@@ -110,14 +117,18 @@ impl Coordinator {
         if self.catalog.epoch().is_none() || !self.catalog.is_running() {
             return;
         }
+
         let mut changes = self.escalations(out);
         let limit = self.catalog.settings().auto_rejoin.millis().unwrap_or(u64::MAX);
         let excluded = self.catalog.read(|state| rejoining_replicas(state, limit));
         let by_policy =
             self.recovery.due_for_rejoin(excluded, limit.saturating_mul(1000), self.now);
-        let (verification, catalog, reports) = (&self.verification, &self.catalog, &self.reports);
+        let verification = &self.verification;
+        let catalog = &self.catalog;
+        let reports = &self.reports;
         let late =
             self.recovery.take_verified(|shard| verification.is_verified(shard, catalog, reports));
+
         for &shard in by_policy.union(&late) {
             let Some(config) = self.catalog.config(shard) else { continue };
             self.detection.forget_flapping(&config);
@@ -126,6 +137,7 @@ impl Coordinator {
                 self.readmission_changes(state, shard, &config, readmission, &mut changes);
             });
         }
+
         if !changes.is_empty() {
             self.submit_changes(changes, None, String::new(), out);
         }
@@ -136,6 +148,7 @@ impl Coordinator {
         let (exited, well) =
             self.catalog.read(|state| exited_replicas(&self.catalog, &self.agents, state));
         well.into_iter().for_each(|dbid| self.recovery.forget(dbid));
+
         let mut changes = Vec::new();
         for (dbid, row, cause) in exited {
             // The only replica of acknowledged rows is not overwritten unasked.
@@ -145,8 +158,10 @@ impl Coordinator {
                 continue;
             }
             let Some(config) = self.catalog.config(row.shard) else { continue };
+
             let is_source_up = self.is_reachable(row.shard, config.primary);
-            let (wanted, run) = (row.desired_state, row.run);
+            let wanted = row.desired_state;
+            let run = row.run;
             match self.recovery.next_step(dbid, wanted, run, cause, is_source_up, self.now) {
                 None => {}
                 Some(NextStep::Retry(wanted)) => changes.push(reissue(dbid, &row, wanted)),
@@ -162,6 +177,7 @@ impl Coordinator {
                 }
             }
         }
+
         changes
     }
 }
@@ -171,6 +187,7 @@ fn rejoining_replicas(state: &CatalogState, limit_millis: u64) -> Vec<(InstanceI
     if limit_millis == u64::MAX {
         return Vec::new();
     }
+
     let mut excluded = Vec::new();
     for (shard, row) in &state.shards {
         let replicas = row.register.config().into_iter().flat_map(|config| &config.replicas);
@@ -191,7 +208,8 @@ fn exited_replicas(
     agents: &Agents,
     state: &CatalogState,
 ) -> (Vec<(Dbid, Instance, ExitCause)>, BTreeSet<Dbid>) {
-    let (mut found, mut well) = (Vec::new(), BTreeSet::new());
+    let mut found = Vec::new();
+    let mut well = BTreeSet::new();
     for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard != CATALOG) {
         let Some(config) = catalog.config_in(state, row.shard) else { continue };
         let Some(replica) = config.replica(row.instance) else { continue };
@@ -205,6 +223,7 @@ fn exited_replicas(
         }
         found.extend(exit_cause(agents, *dbid, row).map(|cause| (*dbid, row.clone(), cause)));
     }
+
     (found, well)
 }
 

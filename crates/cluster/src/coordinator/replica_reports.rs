@@ -61,24 +61,29 @@ impl ReplicaReports {
             self.set_progress(shard, instance, progress);
             return true;
         }
+
         self.latest.insert((shard, instance), progress);
         let ReportedProgress { epoch, durable, .. } = progress;
         let report = DurableReport { instance, epoch, durable };
         let Some(mut register) = self.register(shard, catalog) else { return true };
+
         let recorded =
             catalog.read(|state| Some(state.shards.get(&shard)?.register.durable_floor(instance)));
         if let Err(refused) = register.report(&report) {
             tracing::debug!(%shard, %instance, %refused, "ignored a report of an instance");
             return false;
         }
+
         self.set_progress(shard, instance, progress);
         if register.config().is_some_and(|config| config.primary == instance) {
             self.log_growth.entry(shard).or_default().measure(now, durable);
         }
+
         // An idle cluster writes nothing to its catalog.
         if recorded == Some(register.durable_floor(instance)) {
             return true;
         }
+
         let kept = self.unrecorded.entry((shard, instance)).or_insert(report);
         *kept = kept.merge(report);
         self.record_at.get_or_insert(now.plus(RECORD_INTERVAL_MICROS));
@@ -90,12 +95,14 @@ impl ReplicaReports {
         if self.record_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
         }
+
         let mut due = Vec::new();
         while due.len() < MAX_REPORTS
             && let Some(((shard, _), report)) = self.unrecorded.pop_first()
         {
             due.push((shard, report));
         }
+
         if !self.unrecorded.is_empty() {
             self.record_at = Some(now);
         }
@@ -127,7 +134,8 @@ impl ReplicaReports {
 
     /// Removes and returns the reports that the next record of a shard must contain.
     pub(super) fn take_unrecorded(&mut self, shard: ShardId) -> Vec<DurableReport> {
-        let (first, last) = ((shard, InstanceId(0)), (shard, InstanceId(u128::MAX)));
+        let first = (shard, InstanceId(0));
+        let last = (shard, InstanceId(u128::MAX));
         let keys: Vec<_> = self.unrecorded.range(first..=last).map(|(key, _)| *key).collect();
         keys.iter().filter_map(|key| self.unrecorded.remove(key)).collect()
     }

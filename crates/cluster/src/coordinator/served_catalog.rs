@@ -162,7 +162,8 @@ impl ServedCatalog {
         self.read(|state| {
             let row = state.shards.get(&shard)?;
             let config = row.register.config()?.clone();
-            let (log, segment_bytes) = (row.log, row.segment_bytes);
+            let log = row.log;
+            let segment_bytes = row.segment_bytes;
             Some(ShardLocation { cluster, shard, log, segment_bytes, coordinator_epoch, config })
         })
     }

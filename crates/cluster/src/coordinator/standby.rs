@@ -57,11 +57,13 @@ impl StandbyChanges {
         if self.requested_at.is_some_and(|at| now.since(at) < RETRY_MICROS) {
             return None;
         }
+
         let step = catalog.read(|state| {
             let mut rows = state.instances.iter().filter(|(_, row)| row.shard == CATALOG);
             rows.find_map(|(dbid, row)| next_step(catalog, agents, *dbid, row))
         })?;
         self.requested_at = Some(now);
+
         match step {
             Step::CatalogConfig(seen, new) => {
                 out.push(Action::SwapCatalogConfig { seen, new });
@@ -97,6 +99,7 @@ pub(super) fn can_add_standby(
             row.host
         ));
     }
+
     if mine.port() != row.port() {
         return Err(format!(
             "the standby must listen on the coordinator's port {}, not {}, because clients \
@@ -105,6 +108,7 @@ pub(super) fn can_add_standby(
             row.port()
         ));
     }
+
     // A removed standby that no commit waits for stays in the catalog until its host has
     // removed its data. It does not block a new one.
     let leaves = |other: &Instance| {
@@ -124,6 +128,7 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
     if own.primary != catalog.identity().instance {
         return None;
     }
+
     let mut new = ShardConfig { version: own.version.next(), ..own.clone() };
     match (row.desired_state, own.replica(row.instance)) {
         (DesiredState::Removed, Some(replica))

@@ -30,6 +30,7 @@ impl Coordinator {
                 agent_connected: self.agents.is_connected(&host.name),
                 refusal: self.agents.refusal(&host.name, self.catalog.epoch_number()),
             });
+
             let rows = state.instances.iter();
             ClusterState {
                 cluster: self.catalog.identity().cluster,
@@ -51,6 +52,7 @@ impl Coordinator {
     fn instance_state(&self, state: &CatalogState, dbid: Dbid, row: &Instance) -> InstanceState {
         let config = self.catalog.config_in(state, row.shard);
         let named = config.filter(|config| config.replica(row.instance).is_some());
+
         // Nothing is known of a process whose agent does not answer.
         let process = self.agents.status(dbid, row).map(|seen| seen.process.clone());
         let waits = waiting_text(row, process.as_ref());
@@ -61,10 +63,12 @@ impl Coordinator {
             Some(Health::Dead { .. }) => InstanceCondition::Dead,
             _ => InstanceCondition::Other,
         };
+
         let mut seen = waits.unwrap_or_else(|| health_text(health, process.as_ref()));
         if self.detection.has_failed_on_full_disk(row.instance) {
             seen.push_str(", because it is full; free some space");
         }
+
         InstanceState {
             dbid,
             row: row.clone(),
@@ -99,6 +103,7 @@ impl Coordinator {
         };
         let mut condition = ShardCondition::Steady;
         let mut words = Vec::new();
+
         if shard != CATALOG && !self.is_verified(shard) {
             let silent = self
                 .reports
@@ -106,10 +111,12 @@ impl Coordinator {
                 .into_iter()
                 .map(name)
                 .collect::<Vec<_>>();
+
             let have = if silent.len() == 1 { "has" } else { "have" };
             condition = ShardCondition::Changing;
             words.push(format!("unverified: {} {have} not reported", silent.join(", ")));
         }
+
         match self.primary_changes.decision(shard) {
             None | Some(Decision::Nothing) => {
                 if let Some(PrimaryChange::Switchover { to, .. }) =
@@ -147,6 +154,7 @@ impl Coordinator {
                         format!("{} {sync}, durable to {durable}", name(replica.instance))
                     })
                     .collect();
+
                 return (
                     ShardCondition::DoubleFault,
                     format!("double fault: {}", reported.join("; ")),
@@ -162,18 +170,22 @@ impl Coordinator {
                 return (condition, other.as_str().to_owned());
             }
         }
+
         if shard != CATALOG && !self.is_reachable(shard, config.primary) {
             words.push("the primary is not connected".to_owned());
         }
+
         if self.detection.waits_for_floor(config) {
             condition = ShardCondition::BelowMinInSync;
             words.push("writes wait for `min_in_sync`".to_owned());
         }
+
         let waiting = config.replicas.iter().filter(|replica| !replica.in_sync);
         words.extend(waiting.map(|replica| {
             let how = if replica.excluded { "excluded" } else { "catching up" };
             format!("{} {how}", name(replica.instance))
         }));
+
         // S10: shown until all replicas have the log of the promoted one.
         if let Some(loss) = config.accepted_loss.filter(|_| !words.is_empty() && shard != CATALOG) {
             words.push(format!(
@@ -181,6 +193,7 @@ impl Coordinator {
                 loss.end, loss.epoch
             ));
         }
+
         let text = if words.is_empty() { "ok".to_owned() } else { words.join(", ") };
         (condition, text)
     }
@@ -195,6 +208,7 @@ impl Coordinator {
                 .or_else(|| row.map(|row| row.register.durable_floor(instance).lsn))
                 .unwrap_or_default()
         };
+
         let newest = durable_of(config.primary);
         let budget = settings::of::<outrigger_node::settings::ReplicaSettings>(state).slot_budget();
         let rate = self.reports.log_growth(shard);
@@ -210,6 +224,7 @@ impl Coordinator {
                 behind_bytes: lag_bytes,
                 away_micros: 0,
             };
+
             ReplicaState {
                 instance,
                 addresses: replica.addresses.clone(),
@@ -226,6 +241,7 @@ impl Coordinator {
                 usage: beat(instance).map(|beat| beat.usage),
             }
         });
+
         let (condition, note) = self.shard_status(state, shard, config);
         Some(ShardState {
             shard,
@@ -267,6 +283,7 @@ fn health_text(observed: Option<Health>, process: Option<&ProcessState>) -> Stri
             },
         };
     }
+
     match process {
         Some(ProcessState::Running { .. }) => "running".to_owned(),
         Some(ProcessState::Starting) => "starting".to_owned(),

@@ -64,12 +64,15 @@ impl Verification {
     ) -> Option<VerificationRecord> {
         let forced = unrecorded_forced_epoch(catalog);
         let mark = catalog.read(CatalogState::unverified_epoch);
+
         // Without a record, as when this epoch was verified before, the process remembers it.
         self.is_contradicted &= mark.is_none();
         self.is_unverified = forced != Some(None) || mark.is_some() || self.is_contradicted;
+
         if !self.is_unverified || self.record_at.is_none_or(|at| now < at) {
             return None;
         }
+
         let record = if let Some(Some(value)) = forced {
             VerificationRecord {
                 change: Change::Set { key: UNVERIFIED_EPOCH.to_owned(), value },
@@ -82,6 +85,7 @@ impl Verification {
             if catalog.read(|state| settings::mark(state, VERIFIED_EPOCH)) >= value {
                 return None;
             }
+
             VerificationRecord {
                 change: Change::Set { key: UNVERIFIED_EPOCH.to_owned(), value },
                 pending: PendingRecord::MarkUnverified,
@@ -94,6 +98,7 @@ impl Verification {
             if !shards.iter().all(|shard| has_complete_reports(*shard, catalog, reports)) {
                 return None;
             }
+
             VerificationRecord {
                 change: Change::Set { key: VERIFIED_EPOCH.to_owned(), value },
                 pending: PendingRecord::MarkVerified,
@@ -151,12 +156,14 @@ fn unrecorded_forced_epoch(catalog: &ServedCatalog) -> Option<Option<u64>> {
     if catalog.own_config().is_none() && catalog.voters().is_empty() {
         return Some(None);
     }
+
     let own = catalog.own_config()?;
     // A living coordinator that is forced hears of its new epoch while it still serves in the old
     // one, whose reports prove nothing about the time since.
     if catalog.epoch().is_some_and(|serving| own.epoch.number != serving.number) {
         return None;
     }
+
     let noted = catalog.read(|state| settings::mark(state, UNVERIFIED_EPOCH));
     Some(own.accepted_loss.map(|loss| loss.epoch).filter(|forced| *forced > noted))
 }

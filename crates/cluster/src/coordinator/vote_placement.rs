@@ -70,6 +70,7 @@ impl VotePlacement<'_> {
             };
             Some((Some(vote.id), to))
         });
+
         let voters = self.votes.len();
         let voting = self.count(None).voting;
         let grows = LIST_LENGTHS.iter().any(|to| voters < *to && *to <= voting + free.len());
@@ -92,7 +93,9 @@ impl VotePlacement<'_> {
     }
 
     fn can_change(&self, remove: Option<VoterId>, add: Option<Place<'_>>) -> bool {
-        let (before, rest, added) = (self.count(None), self.count(remove), add.iter().len());
+        let before = self.count(None);
+        let rest = self.count(remove);
+        let added = add.iter().len();
         let after = VoteCount { voting: rest.voting + added, voters: rest.voters + added };
         match before.spare() {
             Some(_) => after.spare().is_some(),

@@ -62,6 +62,7 @@ impl Coordinator {
             self.catalog.set_voters(addresses);
             self.agents.invalidate_specs();
         }
+
         let is_changing = value.voters.is_changing();
         let before = self.votes.recorded.replace(value);
         if !is_changing && before.is_some_and(|before| before.voters.is_changing()) {
@@ -80,8 +81,10 @@ impl Coordinator {
         if self.votes.voters.insert(host.to_owned(), id) != Some(id) {
             self.votes.next_check = self.now;
         }
+
         let needs_voter = id.is_none() && self.agents.has_accepted_specs(host);
         let Some(value) = self.votes.recorded.clone().filter(|_| needs_voter) else { return };
+
         // S8: the agent may have lost a voter, whose promises are unknown. So the id is a new one.
         let id = VoterId(u64::try_from(self.random.next() >> 64).unwrap_or_default());
         if let Ok(body) = Acceptor::join(cluster, id, value).and_then(|voter| voter.encode()) {
@@ -95,22 +98,27 @@ impl Coordinator {
         let now = self.now;
         let is_due = now >= self.votes.next_check && self.serving().is_some();
         let Some(recorded) = self.votes.recorded.as_ref().filter(|_| is_due) else { return };
+
         let polls_all = now >= self.votes.next_poll;
         self.votes.absent_since = self.catalog.read(|state| {
             let placement = self.vote_placement(state);
             for Place { host, voter, .. } in &placement.places {
                 if self.agents.is_connected(&host.name) && (polls_all || voter.is_none()) {
-                    let (host, request) = (host.name.clone(), AgentRequest::ReadVoter);
+                    let host = host.name.clone();
+                    let request = AgentRequest::ReadVoter;
                     out.push(Action::AskAgent { host, request });
                 }
             }
+
             if state.run_state.is_running() && !recorded.voters.is_changing() {
                 out.extend(placement.next_change().map(Action::ChangeVoters));
             }
+
             let since = |id| self.votes.absent_since.get(&id).copied().unwrap_or(now);
             let absent = placement.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
             absent.map(|vote| (vote.id, since(vote.id))).collect()
         });
+
         self.votes.next_check = now.plus(CHECK_MICROS);
         if polls_all {
             self.votes.next_poll = now.plus(POLL_MICROS);
@@ -128,9 +136,11 @@ impl Coordinator {
             if let Some(place) = placement.places.iter().find(lacks_voter) {
                 return Some(format!("the agent of {} cannot vote yet", place.host.name));
             }
+
             for vote in &mut placement.votes {
                 vote.is_overdue = vote.status != VoteStatus::Voting;
             }
+
             let is_due = state.run_state.is_running() && placement.next_change().is_some();
             (is_due || list.is_changing()).then(|| "a vote is still moving".to_owned())
         })
@@ -153,6 +163,7 @@ impl Coordinator {
             should_vote: should_vote(state, &host.name),
             voter: self.votes.voters.get(&host.name).copied().flatten(),
         });
+
         let places: Vec<_> = places.collect();
         let recorded = self.votes.recorded.as_ref();
         let lists = recorded.into_iter().map(|value| &value.voters);
@@ -175,6 +186,7 @@ impl Coordinator {
             Some(Some(found)) if *found != Some(id) => VoteStatus::Lost,
             Some(_) => VoteStatus::Voting,
         };
+
         let since = self.votes.absent_since.get(&id).filter(|_| status != VoteStatus::Voting);
         let is_overdue = since.is_some_and(|since| self.now.since(*since) >= ABSENCE_MICROS);
         Vote { id, addresses, place, status, is_overdue }

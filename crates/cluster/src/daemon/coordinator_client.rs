@@ -97,6 +97,7 @@ impl CoordinatorClient {
                 me.on_event(event);
             }
         });
+
         // A coordinator that is cut off is abandoned long before TCP would notice, so that the
         // instance soon hears from the next one.
         let settings = TransportConfig {
@@ -145,6 +146,7 @@ impl CoordinatorClient {
             version: state.held_version,
             session,
         };
+
         let hello = Message::Hello {
             role: Role::Instance,
             from: self.identity.instance,
@@ -153,6 +155,7 @@ impl CoordinatorClient {
             capabilities: Capabilities::CURRENT,
             history: History::default(),
         };
+
         let connection =
             CoordinatorConnection { outbox, hello: (envelope, hello.clone()), is_open: false };
         send(&connection, &envelope, &hello);
@@ -224,6 +227,7 @@ impl CoordinatorClient {
             log: self.identity.log,
             capabilities: Capabilities::CURRENT,
         };
+
         let (sent, hello) = &connection.hello;
         if let Err((reason, text)) = check_welcome(&me, sent, hello, envelope, welcome) {
             tracing::warn!(?reason, %text, "the coordinator's answer does not match this \
@@ -231,12 +235,14 @@ impl CoordinatorClient {
             connection.outbox.close();
             return;
         }
+
         connection.is_open = true;
         connection.outbox.open(Limits::REQUESTS);
         let sent = Envelope { epoch: Epoch::NONE, ..*sent };
         if let Ok(keepalive) = encode(&sent, &Message::Keepalive) {
             connection.outbox.set_keepalive(keepalive);
         }
+
         tracing::info!("connected to the coordinator");
         let truncation = state.truncation.clone();
         self.send(state, Epoch::NONE, |op| Message::ReadConfig { op });
@@ -249,11 +255,13 @@ impl CoordinatorClient {
         if !self.is_for_this_connection(envelope) {
             return;
         }
+
         let sink = {
             let mut state = self.state.lock();
             state.version = state.version.max(config.version);
             state.held_version = state.held_version.max(config.version);
             state.coordinator_epoch = state.coordinator_epoch.max(envelope.coordinator_epoch);
+
             if state
                 .truncation
                 .as_ref()
@@ -289,7 +297,9 @@ impl CoordinatorClient {
         else {
             return;
         };
-        let (version, coordinator_epoch) = (state.version, state.durable_coordinator_epoch);
+
+        let version = state.version;
+        let coordinator_epoch = state.durable_coordinator_epoch;
         let envelope = Envelope { epoch, version, coordinator_epoch, ..connection.hello.0 };
         send(connection, &envelope, &report);
     }
@@ -301,7 +311,9 @@ impl CoordinatorClient {
         else {
             return;
         };
-        let (version, coordinator_epoch) = (state.version, state.coordinator_epoch);
+
+        let version = state.version;
+        let coordinator_epoch = state.coordinator_epoch;
         let envelope = Envelope { epoch, version, coordinator_epoch, ..connection.hello.0 };
         send(connection, &envelope, &message(op));
     }

@@ -64,6 +64,7 @@ impl ReplayWindow {
             self.highest = number;
             return true;
         }
+
         let bit = u32::try_from(self.highest - number).ok().and_then(|n| 1_u16.checked_shl(n));
         let fresh = bit.is_some_and(|bit| self.seen & bit == 0) && number > 0;
         self.seen |= bit.unwrap_or(0);
@@ -105,9 +106,11 @@ impl HeartbeatKey {
         if sealed.len() != SIGNED_BYTES {
             return None;
         }
+
         let (message, mark) = sealed.split_last_chunk::<TAG_BYTES>()?;
         // In constant time.
         hmac::verify(&self.key, message, mark).ok()?;
+
         let (rest, number) = message.split_last_chunk::<SEQUENCE_BYTES>()?;
         let (found, datagram) = rest.split_last()?;
         let number = u64::from_le_bytes(*number);
@@ -139,6 +142,7 @@ impl HeartbeatKeyring {
                         // ORDER: the key is known here before it is sent, because the next request
                         // may use it at once.
                         all.lock().push_back(Arc::clone(&seal));
+
                         let taken = send_key(key);
                         let mut all = all.lock();
                         if !taken {
@@ -152,6 +156,7 @@ impl HeartbeatKeyring {
                     Err(error) => tracing::error!(%error, "a new heartbeat key cannot be \
                                                            created; retrying later"),
                 }
+
                 thread::park_timeout(KEY_INTERVAL);
             }
         };
@@ -185,13 +190,15 @@ mod tests {
 
     #[test]
     fn modified_replayed_and_reflected_datagrams_are_rejected() {
-        let (here, there) = (HeartbeatKey::new(5), HeartbeatKey::new(5));
+        let here = HeartbeatKey::new(5);
+        let there = HeartbeatKey::new(5);
         let first = here.sign_request(&DATAGRAM);
         for at in 0..first.len() {
             let mut changed = first.clone();
             changed[at] ^= 1;
             assert_eq!(there.verify(Direction::Request, &changed), None, "byte {at}");
         }
+
         assert_eq!(HeartbeatKey::new(6).verify(Direction::Request, &first), None, "another key");
         assert_eq!(here.verify(Direction::Response, &first), None, "a reflected request");
         let second = here.sign_request(&DATAGRAM);
@@ -207,14 +214,17 @@ mod tests {
             None,
             "repeated over a slower network"
         );
+
         (3..20).for_each(|_| drop(here.sign_request(&DATAGRAM)));
         let last = here.sign_request(&DATAGRAM);
         assert_eq!(there.verify(Direction::Request, &last), Some((&DATAGRAM[..], 20)));
+
         let (late, too_late) =
             [5, 4].map(|number| here.sign(Direction::Request, &DATAGRAM, number)).into();
         assert_eq!(there.verify(Direction::Request, &late), Some((&DATAGRAM[..], 5)));
         assert_eq!(there.verify(Direction::Request, &too_late), None, "too far behind");
         assert_eq!(there.verify(Direction::Request, &DATAGRAM), None, "without a tag");
+
         let answer = there.sign(Direction::Response, &DATAGRAM, 2);
         assert_eq!(answer.len(), SIGNED_BYTES);
         let back = HeartbeatKey::new(5);

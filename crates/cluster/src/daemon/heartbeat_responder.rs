@@ -96,6 +96,7 @@ impl HeartbeatResponder {
             stopping: ends,
             keys,
         });
+
         let mut responder = Self { state, listeners: Vec::new() };
         for address in listen {
             let listener = HeartbeatListener::open(address.as_ref(), &responder.state);
@@ -109,6 +110,7 @@ impl HeartbeatResponder {
                 .with_kind(outrigger_node::ErrorKind::InUse)
             })?);
         }
+
         Ok(responder)
     }
 
@@ -137,6 +139,7 @@ impl Drop for HeartbeatResponder {
             // If the datagram is lost, the thread stops at its next check.
             wake_up.and_then(|socket| socket.send_to(&[], listener.address)).ok();
         }
+
         for listener in self.listeners.drain(..) {
             if listener.thread.join().is_err() {
                 tracing::error!(
@@ -160,6 +163,7 @@ impl HeartbeatListener {
             };
             wake.set_ip(own);
         }
+
         socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
         let state = Arc::clone(state);
         let thread = thread::Builder::new();
@@ -280,6 +284,7 @@ const fn phase(status: &Status) -> InstancePhase {
     if status.failed.is_some() {
         return InstancePhase::Down;
     }
+
     match status.role {
         Role::Mirror => InstancePhase::Mirror,
         Role::Promoting => InstancePhase::Promoting,
@@ -336,11 +341,13 @@ mod tests {
             HeartbeatResponder::start(&["127.0.0.1:0"], IDENTITY, 7, None, Arc::default(), None)
                 .unwrap();
         let socket = client(responder.listeners[0].address);
+
         let mut buffer = [0; 300];
         for counter in [1, 2, 3] {
             // An invalid request gets no response and does not disturb the valid one.
             socket.send(b"hello").unwrap();
             socket.send(&request(counter).encode()).unwrap();
+
             let len = socket.recv(&mut buffer).unwrap();
             let beat = Heartbeat::decode(&buffer[..len]).unwrap();
             assert_eq!((beat.counter, beat.incarnation), (counter, 7));
@@ -362,9 +369,11 @@ mod tests {
             let len = socket.recv(&mut buffer).unwrap();
             assert_eq!(Heartbeat::decode(&buffer[..len]).unwrap().counter, 5);
         }
+
         let all: Vec<_> =
             responder.listeners.iter().map(|listener| client(listener.address)).collect();
         drop(responder);
+
         for socket in all {
             socket.send(&request(6).encode()).unwrap();
             let refused = socket.recv(&mut [0; 300]).unwrap_err();
@@ -380,6 +389,7 @@ mod tests {
         let socket = client(responder.listeners[0].address);
         let wrong = HeartbeatRequest { to: InstanceId(77), cluster: ClusterId(66), ..request(1) };
         socket.send(&wrong.encode()).unwrap();
+
         let mut buffer = [0; 300];
         let len = socket.recv(&mut buffer).unwrap();
         let beat = Heartbeat::decode(&buffer[..len]).unwrap();
@@ -409,6 +419,7 @@ mod tests {
             HeartbeatResponder::start(&[&port], IDENTITY, 8, None, Arc::default(), None).unwrap();
         let socket = client(responder.listeners[0].address);
         socket.send(&request(1).encode()).unwrap();
+
         let mut buffer = [0; 300];
         let len = socket.recv(&mut buffer).unwrap();
         assert_eq!(Heartbeat::decode(&buffer[..len]).unwrap().incarnation, 8);

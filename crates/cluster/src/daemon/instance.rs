@@ -68,17 +68,21 @@ pub fn run(
     let dir = &config.data_dir;
     crate::daemon::known_addresses::inherit();
     identity::check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
+
     let own = ProcessKind::Instance(config.identity.instance);
     let certificates = Certificates::load(config.agent.tls.as_deref(), own)?;
     let tls = certificates.tls();
+
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
     if mode == StartMode::Init {
         create(config)?;
     }
+
     let running = open(config, config_path, &ports, tls, incarnation, open_application)?;
     let replica = running.host.replica();
     on_listening(replica.local_addr());
+
     let ended_by = runtime.block_on(async {
         tokio::select! {
             () = keep_connected(config, config_path, &running.coordinator, tls) => Ok(Stop::Terminated),
@@ -90,6 +94,7 @@ pub fn run(
             stop = signals.next() => Ok(stop),
         }
     });
+
     // The agent kills the process after its time limit. A primary that only uploads must look dead,
     // so that a failover does not wait for it.
     let closed = running.archive.close(config.agent.stop_timeout / 3, || drop(running.heartbeat));
@@ -123,6 +128,7 @@ impl RebuildSignal {
                 if let Some(difference) = describe_divergence(replica, tls).await {
                     cause.push_str(&format!("; {difference}"));
                 }
+
                 return Error::path(
                     &config.data_dir,
                     cause,
@@ -138,7 +144,8 @@ impl RebuildSignal {
 /// Describes where this replica's log diverges from its primary's. Running hashes also show a
 /// divergence within one epoch.
 async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<String> {
-    let (status, identity) = (replica.status(), replica.identity());
+    let status = replica.status();
+    let identity = replica.identity();
     let primary = status.config.as_ref().and_then(|config| config.replica(config.primary))?;
     let target = |instance, addresses: Vec<String>| RpcTarget {
         addresses,
@@ -147,6 +154,7 @@ async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<Str
         instance,
         role: PeerRole::Operator,
     };
+
     let one = target(primary.instance, primary.addresses.clone());
     let other = target(identity.instance, vec![replica.local_addr().to_string()]);
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
@@ -184,7 +192,8 @@ fn open(
             )
         })
         .transpose()?;
-    let (age, read) = (Some(locked.probe_age()), Arc::clone(&progress));
+    let age = Some(locked.probe_age());
+    let read = Arc::clone(&progress);
     let heartbeat = HeartbeatResponder::start(listen, identity, incarnation, age, read, keys)?;
     let directory = locked.store_dir();
     let Application { store, requests, follow_marks } =
@@ -240,7 +249,8 @@ fn heartbeat_keys(
     config: &InstanceConfig,
     config_path: &Path,
 ) -> Result<HeartbeatKeyring, Error> {
-    let (configured, config_path) = (config.coordinators.clone(), config_path.to_owned());
+    let configured = config.coordinators.clone();
+    let config_path = config_path.to_owned();
     let runtime = outrigger_node::process::runtime()?;
     HeartbeatKeyring::start(move |key| {
         // A standby may have been added, or a coordinator moved, since the file was read.
@@ -255,6 +265,7 @@ fn heartbeat_keys(
                     admin_rpc::ask_once(&client, &coordinator, &request, REQUEST_TIMEOUT).await
                 });
             }
+
             // All are asked at once, so that an unreachable coordinator does not delay the active
             // one.
             while let Some(answer) = telling.join_next().await {
@@ -269,11 +280,13 @@ fn heartbeat_keys(
 
 /// Creates the data directory, with the identity that the agent has assigned.
 fn create(config: &InstanceConfig) -> Result<(), Error> {
-    let (dir, identity) = (&config.data_dir, config.identity);
+    let dir = &config.data_dir;
+    let identity = config.identity;
     if u32::try_from(identity.shard.0).is_ok_and(|shard| shard < config.restored_contents) {
         if restore::is_staged(dir) {
             return Ok(restore::create_replica(dir, identity)?);
         }
+
         // An empty primary would hide that the restored rows are gone.
         if Replica::read_identity(dir).is_err() {
             return Err(Error::path(
@@ -283,6 +296,7 @@ fn create(config: &InstanceConfig) -> Result<(), Error> {
             ));
         }
     }
+
     data_dir::create(dir, identity)
 }
 
@@ -301,6 +315,7 @@ async fn keep_connected(
         if coordinator.is_connected() {
             continue;
         }
+
         // A standby may have been added, or a coordinator moved, since the file was read.
         match InstanceConfig::read(config_path) {
             Ok(now) if now.coordinators != coordinators => {

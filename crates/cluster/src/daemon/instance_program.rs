@@ -21,10 +21,12 @@ pub(crate) fn check(program: &Path, arguments: &[String]) -> Result<(), Error> {
             "give them in `program` of the agent's own file",
         ));
     }
+
     let unreadable = |cause| Error::file("cannot be started", program, cause);
     if program.is_absolute() && has_mark(program).map_err(unreadable)? {
         return Ok(());
     }
+
     Err(Error::path(
         program,
         "is not a program that was built with `ClusterInstance`",
@@ -36,7 +38,9 @@ fn has_mark(program: &Path) -> io::Result<bool> {
     if !std::fs::metadata(program)?.is_file() {
         return Ok(false);
     }
-    let (file, mut window) = (std::fs::File::open(program)?, Vec::new());
+
+    let file = std::fs::File::open(program)?;
+    let mut window = Vec::new();
     while (&file).take(1 << 20).read_to_end(&mut window)? > 0 {
         if memchr::memmem::find(&window, MARK).is_some() {
             return Ok(true);

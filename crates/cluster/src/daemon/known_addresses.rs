@@ -48,6 +48,7 @@ impl KnownAddresses {
     pub(crate) fn update(&mut self, state: &AgentState) {
         let Ok(backup) = CatalogBackup::decode(&state.catalog_backup.body) else { return };
         self.updates = self.updates.wrapping_add(1);
+
         // The first call starts the look-ups, and the second one finds their results.
         let is_due = self.updates % UPDATES_PER_REFRESH < 2;
         let mut names = self.saved.clone();
@@ -62,6 +63,7 @@ impl KnownAddresses {
                 }
             }
         }
+
         if names != self.saved {
             match self.write(&names) {
                 Ok(()) => self.saved = names,
@@ -127,6 +129,7 @@ fn read(path: &Path, known: &Names) -> Names {
     if let Some(retired) = load(&path.with_file_name(RETIRED_FILE_NAME)) {
         Resolver::system().set_retired(retired);
     }
+
     let bytes = std::fs::read(path).unwrap_or_default();
     let names: Names = serde_json::from_slice(&bytes).unwrap_or_default();
     for (name, addresses) in names.iter().filter(|(name, now)| known.get(*name) != Some(now)) {
@@ -141,7 +144,8 @@ mod tests {
 
     #[test]
     fn an_instance_follows_its_agents_addresses_while_names_do_not_resolve() {
-        let (file, mut known) = (tempfile::NamedTempFile::new().unwrap(), Names::new());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut known = Names::new();
         for address in ["10.0.0.1", "10.0.0.2"] {
             std::fs::write(&file, format!(r#"{{"moved.invalid": ["{address}"]}}"#)).unwrap();
             known = read(file.path(), &known);

@@ -21,6 +21,7 @@ pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, 
     if assigned.instance == found.instance {
         return Ok(found);
     }
+
     Err(Error::path(
         dir,
         format!(
@@ -46,6 +47,7 @@ pub(super) async fn removed(dir: &Path) -> Error {
         };
         log = tokio::task::spawn_blocking(check).await.ok().flatten();
     }
+
     Error::path(
         dir,
         "was deleted, moved or hidden by a mount while its process ran",

@@ -27,6 +27,7 @@ fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> {
     };
     let text = tables.map(|table| fs::read_to_string(table).unwrap_or_default()).concat();
     let socket = text.lines().filter_map(Socket::parse).find(|socket| socket.blocks(address))?;
+
     // Only root sees the sockets of other users' processes.
     Some(socket.process().unwrap_or_else(|| format!("a process of user {}", socket.user)))
 }
@@ -43,6 +44,7 @@ impl Socket {
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<_> = line.split_whitespace().collect();
         let (ip, port) = fields.get(1)?.split_once(':')?;
+
         // The kernel prints an address as 32-bit words in the machine's byte order.
         let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok();
         let words = (0..ip.len()).step_by(8).filter_map(word);
@@ -62,7 +64,8 @@ impl Socket {
         let covers = |one: IpAddr, other: IpAddr| {
             one == other || (one.is_unspecified() && (one.is_ipv6() || other.is_ipv4()))
         };
-        let (own, other) = (self.address.ip(), wanted.ip());
+        let own = self.address.ip();
+        let other = wanted.ip();
         self.inode != 0
             && self.address.port() == wanted.port()
             && (covers(own, other) || covers(other, own))
@@ -96,6 +99,7 @@ mod tests {
         assert!(is_own(Protocol::Tcp, at));
         assert!(!is_own(Protocol::Udp, at));
         assert!(!is_own(Protocol::Tcp, ([127, 0, 9, 2], at.port()).into()));
+
         // Some containers have no IPv6.
         let udp = UdpSocket::bind("[::1]:0").or_else(|_| UdpSocket::bind("127.0.9.3:0")).unwrap();
         assert!(is_own(Protocol::Udp, udp.local_addr().unwrap()));

@@ -18,8 +18,11 @@ pub fn run(config: &InstanceConfig, options: &Options) -> Result<Stop, Error> {
     let runtime = outrigger_node::process::runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
-    let (dir, instance) = (&config.data_dir, config.identity.instance);
+    let dir = &config.data_dir;
+    let instance = config.identity.instance;
+
     super::known_addresses::inherit();
+
     // Each attempt of a recovery would copy the data again, only to fail at the port.
     let _ports = is_child_of_agent().then(|| ReservedPorts::reserve(&config.listen)).transpose()?;
     let _lock = claim_directory(dir, instance)?;

@@ -28,7 +28,8 @@ impl ReservedPorts {
     /// # Errors
     /// An address is in use or cannot be bound.
     pub(crate) fn reserve(listen: &[String]) -> Result<Self, Error> {
-        let (mut bound, mut sockets) = (Vec::new(), Vec::new());
+        let mut bound = Vec::new();
+        let mut sockets = Vec::new();
         for address in listen {
             let found = reserve_address(address).map_err(|cause| listen_error(address, &cause))?;
             for (at, socket) in found {
@@ -49,7 +50,8 @@ impl ReservedPorts {
 
 /// Reserves every address of a name that this host has: others may know only one of them.
 fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
-    let (mut found, mut reason) = (Vec::new(), io::ErrorKind::AddrNotAvailable.into());
+    let mut found = Vec::new();
+    let mut reason = io::ErrorKind::AddrNotAvailable.into();
     for at in Resolver::system().resolve_blocking(address)? {
         match bind_shared(at) {
             Ok(socket) if at.port() == 0 => return Ok(vec![socket]),
@@ -60,6 +62,7 @@ fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
             Err(error) => reason = error,
         }
     }
+
     if found.is_empty() { Err(reason) } else { Ok(found) }
 }
 
@@ -95,9 +98,11 @@ mod tests {
         let ports = ReservedPorts::reserve(&["127.0.0.1:0".to_owned()]).unwrap();
         let at: SocketAddr = ports.bound()[0].parse().unwrap();
         assert_ne!(at.port(), 0);
+
         let stranger =
             socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
         assert!(bind(stranger.unwrap(), &at).is_err());
+
         let ours = TcpListener::bind(at).unwrap();
         drop(ports);
         assert_eq!(ours.local_addr().unwrap(), at);

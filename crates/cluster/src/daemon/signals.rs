@@ -31,6 +31,7 @@ impl Signals {
                 )
             })
         };
+
         Ok(Self {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
@@ -55,6 +56,7 @@ impl Signals {
 /// The operating system refuses, or the parent has already ended.
 pub fn die_with(parent: u32) -> Result<(), Error> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
+
     let failed = |cause| {
         Error::system(
             "this process cannot be tied to its parent",
@@ -63,6 +65,7 @@ pub fn die_with(parent: u32) -> Result<(), Error> {
         )
     };
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| failed(error.into()))?;
+
     // The parent may have exited before the call above.
     let alive = getppid().is_some_and(|pid| pid.as_raw_nonzero().get().unsigned_abs() == parent);
     if alive { Ok(()) } else { Err(failed(std::io::Error::other("the parent has already ended"))) }

@@ -87,6 +87,7 @@ impl Detector {
             Input::AgentDisconnected { instance } => self.ping(instance, out),
             Input::Tick => {}
         }
+
         self.run_due(out);
         self.next_due = self.deadline();
     }
@@ -199,6 +200,7 @@ impl Detector {
         } else {
             HeartbeatOutcome::Mismatch
         };
+
         let counters = &mut self.counters;
         match heard {
             HeartbeatOutcome::Accepted => {}
@@ -232,18 +234,21 @@ impl Detector {
 
     /// Sends due heartbeat requests, and reports changes of health.
     fn run_due(&mut self, out: &mut Vec<Action>) {
-        let (now, options) = (self.awake(), self.options);
+        let now = self.awake();
+        let options = self.options;
         let due = self.monitors.iter().filter(|(_, monitor)| monitor.next_ping(&options) <= now);
         let due: Vec<InstanceId> = due.map(|(instance, _)| *instance).collect();
         for instance in due {
             self.ping(instance, out);
         }
+
         let slept = self.suspended_micros;
         for (instance, monitor) in &mut self.monitors {
             let health = monitor.evaluate(now, &options);
             if !health.is_same_state(&monitor.health) {
                 monitor.health_since = now;
-                let (shard, reported) = (monitor.shard, health.shifted(slept));
+                let shard = monitor.shard;
+                let reported = health.shifted(slept);
                 out.push(Action::HealthChanged { instance: *instance, shard, health: reported });
             }
             monitor.health = health;

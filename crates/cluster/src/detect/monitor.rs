@@ -140,25 +140,30 @@ impl InstanceMonitor {
         if heartbeat.counter > self.last_counter {
             return HeartbeatOutcome::Mismatch;
         }
+
         // An answer proves that the instance was alive when the request was sent, not later.
         // Otherwise a network that delays answers would keep a dead instance alive.
         let asked = self.outstanding.iter().find(|(counter, _)| *counter == heartbeat.counter);
         let Some(asked) = asked.map(|(_, at)| *at) else { return HeartbeatOutcome::Late };
+
         let before = self.last_heartbeat.map(|heartbeat| heartbeat.incarnation);
         if self.replaced_process == Some(heartbeat.incarnation) {
             // If another process has answered since, two processes run under one identity.
             let other = before.is_some_and(|before| Some(before) != self.replaced_process);
             return if other { HeartbeatOutcome::Mismatch } else { HeartbeatOutcome::Late };
         }
+
         let restarted = before.is_some_and(|before| before != heartbeat.incarnation);
         if restarted {
             self.replaced_process = before;
             self.exited = None;
         }
+
         self.outstanding.retain(|(counter, _)| *counter > heartbeat.counter);
         self.last_heard = Some(asked);
         self.last_heartbeat = Some(*heartbeat);
         self.mismatch_reported = false;
+
         let answers = |suspicion: Option<Suspicion>| {
             suspicion.filter(|suspicion| heartbeat.counter < suspicion.counter)
         };
@@ -168,6 +173,7 @@ impl InstanceMonitor {
         if self.refused.is_none() {
             self.refusals = 0;
         }
+
         self.track_recovery(heartbeat, now);
         self.track_idleness(heartbeat, asked);
         self.track_thread_progress(heartbeat, asked, options);
@@ -179,6 +185,7 @@ impl InstanceMonitor {
             self.recovery = None;
             return;
         }
+
         // The highest position over all processes counts: a process that crashes and starts over
         // makes no progress.
         let recovery = self.recovery.get_or_insert(RecoveryProgress { best: None, moved: now });
@@ -196,6 +203,7 @@ impl InstanceMonitor {
             self.idle = None;
             return;
         }
+
         let reported = (heartbeat.incarnation, heartbeat.phase, heartbeat.progress);
         if self.idle.is_none_or(|idle| idle.reported != reported) {
             self.idle = Some(IdleSpan { reported, since: asked });
@@ -214,6 +222,7 @@ impl InstanceMonitor {
             self.stuck = None;
             return;
         }
+
         let reported = (heartbeat.incarnation, heartbeat.liveness_counter);
         let before = self.stuck.filter(|turning| turning.reported == reported);
         let near = before.filter(|turning| asked.since(turning.until) < options.stuck() / 2);
@@ -237,7 +246,10 @@ impl InstanceMonitor {
 
     /// A connection shows that a process runs, whatever became of the one before.
     pub(super) const fn record_connected(&mut self) {
-        (self.connection_lost, self.exited, self.refused, self.refusals) = (None, None, None, 0);
+        self.connection_lost = None;
+        self.exited = None;
+        self.refused = None;
+        self.refusals = 0;
     }
 
     pub(super) const fn record_disconnected(&mut self, now: Micros) {
@@ -254,6 +266,7 @@ impl InstanceMonitor {
         {
             return;
         }
+
         if incarnation.is_some() {
             self.replaced_process = incarnation;
         }
@@ -274,6 +287,7 @@ impl InstanceMonitor {
         if let Some(Suspicion { since, .. }) = self.exited {
             return dead(FailureReason::Exited, since);
         }
+
         let refused = self.refused.filter(|_| self.is_refused(options));
         let Some(last_heard) = self.last_heard else {
             return match refused {
@@ -284,9 +298,11 @@ impl InstanceMonitor {
                 None => dead(FailureReason::Silent, self.watched_since),
             };
         };
+
         if let Some(Suspicion { since, .. }) = refused {
             return dead(FailureReason::Refused, since);
         }
+
         let silence = now.since(last_heard);
         if silence >= options.timeout() {
             return dead(FailureReason::Silent, last_heard);
@@ -294,10 +310,12 @@ impl InstanceMonitor {
         if let Some(failed) = self.detect_failure(now, last_heard, options) {
             return failed;
         }
+
         let is_suspicious = self.refused.is_some() || self.connection_lost.is_some();
         if is_suspicious || silence >= options.timeout() / 2 {
             return Health::Suspect { since: last_heard };
         }
+
         match self.recovery {
             Some(RecoveryProgress { best, moved }) => {
                 let at = self.last_heartbeat.and_then(|heartbeat| heartbeat.recovering_at).or(best);
@@ -320,14 +338,17 @@ impl InstanceMonitor {
         if heartbeat.phase == InstancePhase::Down {
             return dead(FailureReason::Failed, last_heard);
         }
+
         let slowest = heartbeat.probe_age_micros.max(heartbeat.oldest_write_micros);
         if let Some(age) = slowest.filter(|age| *age >= options.disk_timeout()) {
             return dead(FailureReason::Disk, Micros(last_heard.0.saturating_sub(age)));
         }
+
         let stuck = |turning: &StuckSpan| turning.until.since(turning.since) >= options.stuck();
         if let Some(turning) = self.stuck.filter(stuck) {
             return dead(FailureReason::Stuck, turning.since);
         }
+
         let stalled = self.recovery.filter(|it| now.since(it.moved) >= options.stall())?;
         dead(FailureReason::Stalled, stalled.moved)
     }
@@ -349,6 +370,7 @@ impl InstanceMonitor {
                 [last_heard.plus(options.timeout() / 2), last_heard.plus(options.timeout())]
             },
         );
+
         let stalled = self.recovery.map(|recovery| {
             [recovery.moved.plus(options.stall() / 2), recovery.moved.plus(options.stall())]
         });

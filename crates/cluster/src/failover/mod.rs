@@ -30,9 +30,11 @@ pub fn decide(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     if let Some(decided) = finish_switchover(view) {
         return decided;
     }
+
     let primary = view.config.primary;
     // A primary that is not watched yet counts as one that was not heard yet.
     let Some(seen) = view.replica(primary) else { return Decision::Nothing };
+
     match seen.health {
         Health::Up if is_idle(view, seen, options) => {
             let since = Micros(view.now.0.saturating_sub(seen.idle_micros));
@@ -83,20 +85,24 @@ fn replace_primary(
             _ => Decision::Shutdown { instance: primary, reason },
         };
     }
+
     let candidates = view.candidates();
     let Some(best) = candidates.first() else { return no_candidate(view) };
     if view.catalog_trust == CatalogTrust::Unverified {
         let candidates = candidates.iter().map(|replica| replica.instance).collect();
         return Decision::Unverified { candidates };
     }
+
     // One heartbeat may be lost or still on its way.
     let margin = options.interval().saturating_add(options.interval() / 2);
+
     // Silence may mean that this coordinator is cut off. Only a mirror that answers all the while
     // shows that the primary is the one that is gone.
     let is_steady = best.health.is_up() && view.now.since(best.health_since) > margin;
     if reason == FailureReason::Silent && !is_steady {
         return Decision::WaitFor { replica: best.instance };
     }
+
     // This mirror heard the primary after the coordinator last did, so the primary is still alive.
     let hears = |replica: &&&ReplicaView| {
         replica.primary_last_heard.is_some_and(|at| at.since(since) > margin)
@@ -107,6 +113,7 @@ fn replace_primary(
     {
         return view.switchover_through(mirror.instance, options);
     }
+
     if let Some(PrimaryChange::Promotion { to, since }) = view.pending_change
         && view.now.since(since) < options.timeout()
         && candidates.iter().any(|replica| replica.instance == to)
@@ -129,6 +136,7 @@ fn no_candidate(view: &ShardView<'_>) -> Decision {
     if let Some(replica) = on_its_way {
         return Decision::WaitFor { replica: replica.instance };
     }
+
     let replicas = view.config.replicas.iter().map(|replica| {
         let seen = view.replica(replica.instance);
         ReplicaFault {
@@ -150,12 +158,14 @@ fn check_mirrors(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     if let Some(replica) = flapping {
         return Decision::DropMirror { mirror: replica.instance, attempts: replica.attempts };
     }
+
     let grace = options.mirror_grace();
     let is_down = |replica: &&ReplicaView| match replica.health {
         Health::Dead { .. } => true,
         Health::Up => replica.primary_last_heard.is_some_and(|at| view.now.since(at) >= grace),
         Health::Suspect { .. } | Health::Recovering { .. } => false,
     };
+
     let mirrors: Vec<InstanceId> =
         view.others().filter(is_down).map(|replica| replica.instance).collect();
     if mirrors.is_empty() { Decision::Nothing } else { Decision::MirrorDown { mirrors } }
@@ -185,6 +195,7 @@ impl ShardView<'_> {
             };
             answers && self.config.is_in_sync(replica.instance) && !replica.below_floor
         };
+
         let mut found: Vec<&ReplicaView> = self.others().filter(can).collect();
         found.sort_by_key(|replica| {
             (!replica.health.is_up(), Reverse(replica.durable), replica.instance)

@@ -42,6 +42,7 @@ pub fn add_mirrors(layout: &Layout, mirroring: Mirroring) -> Result<Layout, Plac
     if let Some(mirror) = layout.segments(Role::Mirror).first() {
         return Err(PlacementError::HasMirrors { shard: mirror.shard, dbid: mirror.dbid });
     }
+
     let mut after = layout.clone();
     after.mirroring = mirroring;
     let ring: Vec<&HostSpec> = layout.hosts.iter().filter(|host| host.carries_segments).collect();
@@ -65,13 +66,16 @@ pub fn expand(
         (false, Mirroring::None) | (true, _) => {}
         (false, _) => return Err(PlacementError::ClusterHasNoMirrors),
     }
+
     let mut after = layout.clone();
     after.hosts.extend_from_slice(hosts);
     super::rules::check_hosts(&after.hosts)?;
+
     let ring: Vec<&HostSpec> = hosts.iter().filter(|host| host.carries_segments).collect();
     if ring.is_empty() {
         return Err(PlacementError::NoHosts);
     }
+
     place_primaries(&mut after, &ring)?;
     place_mirrors(&mut after, &ring, mirroring).map_err(|refusal| match refusal {
         PlacementError::TooFewHosts { mirroring, hosts } => {
@@ -82,6 +86,7 @@ pub fn expand(
         }
         other => other,
     })?;
+
     after.check()?;
     Ok(after)
 }
@@ -93,27 +98,33 @@ pub fn expand(
 /// Returns the first invalid move and the reason.
 pub fn move_mirrors(layout: &Layout, moves: &[MirrorMove]) -> Result<MovePlan, PlacementError> {
     let mut after = layout.clone();
-    let (mut inverse, mut unchanged) = (Vec::new(), Vec::new());
+    let mut inverse = Vec::new();
+    let mut unchanged = Vec::new();
     let mut named = BTreeSet::new();
+
     for MirrorMove { dbid, to } in moves {
         let mirror = movable(layout, *dbid)?;
         if !named.insert(*dbid) {
             return Err(PlacementError::DuplicateMove { dbid: *dbid });
         }
+
         let host = host_of(layout, to, || mirror.title())?;
         check_location(host, to, || mirror.title())?;
         if let Some(primary) = layout.replica(mirror.shard, Role::Primary) {
             check_pair(layout, primary, &to.host)?;
         }
+
         if mirror.location == *to {
             unchanged.push(*dbid);
             continue;
         }
+
         inverse.push(MirrorMove { dbid: *dbid, to: mirror.location.clone() });
         if let Some(moved) = after.instances.iter_mut().find(|placed| placed.dbid == *dbid) {
             moved.location = to.clone();
         }
     }
+
     let old = layout.instances.iter().map(|placed| (&placed.location, placed.title()));
     let new = moves
         .iter()
@@ -143,6 +154,7 @@ pub fn recovery_target(
         wider.hosts.push(onto.clone());
         super::rules::check_hosts(&wider.hosts)?;
     }
+
     let host = host_of(&wider, &location_on(onto), || "a recovered mirror".to_owned())?.clone();
     let segments = layout.instances.iter().filter(|placed| placed.shard != CATALOG);
     let lowest =
@@ -154,6 +166,7 @@ pub fn recovery_target(
         .map(|placed| placed.location.port)
         .chain(host.agent_port)
         .collect();
+
     let mut moves = Vec::new();
     for dbid in failed {
         let mirror = movable(layout, *dbid)?;
@@ -163,10 +176,12 @@ pub fn recovery_target(
                 .host(&partner.location.host)
                 .map_or(0, |of| of.address_index(&partner.location.address))
         });
+
         let Some(port) = (lowest..=u16::MAX).find(|port| !taken.contains(port)) else {
             let most = usize::from(u16::MAX - lowest) + 1;
             return Err(PlacementError::TooMany { what: "ports", found: taken.len() + 1, most });
         };
+
         taken.insert(port);
         let to = InstanceLocation {
             host: host.name.clone(),
@@ -176,6 +191,7 @@ pub fn recovery_target(
         };
         moves.push(MirrorMove { dbid: *dbid, to });
     }
+
     move_mirrors(&wider, &moves)
 }
 

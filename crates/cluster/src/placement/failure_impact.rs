@@ -57,6 +57,7 @@ pub fn failure_impact(layout: &Layout) -> FailureImpact {
     let place: BTreeMap<&str, usize> =
         layout.hosts.iter().enumerate().map(|(at, host)| (host.name.as_str(), at)).collect();
     let at = |host: &str| place.get(host).copied().unwrap_or(usize::MAX);
+
     // Hosts of each shard's replicas, as positions in the order of hosts; the acting primary's host
     // comes first.
     let mut replicas: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
@@ -65,6 +66,7 @@ pub fn failure_impact(layout: &Layout) -> FailureImpact {
             replicas.entry(placed.shard).or_default().push(at(&placed.location.host));
         }
     }
+
     let host_losses = host_losses(layout, &replicas);
     let (alone, pairs) = data_losses(&replicas);
     let name = |at: usize| layout.hosts.get(at).map_or_else(String::new, |host| host.name.clone());
@@ -91,6 +93,7 @@ fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec
     let data = || replicas.iter().filter(|(shard, _)| **shard != CATALOG).map(|(_, at)| at);
     let mut before = vec![0_usize; layout.hosts.len()];
     let mut holds = vec![false; layout.hosts.len()];
+
     // For each lost host: the hosts that take over its primaries, and how many.
     let mut successors: Vec<BTreeMap<usize, usize>> = vec![BTreeMap::new(); layout.hosts.len()];
     for hosts in data() {
@@ -99,9 +102,11 @@ fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec
                 *holds = true;
             }
         }
+
         if let Some(count) = hosts.first().and_then(|primary| before.get_mut(*primary)) {
             *count += 1;
         }
+
         if let [primary, mirror, ..] = hosts.as_slice()
             && primary != mirror
             && let Some(successors) = successors.get_mut(*primary)
@@ -109,6 +114,7 @@ fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec
             *successors.entry(*mirror).or_default() += 1;
         }
     }
+
     let involved = || (0..layout.hosts.len()).filter(|at| holds[*at]);
     involved()
         .map(|lost| HostLoss {
@@ -129,17 +135,20 @@ type ByHost = BTreeMap<usize, Vec<ShardId>>;
 type ByPair = BTreeMap<(usize, usize), Vec<ShardId>>;
 
 fn data_losses(replicas: &BTreeMap<ShardId, Vec<usize>>) -> (ByHost, ByPair) {
-    let (mut alone, mut pairs) = (ByHost::new(), ByPair::new());
+    let mut alone = ByHost::new();
+    let mut pairs = ByPair::new();
     for (shard, hosts) in replicas {
         let mut hosts = hosts.clone();
         hosts.sort_unstable();
         hosts.dedup();
+
         match hosts.as_slice() {
             [host] => alone.entry(*host).or_default().push(*shard),
             [one, other] => pairs.entry((*one, *other)).or_default().push(*shard),
             _ => {}
         }
     }
+
     pairs.retain(|(one, other), _| !alone.contains_key(one) && !alone.contains_key(other));
     (alone, pairs)
 }

@@ -39,6 +39,7 @@ pub(super) fn arrange(
         partners: vec![Vec::new(); hosts],
         taken: vec![0; hosts],
     };
+
     for host in 0..hosts {
         for slot in 0..mirrors {
             if !arrangement.place(host, slot) {
@@ -58,6 +59,7 @@ impl Arrangement<'_> {
         let mut asked_by: Vec<Option<usize>> = vec![None; self.hosts];
         let mut released: Vec<Option<usize>> = vec![None; self.hosts];
         let mut queue = VecDeque::from([host]);
+
         while let Some(asking) = queue.pop_front() {
             let first = if asking == host { slot } else { 0 };
             for partner in self.ring(asking, first) {
@@ -68,11 +70,13 @@ impl Arrangement<'_> {
                 {
                     continue;
                 }
+
                 asked_by[partner] = Some(asking);
                 if self.taken[partner] < self.mirrors {
                     self.settle(host, partner, &asked_by, &released);
                     return true;
                 }
+
                 for (other, given) in released.iter_mut().enumerate() {
                     let is_open = other != host && given.is_none();
                     if is_open && self.partners[other].contains(&partner) {
@@ -82,6 +86,7 @@ impl Arrangement<'_> {
                 }
             }
         }
+
         false
     }
 
@@ -109,6 +114,7 @@ impl Arrangement<'_> {
                 self.partners[asking].push(partner);
                 return;
             };
+
             if let Some(slot) = self.partners[asking].iter().position(|one| *one == given) {
                 self.partners[asking][slot] = partner;
             }

@@ -25,6 +25,7 @@ pub(super) fn partners(
             hosts: ring.len(),
         });
     }
+
     match mirroring {
         Mirroring::Spread if ring.len() <= primaries => {
             Err(PlacementError::TooFewHostsToSpread { hosts: ring.len(), primaries })
@@ -77,6 +78,7 @@ fn blocks(
     if !ring.len().is_multiple_of(block) {
         return Err(PlacementError::BlockHosts { hosts: ring.len(), block });
     }
+
     let mirroring = Mirroring::Block { hosts: block };
     let mut all = Vec::with_capacity(ring.len());
     for (number, hosts) in ring.chunks(block).enumerate() {
@@ -89,12 +91,14 @@ fn blocks(
                 break;
             }
         }
+
         let found = found.map_err(|host| explain_failure(hosts, host, mirroring, 1))?;
         let in_ring = |of_host: Vec<usize>| {
             of_host.into_iter().map(|partner| number * block + partner).collect::<Vec<_>>()
         };
         all.extend(found.into_iter().map(in_ring));
     }
+
     Ok(all)
 }
 
@@ -120,6 +124,7 @@ fn explain_failure(
     {
         return PlacementError::RackTooLarge { rack, hosts, of };
     }
+
     let others = |host: &HostSpec| ring.iter().filter(|other| are_independent(host, other)).count();
     let shared = |host: &&&HostSpec| host.storage.is_some() && others(host) < needed;
     match ring.iter().find(shared).and_then(|host| Some((host, host.storage.clone()?))) {

@@ -60,6 +60,7 @@ pub fn plan(request: &LayoutRequest) -> Result<Layout, PlacementError> {
     if primaries == 0 {
         return Err(PlacementError::NoPrimaries);
     }
+
     let mut layout = Layout {
         hosts: request.hosts.clone(),
         mirroring: request.mirroring,
@@ -74,6 +75,7 @@ pub fn plan(request: &LayoutRequest) -> Result<Layout, PlacementError> {
     if let Some(standby) = &request.standby {
         place_catalog_instance(&mut layout, request, standby, Role::Mirror)?;
     }
+
     layout.check()?;
     Ok(layout)
 }
@@ -92,6 +94,7 @@ fn place_catalog_instance(
             name: placement.host.clone(),
         });
     };
+
     let place = InstanceLocation {
         host: placement.host.clone(),
         address: host.address(usize::from(role == Role::Mirror)),
@@ -111,6 +114,7 @@ pub(super) fn place_primaries(
     if found > MAX_INSTANCES {
         return Err(PlacementError::TooMany { what: "primaries", found, most: MAX_INSTANCES });
     }
+
     let primaries = layout.segments(Role::Primary);
     let mut shard = primaries.last().map_or(0, |last| last.shard.0 + 1);
     let mut number = layout.next_dbid();
@@ -123,6 +127,7 @@ pub(super) fn place_primaries(
                 port: port(layout.ports.primaries, slot, &host.name, Role::Primary, id)?,
                 data_dir: layout.directories.of(Role::Primary, slot, &host.name, id),
             };
+
             let placed = PlacedInstance {
                 dbid: dbid(number)?,
                 shard: id,
@@ -134,6 +139,7 @@ pub(super) fn place_primaries(
             number += 1;
         }
     }
+
     Ok(())
 }
 
@@ -148,10 +154,12 @@ pub(super) fn place_mirrors(
     if mirroring == Mirroring::None {
         return Ok(());
     }
+
     let mut by_host: BTreeMap<&str, Vec<&PlacedInstance>> = BTreeMap::new();
     for primary in layout.segments(Role::Primary) {
         by_host.entry(&primary.location.host).or_default().push(primary);
     }
+
     let mut pairs = Vec::new();
     for (host, partners) in ring.iter().zip(&found) {
         let here = by_host.remove(host.name.as_str()).unwrap_or_default();
@@ -159,16 +167,19 @@ pub(super) fn place_mirrors(
             let host = host.name.clone();
             return Err(PlacementError::UnevenPrimaries { host, found: here.len(), expected });
         }
+
         for (primary, partner) in here.into_iter().zip(partners) {
             let index = host.address_index(&primary.location.address);
             pairs.push((primary.shard, index, *partner));
         }
     }
+
     pairs.sort_unstable();
     let numbers = layout.next_dbid()..;
     let mut slots = vec![0; ring.len()];
     for (number, (shard, index, partner)) in numbers.zip(pairs) {
-        let (host, slot) = (ring[partner], slots[partner]);
+        let host = ring[partner];
+        let slot = slots[partner];
         let place = InstanceLocation {
             host: host.name.clone(),
             // Use the other network, so that one switch cannot disconnect both replicas.
@@ -176,11 +187,13 @@ pub(super) fn place_mirrors(
             port: port(layout.ports.mirrors, slot, &host.name, Role::Mirror, shard)?,
             data_dir: layout.directories.of(Role::Mirror, slot, &host.name, shard),
         };
+
         let placed =
             PlacedInstance { dbid: dbid(number)?, shard, role: Role::Mirror, location: place };
         layout.instances.push(placed);
         slots[partner] += 1;
     }
+
     Ok(())
 }
 

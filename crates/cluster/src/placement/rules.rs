@@ -31,11 +31,13 @@ impl Layout {
         if found > MAX_INSTANCES {
             return Err(PlacementError::TooMany { what: "instances", found, most: MAX_INSTANCES });
         }
+
         check_roles(self)?;
         for placed in &self.instances {
             let host = host_of(self, &placed.location, || placed.title())?;
             check_location(host, &placed.location, || placed.title())?;
         }
+
         check_pairs(self)?;
         let title = |placed: &PlacedInstance| placed.title();
         check_collisions(
@@ -61,6 +63,7 @@ pub(super) fn check_hosts(hosts: &[HostSpec]) -> Result<(), PlacementError> {
     if hosts.len() > MAX_HOSTS {
         return Err(PlacementError::TooMany { what: "hosts", found: hosts.len(), most: MAX_HOSTS });
     }
+
     let mut names = BTreeSet::new();
     let mut owners: BTreeMap<&str, &str> = BTreeMap::new();
     for host in hosts {
@@ -75,13 +78,16 @@ pub(super) fn check_hosts(hosts: &[HostSpec]) -> Result<(), PlacementError> {
         if host.addresses.is_empty() {
             return Err(PlacementError::NoAddress { host: name });
         }
+
         for address in &host.addresses {
             if let Some(first) = owners.insert(address, &host.name) {
-                let (address, first) = (address.clone(), first.to_owned());
+                let address = address.clone();
+                let first = first.to_owned();
                 return Err(PlacementError::DuplicateAddress { address, first, second: name });
             }
         }
     }
+
     Ok(())
 }
 
@@ -96,6 +102,7 @@ fn check_directories(layout: &Layout) -> Result<(), PlacementError> {
         }
     };
     count("primaries", layout.directories.primaries.len())?;
+
     // A cluster without mirrors needs no directories for them.
     match layout.directories.mirrors.len() {
         0 if layout.segments(Role::Mirror).is_empty() => Ok(()),
@@ -112,10 +119,12 @@ fn check_roles(layout: &Layout) -> Result<(), PlacementError> {
             return Err(PlacementError::DuplicateDbid { dbid: placed.dbid });
         }
         if let Some(one) = roles.insert((placed.shard, placed.role), placed.dbid) {
-            let (shard, other) = (placed.shard, placed.dbid);
+            let shard = placed.shard;
+            let other = placed.dbid;
             return Err(PlacementError::DuplicateRole { shard, one, other });
         }
     }
+
     let without_primary =
         roles.keys().find(|(shard, _)| !roles.contains_key(&(*shard, Role::Primary)));
     without_primary.map_or(Ok(()), |(shard, _)| Err(PlacementError::NoPrimary { shard: *shard }))
@@ -128,13 +137,16 @@ pub(super) fn check_location(
     what: impl Fn() -> String,
 ) -> Result<(), PlacementError> {
     if !host.addresses.contains(&place.address) {
-        let (host, address) = (place.host.clone(), place.address.clone());
+        let host = place.host.clone();
+        let address = place.address.clone();
         return Err(PlacementError::AddressNotOnHost { what: what(), host, address });
     }
     if place.port < MIN_PORT {
-        let (host, port) = (place.host.clone(), usize::from(place.port));
+        let host = place.host.clone();
+        let port = usize::from(place.port);
         return Err(PlacementError::PortRange { what: what(), host, port, least: MIN_PORT });
     }
+
     let path = Path::new(&place.data_dir);
     let steps_back = path.components().any(|part| part == Component::ParentDir);
     let cause = if !path.is_absolute() {
@@ -176,7 +188,9 @@ pub(super) fn check_pair(
     if host.name == other.name {
         return Err(PlacementError::SameHost { shard, host: host.name.clone() });
     }
-    let (one, name) = (host.name.clone(), other.name.clone());
+
+    let one = host.name.clone();
+    let name = other.name.clone();
     match (&host.storage, &host.rack) {
         (Some(storage), _) if !are_independent(host, other) => {
             let storage = storage.clone();
@@ -205,21 +219,25 @@ pub(super) fn check_collisions<'a>(
             ports.insert((&host.name, port), "the agent".to_owned());
         }
     }
+
     // A loopback address belongs to this machine, so all hosts that have one share their files.
     let machines: BTreeMap<&str, Option<&str>> = layout
         .hosts
         .iter()
         .map(|host| (host.name.as_str(), (!is_loopback(host)).then_some(host.name.as_str())))
         .collect();
+
     let mut paths = Vec::new();
     for (place, title) in places {
         if let Some(one) = ports.insert((&place.host, place.port), title.clone()) {
-            let (host, port) = (place.host.clone(), place.port);
+            let host = place.host.clone();
+            let port = place.port;
             return Err(PlacementError::PortTaken { host, port, one, other: title });
         }
         let machine = machines.get(place.host.as_str()).copied().flatten();
         paths.push((machine, Path::new(&place.data_dir), place, title));
     }
+
     // Paths compare by component, so the contents of a directory sort right after it.
     paths.sort_by(|a, b| (a.0, a.1).cmp(&(b.0, b.1)));
     for neighbours in paths.windows(2) {
@@ -238,6 +256,7 @@ pub(super) fn check_collisions<'a>(
             });
         }
     }
+
     Ok(())
 }
 

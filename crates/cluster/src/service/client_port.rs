@@ -61,6 +61,7 @@ impl ClientPort {
         if envelope.cluster == ClusterId::default() {
             envelope.cluster = table.cluster;
         }
+
         let identity = LocalIdentity {
             cluster: table.cluster,
             shard: CATALOG,
@@ -68,17 +69,20 @@ impl ClientPort {
             log: LogId::default(),
             capabilities: Capabilities::CURRENT,
         };
+
         let checked = if table.is_serving {
             check_hello(&identity, &envelope, hello)
         } else {
             Err((RefusalReason::NotReady, "this coordinator is not serving".to_owned()))
         };
+
         let answer = Envelope { cluster: table.cluster, shard: CATALOG, ..envelope };
         match checked {
             Ok(negotiated) => {
                 let client = connection.client(answer, Role::Client, naming);
                 self.clients.lock().insert(connection.id(), client.clone());
                 self.requests.connected(&client);
+
                 let welcome = Message::Welcome {
                     from: table.instance,
                     protocol: negotiated.protocol,
@@ -97,6 +101,7 @@ impl ClientPort {
                         tracing::info!(?reason, %text, "refused a client connection")
                     );
                 }
+
                 connection.send(&answer, &Message::Refuse { reason, text });
                 connection.hang_up();
             }

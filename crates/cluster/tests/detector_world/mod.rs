@@ -93,14 +93,17 @@ impl World {
             asked: BTreeMap::new(),
             slow: BTreeMap::new(),
         };
+
         for instance in (0..count).map(InstanceId) {
             world.answers.insert(instance, Answers::With(beat(instance, 1)));
             world.watch(instance);
         }
+
         world.run(1_050);
         for instance in (0..count).map(InstanceId) {
             assert_eq!(world.health(instance), Health::Up);
         }
+
         world.changes.clear();
         world
     }
@@ -134,6 +137,7 @@ impl World {
                 Action::IdentityMismatch { instance, .. } => self.strangers.push(instance),
             }
         }
+
         let due = self.detector.deadline();
         assert!(
             due.is_none_or(|due| due > Micros(self.now)),
@@ -150,6 +154,7 @@ impl World {
             Some(Answers::Refuses) => Input::ConnectionRefused { instance },
             Some(Answers::Silent) | None => return,
         };
+
         let slow = self.slow.get(&instance).copied().unwrap_or_default();
         self.order += 1;
         self.in_flight.insert((self.now + ROUND_TRIP + slow, self.order), event);
@@ -175,6 +180,7 @@ impl World {
                 _ => break,
             }
         }
+
         self.now = until;
     }
 

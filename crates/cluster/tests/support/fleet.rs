@@ -160,6 +160,7 @@ pub(crate) fn cluster_spec(shards: i32, hosts: usize, mirrored: bool) -> Cluster
             rows.push((dbid_of(shard, true), row(shard, true, &host_of(other + 1))));
         }
     }
+
     let mut names: Vec<_> = (1..=hosts).map(host_of).collect();
     names.push("cdw".to_owned());
     let hosts = names.iter().map(|name| host(name)).collect();
@@ -215,6 +216,7 @@ impl Fleet {
         let mut fleet = Self::without_cluster();
         let answer = fleet.ask(&Request::CreateCluster(cluster_spec(shards, hosts, mirrored)));
         assert!(matches!(answer, Answer::Done { .. }), "{answer:?}");
+
         fleet.settle();
         for shard in 0..shards {
             let config = fleet.config(shard);
@@ -363,6 +365,7 @@ impl Fleet {
                 self.end(dbid, "signal 9");
             }
         }
+
         self.hosts.insert(host.to_owned(), false);
         self.world.step(Input::AgentConnection { host: host.to_owned(), connected: false });
         self.carry_out();
@@ -380,6 +383,7 @@ impl Fleet {
         if self.hosts.get(host) != Some(&true) {
             return;
         }
+
         let rows = self.world.catalog.read(|state| state.instances.clone());
         let on_it = self
             .fakes
@@ -393,6 +397,7 @@ impl Fleet {
             process: fake.process.clone(),
             last_exit: None,
         });
+
         let say = AgentResponse::Status {
             generation: 1,
             cluster: CLUSTER,
@@ -412,15 +417,18 @@ impl Fleet {
             if self.taken > self.world.out.len() {
                 self.taken = 0;
             }
+
             let fresh: Vec<Action> = self.world.out[self.taken..].to_vec();
             self.taken = self.world.out.len();
             if fresh.is_empty() {
                 return;
             }
+
             for out in fresh {
                 self.perform(out);
             }
         }
+
         panic!("the cluster does not become stable");
     }
 
@@ -434,6 +442,7 @@ impl Fleet {
                         self.world.step(Input::AgentConnection { host, connected: false });
                     }
                 }
+
                 for (host, _) in agents {
                     if !self.hosts.contains_key(&host) && !self.unreachable.contains(&host) {
                         self.hosts.insert(host.clone(), true);
@@ -510,6 +519,7 @@ impl Fleet {
         if !matches!(fake.process, ProcessState::Running { .. }) || fake.silent {
             return None;
         }
+
         let config = self.config(fake.shard.0);
         Some(Heartbeat {
             cluster: CLUSTER,
@@ -544,12 +554,14 @@ impl Fleet {
         if self.hosts.get(host) != Some(&true) {
             return;
         }
+
         match ask {
             AgentRequest::SetDesiredStates { number, specs, .. } => {
                 self.wants.push((host.to_owned(), number));
                 for (dbid, order) in specs {
                     self.take(dbid, order);
                 }
+
                 if !self.unconfirming.contains(host) {
                     let say = AgentResponse::Accepted { number };
                     self.world.step(Input::AgentResponse { host: host.to_owned(), response: say });
@@ -596,13 +608,16 @@ impl Fleet {
         if order.run < fake.run {
             return;
         }
+
         if (fake.wanted, fake.run) != (order.desired_state, order.run) {
             self.orders.push((dbid, order.desired_state, order.run));
         }
+
         fake.wanted = order.desired_state;
         fake.run = order.run;
         let fresh = fake.done < order.run;
         fake.done = order.run;
+
         let running = matches!(fake.process, ProcessState::Running { .. });
         let mut closed = None;
         match order.desired_state {
@@ -621,6 +636,7 @@ impl Fleet {
             }
             _ => {}
         }
+
         if let Some(link) = closed {
             self.world.step(Input::Closed(link));
         }
@@ -654,10 +670,12 @@ impl Fleet {
             if !is_known || !self.running(dbid) || fake.silent {
                 continue;
             }
+
             let named = self.config(fake.shard.0).replica(fake.instance).is_some();
             if !named {
                 continue;
             }
+
             if fake.link.is_none() && fake.connects {
                 self.next_link += 1;
                 let link = LinkId(self.next_link);
@@ -665,11 +683,13 @@ impl Fleet {
                 self.world.frame(link, envelope, hello(Role::Instance, fake.instance));
                 self.fakes.get_mut(&dbid).unwrap().link = Some(link);
             }
+
             let fake = self.fakes[&dbid].clone();
             let at = Lsn(fake.durable);
             if fake.quiet {
                 continue;
             }
+
             self.send_message(
                 &fake,
                 Message::Report { durable: at, commit: at, applied: at, truncated_to: None },
@@ -683,6 +703,7 @@ impl Fleet {
         if config.primary != fake.instance {
             return;
         }
+
         let runs = |instance: InstanceId| {
             let mut fakes = self.fakes.values();
             fakes.any(|fake| {
@@ -691,6 +712,7 @@ impl Fleet {
                     && matches!(fake.process, ProcessState::Running { .. })
             })
         };
+
         let mut new = next(&config, |_| {});
         if config.epoch.number == 0 {
             new.epoch = Epoch { number: 1, nonce: 7 };
@@ -705,6 +727,7 @@ impl Fleet {
                 };
             }
         }
+
         if new.replicas != config.replicas || new.epoch != config.epoch {
             let ask = Message::CompareAndSwap { op: 1, expected: config.version, new };
             self.send_message(fake, ask);
@@ -713,8 +736,10 @@ impl Fleet {
 
     /// Records an operator's change directly, without the coordinator.
     pub(crate) fn change(&mut self, shard: i32, seen: &ShardConfig, new: ShardConfig) {
-        let (shard, proposer) = (ShardId(shard), Initiator::Operator);
-        let (seen, reports) = (seen.version, Vec::new());
+        let shard = ShardId(shard);
+        let proposer = Initiator::Operator;
+        let seen = seen.version;
+        let reports = Vec::new();
         self.append(Change::SwapConfig { shard, seen, new, proposer, reports });
     }
 
@@ -727,12 +752,14 @@ impl Fleet {
             let shard = ShardId(shard);
             fleet.append(Change::SwapConfig { shard, seen, new, proposer, reports: Vec::new() });
         };
+
         if self.primary(shard) != wanted.primary {
             swap(self, Initiator::Coordinator, &|new| {
                 new.primary = wanted.primary;
                 new.epoch = epoch(new.epoch.number + 1);
             });
         }
+
         let primary = Initiator::Instance(wanted.primary);
         swap(self, primary, &|new| {
             for (replica, wanted) in new.replicas.iter_mut().zip(&wanted.replicas) {
@@ -744,6 +771,7 @@ impl Fleet {
                 replica.excluded = wanted.excluded;
             }
         });
+
         let now = self.config(shard);
         assert_eq!(now.primary, wanted.primary);
         for (replica, wanted) in now.replicas.iter().zip(&wanted.replicas) {
@@ -776,9 +804,11 @@ impl Fleet {
         for fake in self.fakes.values_mut() {
             fake.link = None;
         }
+
         self.hosts.clear();
         self.world.restart(42 + u128::from(number));
         self.taken = 0;
+
         let loss = forced.then_some(loss_in(number));
         let config = ShardConfig {
             version: ConfigVersion(number * 10),

@@ -90,6 +90,7 @@ impl World {
         for (number, change) in changes.into_iter().enumerate() {
             log.change(number as u64, change);
         }
+
         catalog.apply(&log.records).unwrap();
         let identity = CoordinatorIdentity {
             cluster: CLUSTER,
@@ -97,6 +98,7 @@ impl World {
             log: LogId(0xCA7),
             segment_bytes: 1 << 20,
         };
+
         let options = CoordinatorOptions::default();
         let now = Micros(1_000_000_000);
         let coordinator = Coordinator::new(identity, Arc::clone(&catalog), 42, options, now);
@@ -111,6 +113,7 @@ impl World {
             log: LogId(0xCA7),
             segment_bytes: 1 << 20,
         };
+
         let options = CoordinatorOptions::default();
         let catalog = Arc::clone(&self.catalog);
         self.coordinator = Coordinator::new(identity, catalog, seed, options, self.now);
@@ -212,8 +215,10 @@ impl World {
     ) {
         let link = LinkId(u64::try_from(instance.0).unwrap());
         let envelope = Envelope { epoch, ..self.envelope(link) };
-        let (durable, truncated_to) = (Lsn(durable), truncated_to.map(Lsn));
-        let (commit, applied) = (durable, durable);
+        let durable = Lsn(durable);
+        let truncated_to = truncated_to.map(Lsn);
+        let commit = durable;
+        let applied = durable;
         self.frame(link, envelope, Message::Report { durable, commit, applied, truncated_to });
     }
 
@@ -238,8 +243,10 @@ impl World {
             session: SessionId(link.0),
             coordinator_epoch: self.serving(),
         };
+
         let durable = Lsn(durable);
-        let (commit, applied) = (durable, durable);
+        let commit = durable;
+        let applied = durable;
         self.frame(
             link,
             envelope,
@@ -251,6 +258,7 @@ impl World {
         if !self.is_greeted(OPERATOR) {
             self.hello(OPERATOR, Role::Operator, InstanceId::default());
         }
+
         self.op += 1;
         let op = self.op;
         self.say(OPERATOR, request_message(op, request));

@@ -24,6 +24,7 @@ impl Coordinator {
             turn.changes.push(Change::SetRunState(ClusterRunState::Stopped));
             return turn.wait("the stop is not recorded yet");
         }
+
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard != CATALOG) {
             if self.agents.may_have_process(*dbid, row, self.now) {
                 turn.wait(format!("{}: it is still running", row.label(*dbid)));
@@ -44,12 +45,14 @@ impl Coordinator {
             }
             return Ok(());
         }
+
         // A process that is still stopping would report a failure, and the cluster would shut down
         // again.
         if self.agents.has_data_process(state) {
             turn.wait("the cluster is still going down");
             return Ok(());
         }
+
         let is_early = self.now.since(turn.since) < AGENTS_MICROS;
         let check = self.operations.start_check.get_or_insert_with(StartCheck::default);
         match check.advance(state, &self.agents, turn.out) {
@@ -71,6 +74,7 @@ impl Coordinator {
             ClusterRunState::ShutDown { reason } => return Err(format!("it shut down: {reason}")),
             _ => return Err("the cluster was stopped again".to_owned()),
         }
+
         turn.waits = self.replicas_to_await(turn);
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard == CATALOG) {
             if self.wanted_process(*dbid, row) == Some(&ProcessState::Stopped) {
@@ -83,7 +87,8 @@ impl Coordinator {
     /// Returns the replicas that a new coordinator must hear before it can call the cluster
     /// healthy.
     pub(super) fn replicas_to_await(&self, turn: &Turn<'_>) -> Vec<Wait> {
-        let (state, is_early) = (turn.state, self.now.since(turn.since) < STANDBY_MICROS);
+        let state = turn.state;
+        let is_early = self.now.since(turn.since) < STANDBY_MICROS;
         let missing = state.instances.iter().filter(|(_, row)| {
             let is_expected = self.is_in_sync(state, row) || (row.shard == CATALOG && is_early);
             is_expected && row.desired_state.should_run() && !self.has_joined(row, turn)

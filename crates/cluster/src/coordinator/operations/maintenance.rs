@@ -28,7 +28,8 @@ impl Coordinator {
         turn: &mut Turn<'_>,
     ) -> Result<(), String> {
         let row = row_of(turn.state, to)?;
-        let (shard, is_late) = (row.shard, self.now.since(turn.since) >= STEP_MICROS);
+        let shard = row.shard;
+        let is_late = self.now.since(turn.since) >= STEP_MICROS;
         let Some(config) = self.catalog.config(shard) else {
             turn.wait(format!("content {shard} has no configuration yet"));
             return Ok(());
@@ -40,6 +41,7 @@ impl Coordinator {
                 CATALOG => self.replicas_to_await(turn).is_empty() || is_late,
                 _ => self.reports.is_settled(shard, &config) && self.is_alive(row),
             };
+
             // The new primary goes on alone unless it has connected within the grace period. The
             // old one has not failed for that, so it does not wait for an administrator.
             let is_left_out = |it: &_| config.is_excluded(*it) && self.detection.is_up(*it);
@@ -50,6 +52,7 @@ impl Coordinator {
                 let old = Readmission { instance, ..Readmission::default() };
                 self.readmission_changes(turn.state, shard, &config, old, &mut turn.changes);
             }
+
             let text = format!("content {shard} has switched over, but is not in sync again");
             match (is_settled, self.now.since(turn.since) >= 2 * STEP_MICROS) {
                 (true, _) => {}
@@ -58,6 +61,7 @@ impl Coordinator {
             }
             return Ok(());
         }
+
         let is_switching = self.primary_changes.pending(shard, config.epoch).is_some()
             || self.records.has_failover(shard);
         let is_eligible = config.is_in_sync(to) && row.desired_state.should_run();
@@ -75,6 +79,7 @@ impl Coordinator {
             }
             "the primary has not stepped down"
         };
+
         let failure = format!("content {shard} could not switch over: {reason}");
         match (is_switching || (is_eligible && !is_late), is_optional) {
             (true, _) => turn.wait(format!("content {shard}: {reason}")),
@@ -90,6 +95,7 @@ impl Coordinator {
         let own = self.catalog.identity().instance;
         let config = self.catalog.own_config();
         let is_standby = config.is_some_and(|it| it.primary != own && it.is_in_sync(own));
+
         // A standby that replays its log passes through steps that were completed long ago.
         let (applied, _) = self.catalog.revision();
         let is_current =
@@ -100,6 +106,7 @@ impl Coordinator {
                 state.running_operations().find(|it| it.steps.front().is_some_and(is_own));
             waiting.filter(|it| !it.is_stale(self.utc_micros())).map(|it| it.administrator.clone())
         };
+
         if is_standby
             && is_current
             && self.operations.activate_at <= self.now
@@ -125,6 +132,7 @@ impl Coordinator {
             self.ask_to_restart(row, pid, turn);
             "its old process has not exited yet"
         };
+
         let has_failed_over = row.shard != CATALOG && self.is_primary(row);
         if self.now.since(turn.since) < RESTART_MICROS && !has_failed_over {
             turn.wait(format!("{}: {obstacle}", row.label(dbid)));
@@ -148,6 +156,7 @@ impl Coordinator {
         if let Some(shard) = self.primaries_to_move(turn.state, host)?.first() {
             return Err(format!("the primary of content {shard} is on host {host} again"));
         }
+
         let rows = turn.state.instances.iter();
         let running = rows.filter(|(_, row)| row.host == host && row.desired_state.should_run());
         turn.changes.extend(running.map(|(dbid, row)| self.order(*dbid, row, DesiredState::Down)));
@@ -175,6 +184,7 @@ impl Coordinator {
                 turn.wait(format!("{name}: commits still wait for it"));
             }
         }
+
         Ok(())
     }
 
@@ -218,8 +228,10 @@ impl Coordinator {
                     "writes to content {shard} would wait; lower `min_in_sync` first"
                 ));
             }
+
             primaries.extend((config.primary == row.instance).then_some(shard));
         }
+
         Ok(primaries)
     }
 }

@@ -115,13 +115,17 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return self.take_over_if_planned(out);
         }
-        let (operations, revision) = (&mut self.operations, Some(self.catalog.revision()));
+
+        let operations = &mut self.operations;
+        let revision = Some(self.catalog.revision());
+
         // A command that has given up must not take effect later.
         operations.commands.retain(|(from, _)| self.connections.peer(from.link).is_some());
         let is_due = operations.next_check.is_some_and(|at| at <= self.now);
         if operations.batch.is_some() || !(is_due || operations.checked != revision) {
             return;
         }
+
         operations.checked = revision;
         self.catalog.shared().read(|state| self.advance_operations(state, out));
     }
@@ -131,15 +135,18 @@ impl Coordinator {
         operations.attempts.retain(|id, _| state.running_operations().any(|it| it.id == *id));
         let has_work = !operations.commands.is_empty() || state.running_operations().count() > 0;
         operations.next_check = has_work.then(|| self.now.plus(CHECK_MICROS));
+
         if has_work && !operations.is_current {
             let barrier = vec![Change::RecordReports { reports: Vec::new() }];
             return self.record_step(None, BatchOrder::Concurrent, barrier, out);
         }
+
         while self.operations.batch.is_none()
             && let Some((requester, command)) = self.operations.commands.pop_front()
         {
             self.execute_command(state, requester, command, out);
         }
+
         for operation in state.running_operations() {
             if self.operations.batch.is_none() {
                 self.advance_operation(state, operation, out);
@@ -148,8 +155,11 @@ impl Coordinator {
     }
 
     fn advance_operation(&mut self, state: &CatalogState, row: &Operation, out: &mut Vec<Action>) {
-        let (id, now, mut operation) = (row.id, self.now, row.clone());
+        let id = row.id;
+        let now = self.now;
+        let mut operation = row.clone();
         let Some(mut step) = operation.steps.pop_front() else { return };
+
         let known = self.operations.attempts.remove(&id);
         let mut attempt = known.filter(|it| it.step == row.completed_steps).unwrap_or_else(|| {
             out.push(Action::Event(Event::OperationStep { id, step: self.describe(&step) }));
@@ -159,23 +169,29 @@ impl Coordinator {
             self.operations.attempts.insert(id, attempt);
             return;
         }
-        let (since, may_ask) = (attempt.since, attempt.ask_at <= now);
+
+        let since = attempt.since;
+        let may_ask = attempt.ask_at <= now;
         if may_ask {
             attempt.ask_at = now.plus(RETRY_MICROS);
         }
+
         // A configuration must not contain an instance whose row was refused.
         let order = match step {
             Step::AddReplicas(_) | Step::AddShards(_) => BatchOrder::Sequential,
             _ => BatchOrder::Concurrent,
         };
-        let (changes, waits) = (Vec::new(), Vec::new());
+        let changes = Vec::new();
+        let waits = Vec::new();
         let mut turn = Turn { state, operation, since, may_ask, changes, waits, out };
+
         let utc_micros = self.utc_micros();
         let result = if row.is_stale(utc_micros) {
             Err(format!("no progress for {STALE_MINUTES} minutes while {}", self.describe(&step)))
         } else {
             self.take_step(&mut step, &mut turn)
         };
+
         match result {
             Ok(()) if !turn.waits.is_empty() => turn.operation.steps.push_front(step),
             Ok(()) => turn.operation.completed_steps = row.completed_steps.saturating_add(1),
@@ -184,6 +200,7 @@ impl Coordinator {
                 turn.operation.steps.clear();
             }
         }
+
         let Turn { mut operation, mut changes, waits, out, .. } = turn;
         let has_moved =
             waits.iter().zip(&attempt.waits).any(|(new, old)| new.position > old.position);
@@ -191,11 +208,13 @@ impl Coordinator {
         if operation != *row || (has_moved && is_due) {
             operation.progressed_at = utc_micros;
         }
+
         self.operations.attempts.insert(id, Attempt { waits, ..attempt });
         if operation.steps.is_empty() {
             let has_failed = !operation.failures.is_empty();
             operation.outcome = Some(if has_failed { Outcome::Failed } else { Outcome::Done });
         }
+
         if operation != *row {
             changes.push(Change::PutOperations(vec![operation]));
         }
@@ -226,6 +245,7 @@ impl Coordinator {
             Step::StartCluster => self.start_cluster(turn)?,
             Step::AwaitStarted => self.await_started(turn)?,
         }
+
         Ok(())
     }
 
@@ -270,7 +290,9 @@ impl Coordinator {
             }
             return;
         }
+
         operations.is_current = true;
+
         // ORDER: the coordinator exits only after the outcome is recorded, or it would take the
         // stop up again when it is next started.
         let has_stopped = |it: &Operation| {

@@ -19,16 +19,19 @@ pub(crate) struct Plan {
 impl Coordinator {
     pub(crate) fn plan(&mut self, state: &CatalogState, task: Task) -> Result<Plan, String> {
         use OperationKind::{Expansion, Maintenance, Replicas, Start, Stop};
+
         let needs_service = match &task {
             Task::Start | Task::Stop | Task::Restart => false,
             Task::ChangeReplicas(plan) => !plan.recovered.is_empty(),
             _ => true,
         };
+
         if state.run_state == ClusterRunState::Creating {
             return Err("there is no cluster yet; `outrigger init` creates one".to_owned());
         } else if needs_service && !state.run_state.is_running() {
             return Err("the cluster is not up; `outrigger start` brings it up".to_owned());
         }
+
         let rows = state.instances.values().filter(|it| it.desired_state != DesiredState::Removed);
         let plan = |kind, title: &str, steps| Ok(Plan { kind, title: title.to_owned(), steps });
         match task {
@@ -82,6 +85,7 @@ impl Coordinator {
                         self.catalog.name_of(row.instance)
                     ));
                 }
+
                 let recoveries = here.clone().map(|row| self.recovery_of(row));
                 let mut steps = vec![Step::Recover(recoveries.collect()), Step::AwaitVotes];
                 steps.extend(self.preferred_roles(here));
@@ -107,6 +111,7 @@ impl Coordinator {
         for instance in removed.iter().chain(replaced.iter().map(|it| &it.old)) {
             self.check_removable(row_of(state, *instance)?)?;
         }
+
         for (dbid, row) in removed.iter().filter_map(|instance| state.row_of(*instance)) {
             // A replacement that was given up in the plan may have caught up since.
             let is_needed = row.shard != CATALOG && self.other_copies(state, row) < 2;
@@ -116,15 +121,19 @@ impl Coordinator {
                 ));
             }
         }
+
         // A removal makes room, so an addition after it can be checked only then.
         if removed.is_empty() && !added.rows.is_empty() {
             self.check_applicable(state, &self.replica_additions(state, &added)?)?;
         }
+
         let mut recoveries = Vec::new();
         for (_, row) in &added.rows {
-            let (stage, mode) = (RecoveryStage::New, RecoverMode::Full);
+            let stage = RecoveryStage::New;
+            let mode = RecoverMode::Full;
             recoveries.push(Recovery { stage, mode, ..self.recovery_of(row) });
         }
+
         for (instance, mode) in recovered {
             let row = row_of(state, instance)?;
             let pid = self.pid_of(row).filter(|_| hung.contains(&instance) && !self.is_alive(row));
@@ -138,10 +147,12 @@ impl Coordinator {
                 ..self.recovery_of(row)
             });
         }
+
         for recovery in &mut recoveries {
             let replacement = replaced.iter().find(|it| it.new == recovery.instance);
             recovery.replaces = replacement.map(|it| it.old);
         }
+
         let mut steps = Vec::from_iter((!removed.is_empty()).then_some(Step::Remove(removed)));
         steps.extend((!added.rows.is_empty()).then_some(Step::AddReplicas(added)));
         if !recoveries.is_empty() {
@@ -166,6 +177,7 @@ impl Coordinator {
         let rows = instances.iter().map(|instance| row_of(state, *instance));
         let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
         rows.sort_by_key(|row| (row.shard == CATALOG, self.is_primary(row)));
+
         let mut steps = Vec::new();
         for row in rows {
             let away = (row.shard != CATALOG).then(|| self.switchover_away(state, row.shard));
@@ -179,6 +191,7 @@ impl Coordinator {
                 steps.push(Step::AwaitStarted);
             }
         }
+
         Ok(steps)
     }
 
@@ -193,6 +206,7 @@ impl Coordinator {
                         `outrigger votes`, or stop the whole cluster"
                 .to_owned());
         }
+
         let config = self.catalog.config_in(state, shard).ok_or_else(|| no_shard(shard))?;
         let runs = |at| state.row_of(at).is_some_and(|(_, row)| row.desired_state.should_run());
         let mirror = config.in_sync_set().find(|at| *at != config.primary && runs(*at));

@@ -18,6 +18,7 @@ impl Coordinator {
         if !turn.state.run_state.is_running() {
             return turn.wait("the cluster is not up");
         }
+
         recoveries.retain_mut(|recovery| match self.recover_one(recovery, turn) {
             Ok(wait) => wait.map(|wait| turn.waits.push(wait)).is_some(),
             Err(reason) => {
@@ -35,17 +36,20 @@ impl Coordinator {
         recovery: &mut Recovery,
         turn: &mut Turn<'_>,
     ) -> Result<Option<Wait>, &'static str> {
-        let (state, instance) = (turn.state, recovery.instance);
+        let state = turn.state;
+        let instance = recovery.instance;
         let found = state.row_of(instance);
         let found = found.filter(|(_, row)| row.desired_state != DesiredState::Removed);
         let (dbid, row) = found.ok_or("it was removed")?;
         let in_sync = self.is_in_sync(state, row);
         let config = self.catalog.config_in(state, row.shard);
         let is_excluded = config.is_some_and(|config| config.is_excluded(instance));
+
         let rebuilds = recovery.mode != RecoverMode::Auto && row.shard != CATALOG;
         let runs = self.pid_of(row).is_some() || self.is_reachable(row.shard, instance);
         let must_stop = rebuilds && is_excluded && runs;
         let swaps = |it: &_| matches!(it, Change::SwapConfig { shard, .. } if *shard == row.shard);
+
         match recovery.stage {
             // A second swap of the same version would fail the whole batch, every time.
             _ if turn.changes.iter().any(swaps) => {}
@@ -91,6 +95,7 @@ impl Coordinator {
                 _ => {}
             },
         }
+
         Ok(recovery.is_awaited.then(|| self.replica_wait(state, dbid, row)))
     }
 
@@ -103,6 +108,7 @@ impl Coordinator {
     ) {
         let in_sync = self.is_in_sync(turn.state, row);
         let is_first = recovery.stage != RecoveryStage::Started;
+
         // S8: an unverified shard cannot readmit it. It is started all the same, because its report
         // verifies the shard.
         let can_readmit = row.shard == CATALOG || self.is_verified(row.shard);
@@ -111,6 +117,7 @@ impl Coordinator {
         } else {
             RecoveryStage::Started
         };
+
         if row.shard == CATALOG {
             // If its directory is empty, as on a replaced machine, it is created again.
             let wanted = if in_sync { DesiredState::Up } else { DesiredState::New };
@@ -123,9 +130,11 @@ impl Coordinator {
             if in_sync && (config.required_copies() < 2 || !self.detection.is_up(config.primary)) {
                 recovery.mode = RecoverMode::Auto;
             }
+
             // An administrator has intervened, so earlier attempts no longer count.
             self.recovery.forget(dbid);
             self.detection.forget_flapping(&config);
+
             let Recovery { instance, mode, max_rate_bytes, .. } = *recovery;
             let readmission = Readmission { instance: Some(instance), mode, max_rate_bytes };
             self.readmission_changes(
@@ -144,11 +153,13 @@ impl Coordinator {
         if let Err(reason) = self.check_removable(row) {
             return turn.fail(reason);
         }
+
         // The plan has warned of the earlier ones.
         let objection = self.objection(turn.state, dbid);
         if let Some(new) = objection.filter(|it| it.since_micros > turn.operation.submitted_at) {
             return turn.fail(format!("dbid {dbid} is not removed: {}", new.text));
         }
+
         if row.desired_state != DesiredState::Removed {
             turn.changes.push(self.order(dbid, row, DesiredState::Removed));
         }
@@ -161,7 +172,8 @@ impl Coordinator {
         replicas: &[InstanceId],
         turn: &mut Turn<'_>,
     ) -> Result<(), String> {
-        let (state, mut unreachable) = (turn.state, Vec::new());
+        let state = turn.state;
+        let mut unreachable = Vec::new();
         for (dbid, row) in replicas.iter().filter_map(|instance| state.row_of(*instance)) {
             self.check_removable(row)?;
             let config = self.catalog.config_in(state, row.shard);
@@ -175,6 +187,7 @@ impl Coordinator {
             }
             turn.wait(format!("{}: it is being removed", row.label(dbid)));
         }
+
         if turn.waits.is_empty() {
             for name in unreachable {
                 turn.warn(format!("{name}: its data will be removed when its agent is connected"));

@@ -33,12 +33,14 @@ impl StartCheck {
         agents: &Agents,
         out: &mut Vec<Action>,
     ) -> Result<Vec<Change>, Denial> {
-        let (mut unusable, mut silent) = (BTreeMap::new(), None);
+        let mut unusable = BTreeMap::new();
+        let mut silent = None;
         for host in state.hosts.keys() {
             if !agents.is_connected(host) {
                 unusable.extend(unreachable_instances(state, host));
                 continue;
             }
+
             let answer = self.0.entry(host.clone()).or_insert_with(|| {
                 let request = AgentRequest::CheckDataDirs;
                 out.push(Action::AskAgent { host: host.clone(), request });
@@ -47,6 +49,7 @@ impl StartCheck {
             silent = silent.or(answer.is_none().then_some(host));
             unusable.extend(answer.iter().flatten().map(|(dbid, why)| (*dbid, why.clone().into())));
         }
+
         if let Some(host) = silent {
             let text = format!("the agent of host {host} has not answered yet");
             return Err(Denial { reason: DenialReason::NotReady, text });
@@ -54,6 +57,7 @@ impl StartCheck {
         if let Some(denial) = unavailable_shards(state, &unusable) {
             return Err(denial);
         }
+
         // An instance that was never completed is created again.
         let up = |wanted: DesiredState| if wanted.should_run() { wanted } else { DesiredState::Up };
         let rows = state.instances.iter().filter(|(_, row)| is_started(state, row));
@@ -80,7 +84,8 @@ fn unreachable_instances(state: &CatalogState, host: &str) -> Vec<(Dbid, Denial)
 
 /// Returns the shards without a replica that could serve, with reasons; `None` if there are none.
 fn unavailable_shards(state: &CatalogState, unusable: &BTreeMap<Dbid, Denial>) -> Option<Denial> {
-    let (mut lines, mut reason) = (Vec::new(), DenialReason::Rejected);
+    let mut lines = Vec::new();
+    let mut reason = DenialReason::Rejected;
     for (id, shard) in &state.shards {
         let Some(config) = shard.register.config() else { continue };
         let rows: Vec<_> =
@@ -91,6 +96,7 @@ fn unavailable_shards(state: &CatalogState, unusable: &BTreeMap<Dbid, Denial>) -
         if rows.is_empty() || rows.iter().any(startable) {
             continue;
         }
+
         let reasons: Vec<_> = rows
             .iter()
             .map(|(dbid, _)| {
@@ -103,6 +109,7 @@ fn unavailable_shards(state: &CatalogState, unusable: &BTreeMap<Dbid, Denial>) -
             .collect();
         lines.push(format!("content {id}: {}", reasons.join("; ")));
     }
+
     (!lines.is_empty()).then(|| {
         let text = format!(
             "there are not enough valid instances to start the cluster: {}; bring back one \

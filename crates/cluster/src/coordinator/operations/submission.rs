@@ -35,6 +35,7 @@ impl Coordinator {
             }
             Command::Cancel(id) => self.cancel(state, id, &mut changes),
         };
+
         match answer {
             Ok(answer) => {
                 let order = BatchOrder::Concurrent;
@@ -57,6 +58,7 @@ impl Coordinator {
         if steps.is_empty() {
             return Ok(Answer::Done { text: "nothing has to be done".to_owned() });
         }
+
         let id = state.next_operation_id();
         let new = Operation {
             id,
@@ -72,6 +74,7 @@ impl Coordinator {
             warnings: Vec::new(),
             outcome: None,
         };
+
         let mut rows = Vec::new();
         for old in state.running_operations() {
             let is_exclusive =
@@ -83,6 +86,7 @@ impl Coordinator {
                 {
                     return Ok(Answer::Submitted(old.id));
                 }
+
                 return Err(format!(
                     "operation {} ({}) is still running; see `outrigger operations`",
                     old.id, old.title
@@ -90,14 +94,17 @@ impl Coordinator {
             }
             rows.extend(displacement(old, &new).map(|outcome| old.clone().finished(outcome)));
         }
+
         let running = state.running_operations().count().saturating_sub(rows.len());
         if kind == OperationKind::Replicas && running >= MAX_RUNNING {
             return Err(format!("{running} operations are running; see `outrigger operations`"));
         }
+
         if kind == OperationKind::Start {
             self.is_stopping_cluster = false;
             self.operations.start_check = None;
         }
+
         rows.push(new);
         changes.push(Change::PutOperations(rows));
         Ok(Answer::Submitted(id))
@@ -118,12 +125,14 @@ impl Coordinator {
                 "an expansion cannot be cancelled, because its rows cannot move back".into()
             );
         }
+
         let created = operation.recoveries().filter(|it| it.stage == RecoveryStage::New);
         for (dbid, row) in created.filter_map(|it| state.row_of(it.instance)) {
             if !self.is_in_sync(state, row) {
                 changes.push(self.order(dbid, row, DesiredState::Removed));
             }
         }
+
         let mut text = format!("operation {id} is cancelled; the steps that it has taken remain");
         if !changes.is_empty() {
             text.push_str(", but its incomplete replicas are removed");
@@ -131,6 +140,7 @@ impl Coordinator {
         if !state.run_state.is_running() {
             text.push_str("; the cluster is down until `outrigger start`");
         }
+
         changes.push(Change::PutOperations(vec![operation.clone().finished(Outcome::Cancelled)]));
         Ok(Answer::Done { text })
     }
@@ -139,6 +149,7 @@ impl Coordinator {
 /// Returns how a running operation ends because of a new one, if it does.
 fn displacement(old: &Operation, new: &Operation) -> Option<Outcome> {
     use OperationKind::{Maintenance, Replicas, Start, Stop};
+
     let stops_cluster = new.steps.contains(&Step::StopCluster);
     match (old.kind, new.kind) {
         (Start, Start) if old.steps.len() > new.steps.len() => Some(Outcome::Cancelled),

@@ -46,6 +46,7 @@ pub(super) fn objection(evidence: &Evidence) -> Option<String> {
     if evidence.only_lacks_a_network {
         return None;
     }
+
     let has_member = witnesses.contains(&Witness::Confirms { stays_out: false });
     let reason = if !evidence.has_catalog_address {
         "the addresses in the catalog lead elsewhere"
@@ -101,6 +102,7 @@ mod tests {
         for witnesses in around.into_iter().chain([[MOVED, Copy]]) {
             assert!(objection(&renamed(&witnesses)).is_some(), "{witnesses:?}");
         }
+
         let original = Some("10.0.0.1:7070".to_owned());
         let beside = Evidence { original, only_lacks_a_network: true, ..renamed(&[MEMBER]) };
         assert!(objection(&beside).is_some());

@@ -93,6 +93,7 @@ pub(super) fn instance_command(
         }
         _ => (own_program(), &[][..]),
     };
+
     let mut command = Command::new(program);
     command.args(arguments);
     Ok(command)
@@ -141,11 +142,13 @@ impl ChildProcesses {
             let Some(pid) = self.find_process(*dbid).filter(|_| !is_foreign(spec)) else {
                 continue;
             };
+
             match pidfd_open(pid, PidfdFlags::empty()) {
                 // Checked again once the handle is open: the number may have gone to another
                 // process meanwhile.
                 Ok(handle) if self.find_process(*dbid) == Some(pid) => {
-                    let (events, dbid) = (self.events.clone(), *dbid);
+                    let events = self.events.clone();
+                    let dbid = *dbid;
                     let waiting = spawn_named(dbid, move || {
                         let mut fds = [PollFd::new(&handle, PollFlags::IN)];
                         while poll(&mut fds, None).is_err() {}
@@ -154,6 +157,7 @@ impl ChildProcesses {
                         let event = Input::Exited { dbid, cause: ExitCause::Unobserved, text: how };
                         drop(events.send(AgentEvent::Agent(event)));
                     });
+
                     if waiting {
                         self.running
                             .insert(dbid, RunningChild { pid, stopping: None, killed: false });
@@ -163,6 +167,7 @@ impl ChildProcesses {
                 _ => {}
             }
         }
+
         found
     }
 
@@ -173,6 +178,7 @@ impl ChildProcesses {
             if self.configured.get(dbid) == Some(spec) {
                 continue;
             }
+
             let directory = self.dir.join("instances");
             match instance_config::write(&directory, *dbid, self.cluster, spec, &self.inherited) {
                 Ok(_) => drop(self.configured.insert(*dbid, spec.clone())),
@@ -217,8 +223,10 @@ impl ChildProcesses {
     /// Starts a process and returns the event that tells the agent about it.
     pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Option<Input> {
         if let Some(starts) = self.starts.get_mut(&dbid) {
-            (starts.last, starts.due) = (Instant::now(), None);
+            starts.last = Instant::now();
+            starts.due = None;
         }
+
         match self.try_start(dbid, spec, all) {
             Ok(pid) => {
                 let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
@@ -246,9 +254,11 @@ impl ChildProcesses {
             DesiredState::Up => self.data_dirs.check_permitted(&data_dir)?,
             _ => self.data_dirs.check_new(spec.instance, &data_dir, all)?,
         }
+
         let directory = self.dir.join("instances");
         let config = instance_config::write(&directory, dbid, self.cluster, spec, &self.inherited)?;
         self.configured.insert(dbid, spec.clone());
+
         let log = log_files::open(&self.log_path(dbid));
         let mut command = match spec.shard.0 {
             0.. => instance_command(&self.program, &spec.program)?,
@@ -256,12 +266,14 @@ impl ChildProcesses {
         };
         let program = PathBuf::from(command.get_program());
         let failed = |cause| Error::file("cannot be started", &program, cause);
+
         command.arg(match (spec.shard.0 < 0, spec.desired_state) {
             (true, _) => "coordinator",
             (false, DesiredState::Rebuild(_)) => "rebuild",
             (false, _) => "instance",
         });
         command.arg("--config").arg(&config);
+
         match spec.desired_state {
             DesiredState::New
                 if (self.program.is_empty() && spec.program.is_empty()) || spec.shard.0 < 0 =>
@@ -287,11 +299,13 @@ impl ChildProcesses {
             }
             _ => {}
         }
+
         exit_report::request(&mut command);
         crate::daemon::known_addresses::pass_on(&self.dir, &mut command);
         if self.die_with_agent {
             command.args(["--die-with", &std::process::id().to_string()]);
         }
+
         // Ctrl-C at a terminal is for the agent, which stops the instances cleanly.
         let mut child = command
             .stdin(Stdio::null())
@@ -300,8 +314,10 @@ impl ChildProcesses {
             .process_group(0)
             .spawn()
             .map_err(failed)?;
+
         let id = child.id();
-        let (out, log_path) = (child.stdout.take(), self.log_path(dbid));
+        let out = child.stdout.take();
+        let log_path = self.log_path(dbid);
         let events = self.events.clone();
         let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
         let waiting = spawn_named(dbid, move || {
@@ -311,6 +327,7 @@ impl ChildProcesses {
                     "an instance starts on a full disk; free some space, because its writes wait"
                 );
             }
+
             let mut report = None;
             if let Some(out) = out {
                 for line in BufReader::new(out).lines().map_while(Result::ok) {
@@ -321,32 +338,39 @@ impl ChildProcesses {
                     }
                 }
             }
+
             if let Some(report) = &mut report
                 && let Some(cause) = obstacles::missing_inodes(&data_dir)
             {
                 report.error = format!("{cause}: {}", report.error);
             }
+
             let status = child.wait();
             let has_aborted =
                 status.as_ref().is_ok_and(|it| it.signal() == Some(Signal::ABORT.as_raw()));
             let mut event = exit_event(dbid, status, report);
+
             if let Input::Exited { text, .. } = &mut event
                 && has_aborted
                 && let Some(reason) = obstacles::abort_message(&log_path)
             {
                 *text = format!("it aborted: {reason}");
             }
+
             if let Input::Exited { cause: cause @ ExitCause::Failed, text, .. } = &mut event
                 && let Some(obstacle) = obstacles::find(&data_dir)
             {
-                (*cause, *text) = (ExitCause::Interrupted, obstacle.to_string());
+                *cause = ExitCause::Interrupted;
+                *text = obstacle.to_string();
             }
             drop(events.send(AgentEvent::Agent(event)));
         });
+
         let pid = i32::try_from(id).ok().and_then(Pid::from_raw);
         let pid = pid.filter(|_| waiting).ok_or_else(|| {
             Error::file("cannot be watched", &config, io::ErrorKind::Other.into())
         })?;
+
         if let Err(error) = self.write_pid(dbid, pid) {
             tracing::warn!(
                 %dbid, %error,
@@ -354,6 +378,7 @@ impl ChildProcesses {
                  agent cannot adopt it"
             );
         }
+
         self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
         Ok(id)
     }
@@ -421,6 +446,7 @@ impl ChildProcesses {
             Ok(()) => ownership::remove(dir, spec.instance),
             Err(_) => Ok(Removal::OtherFilesRemain),
         };
+
         match removal {
             Ok(Removal::Complete) => Input::Removed { dbid },
             Ok(Removal::OtherFilesRemain) => {
@@ -550,6 +576,7 @@ fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitRep
         },
         Err(error) => (ExitCause::Failed, format!("its exit status is not known: {error}")),
     };
+
     match report {
         Some(report) if cause == ExitCause::Failed => {
             Input::Exited { dbid, cause: report.cause(), text: format!("{how}: {}", report.error) }
@@ -567,7 +594,8 @@ fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitRep
 fn progress(dbid: Dbid, line: &str) -> Option<Input> {
     let value: serde_json::Value = serde_json::from_str(line).ok()?;
     let number = |key| value.get(key).and_then(serde_json::Value::as_u64);
-    let (done_bytes, total_bytes) = (number("done_bytes")?, number("total_bytes")?);
+    let done_bytes = number("done_bytes")?;
+    let total_bytes = number("total_bytes")?;
     Some(Input::RebuildProgress { dbid, done_bytes, total_bytes })
 }
 
@@ -581,6 +609,7 @@ mod tests {
         let taken_port = Error::peer("h1:6000", "cannot be bound", "in use", "free it")
             .with_kind(outrigger_node::ErrorKind::InUse);
         let corrupt = Error::new(outrigger_node::ErrorKind::InvalidData, "the store is corrupt");
+
         for (error, expected) in [
             (no_source, ExitCause::SourceUnavailable),
             (taken_port, ExitCause::Interrupted),

@@ -41,10 +41,12 @@ impl DataDirs {
         if self.roots.is_empty() {
             return Ok(());
         }
+
         let resolved = resolve(dir)?;
         if self.roots.iter().any(|root| resolve(root).is_ok_and(|it| resolved.starts_with(it))) {
             return Ok(());
         }
+
         Err(Error::path(
             dir,
             "is outside the `data_roots` of the agent",
@@ -63,6 +65,7 @@ impl DataDirs {
         if ownership::owner(dir) == Some(instance) {
             return Ok(());
         }
+
         self.check_separate(dir)?;
         let resolved = resolve(dir)?;
         for (dbid, spec) in specs {
@@ -75,6 +78,7 @@ impl DataDirs {
             {
                 continue;
             }
+
             // A specification whose own directory is refused must not block everything below it.
             if resolve(other).is_ok_and(|other| overlap(&resolved, &other))
                 && ownership::check_available(other, Some(spec.instance)).is_ok()
@@ -82,6 +86,7 @@ impl DataDirs {
                 return Err(overlaps(dir, other, &format!("the directory of dbid {dbid}")));
             }
         }
+
         ownership::check_available(dir, Some(instance))
     }
 
@@ -111,6 +116,7 @@ impl DataDirs {
         if overlap(&resolved, &self.agent_dir) {
             return Err(overlaps(dir, &self.agent_dir, "the agent's own directory"));
         }
+
         for parent in resolved.ancestors().skip(1) {
             if let Some(owner) = ownership::owner(parent) {
                 return Err(overlaps(dir, parent, &format!("the directory of instance {owner}")));
@@ -156,11 +162,13 @@ mod tests {
         for dir in ["root/agent", "root/used", "root/disk/lost+found", "root-2"] {
             fs::create_dir_all(path(dir)).unwrap();
         }
+
         ownership::write_marker(&path("root/used"), ownership::OWNER_MARKER, InstanceId(9))
             .unwrap();
         for (link, to) in [("out", "root-2"), ("in", "root/used"), ("same", "root"), ("no", "x")] {
             symlink(path(to), path("root").join(link)).unwrap();
         }
+
         let dirs = DataDirs { agent_dir: path("root/agent"), roots: vec![path("root")] };
         let check = |names: &[&str]| {
             let ids = (1..).map(InstanceId);
@@ -169,6 +177,7 @@ mod tests {
             dirs.check_all_new(&new, &Specs::new())
         };
         check(&["root/new/deep", "root/disk", "root/same/other"]).unwrap();
+
         for refused in [
             &["root-2/a"][..],
             &["root/out/a"],

@@ -41,6 +41,7 @@ fn inspect_dir(dir: &Path) -> DataDirState {
             return DataDirState::Unreadable { reason: format!("{}: {error}", dir.display()) };
         }
     }
+
     let mut reason = String::new();
     for _ in 0..MAX_ATTEMPTS {
         match Replica::read_control(dir) {

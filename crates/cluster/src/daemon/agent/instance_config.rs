@@ -42,11 +42,14 @@ pub(super) fn write(
     let keys = toml::to_string(&instance_config(cluster, spec, inherited))
         .map_err(|error| failed(std::io::Error::other(error)))?;
     let text = format!("# Written by the agent at each start: changes are lost.\n{keys}");
+
     // A full disk has no room for a new file.
     if fs::read_to_string(&path).is_ok_and(|present| present == text) {
         return Ok(path);
     }
+
     outrigger_node::data_dir::create_dir(directory)?;
+
     // The file is replaced atomically, because a process that is starting may be reading it.
     let new = directory.join(format!("{dbid}.toml.new"));
     private::write(&new, text).map_err(failed)?;
@@ -143,6 +146,7 @@ mod tests {
         assert_eq!(config.advertise.len(), 2);
         assert_eq!(config.listen, config.advertise);
         assert_eq!(config.agent.tls, Some("/etc/outrigger".into()));
+
         let identity = config.identity;
         assert_eq!(identity.instance, InstanceId(0xA));
         assert_eq!(identity.shard, ShardId(3));
@@ -178,9 +182,11 @@ mod tests {
             }
             writer.join().map(|written| (written, read))
         });
+
         let (written, read) = read.map_err(|_| "the writer panicked")?;
         written?;
         assert!(!read.is_empty());
+
         read.into_iter().collect::<Result<(), _>>()?;
         Ok(())
     }
@@ -197,6 +203,7 @@ mod tests {
         assert_eq!(at(&["a:6000", "b:6000"]), ["[::]:6000"], "a name may be of either family");
         assert_eq!(at(&["fd00:1::1:6000", "fd00:2::1:6000"]), ["[::]:6000"]);
         assert_eq!(at(&["[fd00::1]:6000", "10.0.1.1:6000"]), ["[::]:6000"]);
+
         // A single address is used as configured. On loopback other hosts may use the same port.
         assert_eq!(at(&["10.0.0.1:6000"]), ["10.0.0.1:6000"]);
         let both = ["127.0.0.1:6000", "127.0.1.1:6000"];

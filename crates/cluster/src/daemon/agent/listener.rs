@@ -75,8 +75,8 @@ impl Wanted {
     /// Compares these names with those of the agent. An agent that is not claimed yet may become
     /// whichever one is wanted.
     fn check(self, cluster: ClusterId, host: &str) -> Result<Naming, (RefusalReason, String)> {
-        let (has_cluster, has_agent) =
-            (self.cluster != ClusterId::default(), self.agent != InstanceId::default());
+        let has_cluster = self.cluster != ClusterId::default();
+        let has_agent = self.agent != InstanceId::default();
         let (reason, fault) = match (has_cluster, has_agent) {
             _ if cluster == ClusterId::default() => return Ok(Naming::Instance),
             (true, _) if self.cluster != cluster => {
@@ -112,12 +112,14 @@ impl AgentListener {
             connections: Mutex::default(),
             pending,
         });
+
         let settings = TransportConfig {
             send_window_bytes: SEND_WINDOW_BYTES,
             max_clients: MAX_CONNECTIONS,
             tls: certificates.tls().cloned(),
             ..TransportConfig::default()
         };
+
         let ports = ReservedPorts::reserve(addresses)?;
         let to = Arc::clone(&shared);
         let listener =
@@ -160,7 +162,8 @@ fn services(
     events: UnboundedSender<AgentEvent>,
     pending: Arc<Mutex<PendingRequests>>,
 ) -> Services {
-    let (votes, machine) = (events.clone(), events.clone());
+    let votes = events.clone();
+    let machine = events.clone();
     let restores = Arc::new(Mutex::new(Restores::new(config)));
     outrigger_node::release::serve(Services::default())
         .serve(move |request: VoterRequest, reply| {
@@ -225,17 +228,20 @@ impl Shared {
         let refuse = |reason, text| {
             handle.client(envelope, Role::Operator, Naming::Nothing).refuse(reason, text)
         };
+
         let wanted = match (greeting, &message) {
             (Some((_, wanted)), _) => wanted,
             (None, Message::Hello { to, .. }) => Wanted { cluster: envelope.cluster, agent: *to },
             (None, _) => Wanted::default(),
         };
+
         // Each message is checked, because an agent may be claimed while a connection is open.
         let (cluster, host) = self.names.lock().clone();
         let naming = match wanted.check(cluster, &host) {
             Ok(naming) => naming,
             Err((reason, text)) => return refuse(reason, text),
         };
+
         match (greeting, message) {
             (None, Message::Hello { role: Role::Operator, .. }) => {
                 let (envelope, from) = if cluster == ClusterId::default() {
@@ -243,10 +249,13 @@ impl Shared {
                 } else {
                     (Envelope { cluster, ..envelope }, agent_id(&host))
                 };
+
                 let greeted =
                     ClientConnection { handle: handle.clone(), greeting: Some((envelope, wanted)) };
                 self.connections.lock().insert(id, greeted);
-                let (capabilities, history) = (Capabilities::CURRENT, History::default());
+
+                let capabilities = Capabilities::CURRENT;
+                let history = History::default();
                 handle.send(
                     &envelope,
                     &Message::Welcome { from, protocol: 1, capabilities, history },

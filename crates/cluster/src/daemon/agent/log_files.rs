@@ -54,9 +54,11 @@ impl LogLimiter {
 fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
     let mut removed = Vec::new();
     for file in fs::read_dir(directory).into_iter().flatten().flatten() {
-        let (path, name) = (file.path(), file.file_name());
+        let path = file.path();
+        let name = file.file_name();
         let dbid = name.to_str().and_then(|name| name.strip_suffix(".log")?.parse().ok());
         let Some(dbid) = dbid.map(Dbid) else { continue };
+
         if let Err(error) = limit_to(&path, MAX_BYTES) {
             tracing::warn!(
                 path = %path.display(), %error,
@@ -64,10 +66,12 @@ fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
                  space"
             );
         }
+
         if !present.contains(&dbid) {
             removed.push((file.metadata().and_then(|file| file.modified()).ok(), path));
         }
     }
+
     removed.sort();
     for (_, path) in removed.iter().rev().skip(MAX_REMOVED) {
         for extension in ["toml", "log.1", "log"] {
@@ -97,12 +101,14 @@ mod tests {
     #[test]
     fn a_log_file_is_bounded_even_if_its_old_lines_cannot_be_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, older) = (dir.path().join("2.log"), dir.path().join("2.log.1"));
+        let path = dir.path().join("2.log");
+        let older = dir.path().join("2.log.1");
         for (text, left) in [("first", ""), ("second", ""), ("3rd", "3rd")] {
             fs::write(&path, text).unwrap();
             limit_to(&path, 4).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), left);
         }
+
         assert_eq!(fs::read_to_string(&older).unwrap(), "second");
         fs::remove_file(&older).unwrap();
         fs::create_dir(&older).unwrap();
@@ -120,6 +126,7 @@ mod tests {
                 File::create(path(dbid, extension)).unwrap().set_modified(written).unwrap();
             }
         }
+
         limit_directory(dir.path(), &[Dbid(11)].into());
         for extension in ["log", "log.1", "toml"] {
             let gone: Vec<_> = (1..=11).filter(|dbid| !path(*dbid, extension).exists()).collect();
@@ -131,9 +138,11 @@ mod tests {
     fn the_agent_does_not_wait_for_the_copy_of_a_log_file() {
         let dir = tempfile::tempdir().unwrap();
         File::create(dir.path().join("2.log")).unwrap().set_len(MAX_BYTES + 1).unwrap();
+
         // The copy hangs until this test reads it.
         let older = dir.path().join("2.log.1");
         mkfifoat(CWD, &older, Mode::RWXU).unwrap();
+
         let limiter = LogLimiter::start(dir.path().to_owned()).unwrap();
         (0..3).for_each(|_| limiter.request([Dbid(2)].into()));
         assert!(io::copy(&mut File::open(older).unwrap(), &mut io::sink()).unwrap() > MAX_BYTES);

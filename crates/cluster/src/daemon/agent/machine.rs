@@ -119,12 +119,15 @@ impl Machine {
                 !resolved.is_empty()
                     && resolved.iter().all(|at| is_in_lost_network(at.ip(), &kept, &missing))
             };
+
             let mut withheld = self.recorded.withheld.clone();
             withheld.extend(addresses_in_use(&self.rows).into_iter().filter(is_lost));
+
             // ORDER: they are recorded first, so that a crash cannot leave them retired for good.
             self.set_record(Record { withheld: withheld.clone(), ..self.recorded.clone() })?;
             known_addresses::retire(&self.dir, withheld, &BTreeSet::new())?;
         }
+
         Ok(())
     }
 
@@ -152,6 +155,7 @@ impl Machine {
                 recorded.join(", ")
             )
         });
+
         match &reason {
             _ if reason == self.stays_out => {}
             Some(reason) => tracing::error!("{reason}"),
@@ -168,6 +172,7 @@ impl Machine {
         if missing.is_empty() {
             return None;
         }
+
         let in_catalog = resolve(host);
         let claimed: Vec<_> = in_catalog.iter().copied().filter(|ip| self.has(*ip)).collect();
         let is_new = |own| !kept.contains(&own) && !self.recorded.default_sources.contains(&own);
@@ -179,6 +184,7 @@ impl Machine {
             only_lacks_a_network: !kept.is_empty() && !missing.iter().any(has_new_route),
             witnesses: Vec::new(),
         };
+
         if evidence.original.is_none() && (evidence.has_catalog_address || !kept.is_empty()) {
             let sources = evidence.is_expected_elsewhere.then_some(claimed.as_slice());
             (evidence.original, evidence.witnesses) =
@@ -216,10 +222,12 @@ impl Machine {
                 };
                 addresses = resolved.flatten().filter(is_usable).map(|at| at.to_string()).collect();
             }
+
             let agent = AgentTarget::of_host(&cluster, &other.name, &addresses);
             let request = MachineRequest::Describe { resolve: Some(self.host.clone()) };
             async move { ask_machine(&agent, &request, PROBE_TIMEOUT).await }
         };
+
         let others = self.rows.hosts.values().filter(|other| other.name != self.host);
         let asked: JoinSet<_> = others.map(ask).collect();
         let leads_here = |resolved: &[IpAddr]| {
@@ -229,6 +237,7 @@ impl Machine {
                     .iter()
                     .all(|ip| ip.is_loopback() || resolved.contains(ip))
         };
+
         let witness = |answer: Result<MachineReport, Error>| match answer {
             Ok(report) if report.is_copy => Witness::Copy,
             Ok(report) if leads_here(&report.resolved) => {
@@ -275,12 +284,15 @@ impl Machine {
         if state.catalog_backup.body == self.backup {
             return Ok(());
         }
+
         let rows = CatalogBackup::decode(&state.catalog_backup.body).unwrap_or_default().rows;
-        let (old, new) = (addresses_in_use(&self.rows), addresses_in_use(&rows));
+        let old = addresses_in_use(&self.rows);
+        let new = addresses_in_use(&rows);
         let place = |rows: &CatalogState| {
             let host = rows.hosts.get(&self.host)?;
             Some((host.addresses.clone(), host.agent_addresses.clone()))
         };
+
         if self.stays_out.is_some() && place(&rows) != place(&self.rows) {
             // This agent was down during the move, and the coordinator has found it here.
             self.relocate(old, &new)?;
@@ -288,21 +300,26 @@ impl Machine {
             // A host that is added may get an address that the cluster once had.
             known_addresses::retire(&self.dir, BTreeSet::new(), &(&new - &old))?;
         }
-        (self.backup, self.rows) = (state.catalog_backup.body.clone(), rows);
+
+        self.backup = state.catalog_backup.body.clone();
+        self.rows = rows;
         Ok(())
     }
 
     fn record(&mut self) -> Result<(), Error> {
         let host = self.rows.hosts.get(&self.host).filter(|_| self.stays_out.is_none());
         let mut ips = host.map(resolve).unwrap_or_default();
+
         // Every machine has the loopback address to which Debian maps its own name.
         if ips.iter().any(|ip| !ip.is_loopback()) {
             ips.retain(|ip| !ip.is_loopback());
         }
+
         ips.retain(|ip| self.recorded.addresses.contains(ip) || self.has(*ip));
         if ips.is_empty() {
             return Ok(());
         }
+
         let mut record = Record { addresses: ips, original: None, ..self.recorded.clone() };
         if record.addresses.iter().all(|ip| self.has(*ip)) {
             record.default_sources = ELSEWHERE.into_iter().filter_map(source_for).collect();
@@ -330,12 +347,14 @@ impl Machine {
             let text = "this machine has its recorded addresses, so it is not a copy".to_owned();
             return Err(Error::refused(text));
         }
+
         for spec in state.specs.values().filter(|it| it.desired_state != DesiredState::Removed) {
             let dir = Path::new(&spec.data_dir);
             // An incomplete replica keeps the old id, and so cannot start in the new cluster.
             if !Replica::read_identity(dir).is_ok_and(|found| found.instance == spec.instance) {
                 continue;
             }
+
             Replica::set_cluster(dir, cluster).map_err(|error| replica_error(dir, error))?;
             if spec.shard.0 < 0 {
                 save(&crate::daemon::coordinator::copied_from_path(dir), &state.cluster.0)?;
@@ -343,6 +362,7 @@ impl Machine {
                 InstanceArchive::forget_settings(dir)?;
             }
         }
+
         Ok(())
     }
 
@@ -398,6 +418,7 @@ mod tests {
         let original = Some("10.0.0.1:7070".to_owned());
         open().judge(Some(&Evidence { original, ..Evidence::default() }));
         assert!(open().report(None).is_copy);
+
         open().relocate(BTreeSet::new(), &BTreeSet::new()).unwrap();
         assert!(!open().report(None).is_copy);
     }

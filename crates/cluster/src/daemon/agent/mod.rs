@@ -74,12 +74,15 @@ pub fn run(
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     let mut addresses = KnownAddresses::load(dir);
+
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     let certificates = Certificates::load(config.tls.as_deref(), ProcessKind::Agent)?;
     data_dir::create_dir(dir)?;
+
     let _lock = DirLock::acquire(dir)?;
     outrigger_node::release::check(dir)?;
     outrigger_node::release::record(dir);
+
     let advice = "move these two files away; the coordinator then sends its orders again";
     let failed = |error| Error::slots(dir, error, advice);
     let slots = Box::new(FileSlots::new(dir, "agent"));
@@ -93,14 +96,17 @@ pub fn run(
             })
         })?,
     };
+
     let (events, queue) = unbounded_channel();
     let children = ChildProcesses::new(config, die_with_agent, events.clone());
     if memory == AgentState::default() {
         tracing::info!("a new agent, in no cluster yet; `outrigger init` creates one");
     }
+
     let voter = AgentVoter::open(dir);
     let machine = Machine::open(dir, &config.listen, &memory, certificates.client())?;
     memory.coordinator_epoch = inspection::followed_epoch(&memory);
+
     let agent = Agent::new(memory);
     let logs = LogLimiter::start(dir.join("instances"))?;
     let mut agent_loop = AgentLoop {
@@ -115,6 +121,7 @@ pub fn run(
         machine,
         events: events.clone(),
     };
+
     runtime.block_on(async {
         let evidence = agent_loop.machine.clone().examine().await;
         agent_loop.machine.judge(evidence.as_ref());
@@ -123,11 +130,13 @@ pub fn run(
         on_listening(listener.local_addr());
         agent_loop.listener = Some(listener);
         agent_loop.start()?;
+
         let stop = agent_loop.run(queue, &mut signals, &mut addresses).await?;
         let Some(stop) = stop else {
             tracing::info!("SIGHUP: the agent exits, and its instances keep running");
             return Ok(Stop::Terminated);
         };
+
         agent_loop.children.stop_all(outrigger_node::settings::millis(config.stop_timeout)).await;
         Ok(stop)
     })
@@ -157,6 +166,7 @@ impl AgentLoop {
                 tracing::warn!(%dbid, %error, "an instance runs on; it will not be started again");
             }
         }
+
         let mut out = Vec::new();
         self.agent.start(&found, &mut out);
         match self.machine.stays_out() {
@@ -178,6 +188,7 @@ impl AgentLoop {
         let mut last_watch = Instant::now();
         let mut stays_out = self.machine.stays_out().is_some();
         let restarts = metrics::counter!("outrigger_agent_restarts_total");
+
         loop {
             let wait = WATCH_INTERVAL.saturating_sub(last_watch.elapsed());
             let wait = wait.min(self.children.next_kill()).min(self.children.next_start());
@@ -221,11 +232,13 @@ impl AgentLoop {
                 },
                 () = tokio::time::sleep(wait) => {}
             }
+
             self.children.kill_overdue();
             while let Some(dbid) = self.children.take_due_start() {
                 restarts.increment(1);
                 self.agent.step(Input::StartAgain { dbid }, &mut out);
             }
+
             if last_watch.elapsed() >= WATCH_INTERVAL {
                 last_watch = Instant::now();
                 self.limit_logs();
@@ -234,6 +247,7 @@ impl AgentLoop {
                 report_agent(&self.agent);
                 self.agent.notify_all_watchers(&mut out);
             }
+
             self.perform(out)?;
             if stays_out && self.machine.stays_out().is_none() {
                 stays_out = false;
@@ -243,7 +257,8 @@ impl AgentLoop {
     }
 
     fn examine_later(&self) {
-        let (machine, events) = (self.machine.clone(), self.events.clone());
+        let machine = self.machine.clone();
+        let events = self.events.clone();
         tokio::spawn(async move {
             tokio::time::sleep(WATCH_INTERVAL).await;
             // If the queue is closed, the process is exiting.
@@ -300,11 +315,13 @@ impl AgentLoop {
             match action {
                 Action::Save { number, state } => {
                     self.save(&state)?;
+
                     // An agent that has lost its state learns only now which processes it has.
                     // ORDER: they are adopted before `Saved` lets the agent start a second one.
                     for (dbid, pid) in self.children.adopt_running(&state.specs) {
                         self.agent.step(Input::Started { dbid, pid }, &mut more);
                     }
+
                     self.children.configure(&state.specs);
                     self.agent.step(Input::Saved { number }, &mut more);
                 }
@@ -339,8 +356,10 @@ impl AgentLoop {
                     }
                 }
             }
+
             waiting.extend(more);
         }
+
         Ok(())
     }
 
@@ -373,6 +392,7 @@ impl AgentLoop {
         let body = memory.encode().map_err(|cause| {
             failed(outrigger_replica::config::Error::Malformed { place: place.clone(), cause })
         })?;
+
         self.children.set_cluster(memory.cluster);
         self.memory_file.save(&body).map_err(failed)?;
         self.machine.update(memory);

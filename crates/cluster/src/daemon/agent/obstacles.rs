@@ -42,11 +42,14 @@ pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
 /// Returns the last message in a log that did not come from the logger. The standard library aborts
 /// at once after a failed allocation or a stack overflow, so this stands in for an exit report.
 pub(super) fn abort_message(log: &Path) -> Option<String> {
-    let (mut file, mut tail) = (File::open(log).ok()?, Vec::new());
+    let mut file = File::open(log).ok()?;
+    let mut tail = Vec::new();
     file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(TAIL_BYTES))).ok()?;
     file.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
+
     let tail = String::from_utf8_lossy(&tail);
     let is_logged = |line: &&str| line.starts_with(|it: char| it.is_ascii_digit() || it == '{');
+
     // The first line may be incomplete.
     let lines = tail.split_once('\n')?.1.lines().rev().filter(|line| !line.is_empty());
     lines.skip_while(is_logged).take_while(|line| !is_logged(line)).last().map(str::to_owned)
@@ -78,7 +81,8 @@ mod tests {
     #[test]
     fn the_reason_of_an_abort_is_found_at_the_end_of_a_log_only() {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let (logged, reason) = ("2026 INFO a\n".repeat(999), "memory allocation of 8 bytes failed");
+        let logged = "2026 INFO a\n".repeat(999);
+        let reason = "memory allocation of 8 bytes failed";
         fs::write(&log, format!("{logged}{reason}\nnote: a backtrace\n2026 INFO b\n")).unwrap();
         assert_eq!(abort_message(log.path()).as_deref(), Some(reason));
         fs::write(&log, format!("{logged}{reason}\n{logged}")).unwrap();
@@ -92,11 +96,13 @@ mod tests {
             if geteuid().is_root() {
                 rustix::thread::set_thread_uid(Uid::from_raw(65_534)).unwrap();
             }
+
             let dir = tempfile::tempdir_in("/tmp").unwrap();
             let file = dir.path().join("store/table");
             fs::create_dir(dir.path().join("store")).unwrap();
             fs::write(&file, "rows").unwrap();
             assert!(find(dir.path()).is_none());
+
             fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
             assert!(find(dir.path()).unwrap().to_string().starts_with(file.to_str().unwrap()));
         };

@@ -48,11 +48,13 @@ impl Restores {
                 self.data_dirs.check_permitted(dir)?;
                 self.data_dirs.check_separate(dir)?;
             }
+
             if load(&path).as_ref() != Some(&job) {
                 self.processes.drain(..).for_each(|process| cancel(&mut process.lock()));
                 outrigger_node::data_dir::create_dir(&self.dir)?;
                 save(&path, &job)?;
             }
+
             // One that has succeeded runs again, because its directory may be gone.
             let old = std::mem::take(&mut self.processes);
             for (number, task) in job.tasks().enumerate() {
@@ -62,6 +64,7 @@ impl Restores {
                 self.processes.push(process);
             }
         }
+
         Ok(HostProgress {
             job: load(&path),
             instances: self.processes.iter().map(|it| it.lock().progress.clone()).collect(),
@@ -92,8 +95,10 @@ impl Restores {
             .arg(&path)
             .args(["--die-with", &std::process::id().to_string()]);
         exit_report::request(command.stdin(Stdio::null()).stdout(Stdio::piped()));
+
         let process = Arc::<Mutex<Process>>::default();
         let watched = Arc::clone(&process);
+
         // The process dies with the thread that has started it.
         let thread = std::thread::Builder::new().name("restore".to_owned()).spawn(move || {
             let outcome = run(command, &watched);
@@ -120,6 +125,7 @@ fn run(mut command: Command, process: &Mutex<Process>) -> Result<(), String> {
         })?;
         process.child.insert(child).stdout.take()
     };
+
     let mut report = None;
     for line in output.into_iter().flat_map(|it| BufReader::new(it).lines().map_while(Result::ok)) {
         match line.parse() {
@@ -127,6 +133,7 @@ fn run(mut command: Command, process: &Mutex<Process>) -> Result<(), String> {
             Err(_) => report = ExitReport::parse(&line).or(report),
         }
     }
+
     let child = process.lock().child.take();
     match (child.ok_or("it was cancelled")?.wait().map_err(|cause| cause.to_string())?, report) {
         (status, None) if status.success() => Ok(()),

@@ -42,6 +42,7 @@ impl AgentVoter {
             Err(error) => tracing::error!(%error, "this agent cannot vote; it gets a new vote \
                                                    once these files are removed"),
         }
+
         let waiting = file.is_ok().then(Vec::new);
         Self { dir: dir.to_owned(), voter: file.ok().map(VoterHost::new), waiting }
     }
@@ -49,8 +50,8 @@ impl AgentVoter {
     /// Asks the other voters what they hold. [`AgentEvent::OtherVoters`] follows.
     pub(super) fn ask_others(&self, client: &RpcClient, events: UnboundedSender<AgentEvent>) {
         let Some(own) = self.voter.as_ref().map(VoterHost::acceptor) else { return };
-        let (cluster, others) =
-            (client.for_cluster(own.cluster()), own.other_voters().map(Vec::from).collect());
+        let cluster = client.for_cluster(own.cluster());
+        let others = own.other_voters().map(Vec::from).collect();
         tokio::spawn(async move {
             let others = read_voters(&cluster, others, CATCH_UP_TIMEOUT).await;
             let others = others.into_iter().map(|(voter, _)| voter).collect();
@@ -122,11 +123,13 @@ impl AgentVoter {
             PaxosRequest::Accept { value } => value.config.epoch.number,
             _ => 0,
         };
+
         let promised = voter.acceptor().promised().number;
         if !is_plausible_epoch(promised, claimed) {
             let text = format!("no elections lead from epoch {promised} to epoch {claimed}");
             return Err(text.into());
         }
+
         let mut reply = voter.handle(request)?;
         reply.missed_epoch = voter.acceptor().missed_epoch(agent.coordinator_epoch);
         Ok(reply)
@@ -137,6 +140,7 @@ impl AgentVoter {
         if acceptor.cluster() != agent.cluster {
             return Err("this agent gets no vote of a cluster that has not claimed it".into());
         }
+
         if self.voter.is_none() {
             let slots = vote_slots(&self.dir);
             self.voter = Some(VoterHost::new(VoterFile::create(slots, acceptor, Rules::all())?));

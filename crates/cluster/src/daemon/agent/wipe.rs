@@ -31,6 +31,7 @@ impl AgentLoop {
         let mut kept = Vec::new();
         for spec in self.agent.state().specs.values() {
             let dir = Path::new(&spec.data_dir);
+
             // An earlier instance may have had the same directory.
             kept.retain(|earlier| *earlier != spec.data_dir);
             if self.children.data_dirs.check_permitted(dir).is_err()
@@ -40,7 +41,8 @@ impl AgentLoop {
             }
         }
 
-        let (dir, new) = (&self.config.data_dir, AgentState::default());
+        let dir = &self.config.data_dir;
+        let new = AgentState::default();
         vote_slots(dir).files().iter().try_for_each(|path| remove_entry(path))?;
         remove_entry(&dir.join(machine::FILE_NAME))?;
         known_addresses::forget_retired(dir)?;

@@ -60,11 +60,13 @@ impl AgentConnections {
             if self.connections.get(&host).is_some_and(|kept| kept.addresses == addresses) {
                 continue;
             }
+
             if self.connections.remove(&host).is_some() {
                 // Otherwise the coordinator would wait for ever for answers on the old connection.
                 let lost = Input::AgentConnection { host: host.clone(), connected: false };
                 drop(self.events.send(LoopEvent::Coordinator(lost)));
             }
+
             let (requests, queue) = unbounded_channel();
             let (log_lines, lines) = channel(MAX_WAITING_EVENTS);
             let connection_task = ConnectionTask {
@@ -114,10 +116,12 @@ impl ConnectionTask {
                 Ok(connection) => {
                     // The coordinator repeats requests that were meant for an earlier connection.
                     while requests.try_recv().is_ok() {}
+
                     self.send_event(Input::AgentConnection {
                         host: self.host.clone(),
                         connected: true,
                     });
+
                     let RpcError(reason) = tokio::select! {
                         broken = self.serve(&connection, &mut requests) => broken,
                         Err(broken) = self.inform(&connection, &mut lines) => broken,
@@ -133,6 +137,7 @@ impl ConnectionTask {
                     tracing::debug!(host = %self.host, why = %reason, "an agent cannot be reached");
                 }
             }
+
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -148,6 +153,7 @@ impl ConnectionTask {
             if let AgentResponse::Certificate(Some(end)) = connection.call(&request).await? {
                 drop(self.events.send(LoopEvent::Certificate(self.host.clone(), end)));
             }
+
             request = match timeout(CERTIFICATE_INTERVAL, lines.recv()).await {
                 Ok(Some(text)) => AgentRequest::LogEvent { text },
                 Ok(None) => return Ok(()),
@@ -183,12 +189,14 @@ impl ConnectionTask {
                 report(response);
             }
         };
+
         let asking = async {
             while let Some(request) = requests.recv().await {
                 report(call(request).await?);
             }
             Err(RpcError("the coordinator has no more requests".to_owned()))
         };
+
         let Err(error): Result<Infallible, _> = tokio::select! {
             ended = watching => ended,
             ended = asking => ended,
@@ -208,6 +216,7 @@ mod tests {
         for address in ["127.0.0.1:1", "127.0.0.1:1", "127.0.0.2:1"] {
             connections.set_agents(vec![("sdw1".to_owned(), vec![address.to_owned()])]);
         }
+
         let Ok(LoopEvent::Coordinator(event)) = queue.try_recv() else { panic!("no event") };
         assert!(matches!(event, Input::AgentConnection { connected: false, .. }));
         assert!(queue.try_recv().is_err());

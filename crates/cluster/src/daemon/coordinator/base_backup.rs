@@ -34,6 +34,7 @@ pub(super) async fn needed_from(replica: &Replica) -> Vec<String> {
         if status.durable > Lsn::ZERO {
             return std::future::pending().await;
         }
+
         let config = status.config.as_ref().filter(|_| status.needs_base_backup.is_some());
         if let Some(primary) = config.and_then(|config| config.replica(config.primary)) {
             return primary.addresses.clone();

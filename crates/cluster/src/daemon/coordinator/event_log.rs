@@ -63,6 +63,7 @@ impl EventLog {
             self.disk_failure = None;
             return;
         }
+
         self.disk_failure.get_or_insert_with(|| Incident {
             since_seconds: Duration::from_micros(utc_micros()).saturating_sub(wait).as_secs(),
             is_inherited: false,
@@ -98,6 +99,7 @@ impl EventLog {
         if std::mem::replace(&mut self.is_disk_failure_reported, has_failed) == has_failed {
             return None;
         }
+
         let change = match &self.disk_failure {
             Some(Incident { cause, .. }) => format!("accepts no writes: {cause}"),
             None => "accepts writes again".to_owned(),
@@ -112,7 +114,8 @@ impl EventLog {
         let row = |id| state.instances.iter().find(|at| at.row.instance == id);
         let administrator = self.activated_by.take();
         let replaced = self.replaced.take_if(|_| is_primary)?;
-        let (old, new) = (row(replaced)?, row(self.own)?);
+        let old = row(replaced)?;
+        let new = row(self.own)?;
         let cause = match administrator {
             Some(name) => format!("{name} asked for it"),
             None => "the old one no longer served".to_owned(),
@@ -146,6 +149,7 @@ impl EventLog {
             });
             let last = catalog.history.iter().rfind(|entry| entry.dbid == *dbid);
             let Some(last) = last.filter(|_| is_out) else { continue };
+
             if incident.is_inherited {
                 incident.since_seconds = Duration::from_micros(last.at).as_secs();
             }
@@ -153,6 +157,7 @@ impl EventLog {
                 incident.cause.clone_from(&last.description);
             }
         }
+
         incidents.extend(self.disk_failure.clone().map(|it| (Subject::CoordinatorDisk, it)));
         let mut certificates = Vec::from_iter(self.certificates.clone());
         certificates.retain(|(host, _)| catalog.hosts.contains_key(host));
@@ -166,6 +171,7 @@ impl EventLog {
             let address = |id| config.replica(id)?.addresses.first();
             address(config.primary).zip(address(self.own))
         });
+
         match addresses {
             Some((primary, own)) => format!(
                 "it is the standby of {primary} (if that host is lost: `outrigger \

@@ -134,12 +134,14 @@ impl EventLoop {
                 if let Some(reason) = status.failed {
                     return reason;
                 }
+
                 self.event_log.set_config(status.config.as_deref());
                 let own = status.config.as_ref().and_then(|it| it.replica(self.identity.instance));
                 self.event_log.is_below_floor =
                     own.is_some_and(|it| status.durable < it.durable.lsn);
                 self.report_progress(&status);
                 self.check_disk(&status);
+
                 if self.reporter.is_due() {
                     let cluster = self.cluster_report(&status);
                     self.reporter.report(&self.host, &status, cluster);
@@ -148,12 +150,14 @@ impl EventLoop {
             } else if self.event_log.is_stale && queue.is_empty() {
                 self.report_events();
             }
+
             let deadline = self.coordinator.deadline().map_or(next_check, |at| at.min(next_check));
             let Batch { events, now } = queue.next(deadline).await;
             self.now = now;
             if events.is_empty() {
                 self.step_coordinator(Input::Tick);
             }
+
             for event in events {
                 match event {
                     LoopEvent::NotACatalogReplica(reason) => return reason,
@@ -177,6 +181,7 @@ impl EventLoop {
     fn check_disk(&mut self, status: &Status) {
         let delay = self.host.probe_delay();
         self.event_log.set_disk_state(delay, status.disk_full.is_some());
+
         // The event reaches the agents first.
         let is_over = self.has_automatic_takeover && delay > HANG_LIMIT + LAST_EVENTS_TIME;
         let is_ready = |stream: &StreamStatus| stream.state == StreamState::InSync;
@@ -198,6 +203,7 @@ impl EventLoop {
             commit,
             applied,
         });
+
         for stream in self.replica.streams() {
             let StreamStatus { replica: instance, state: streaming, durable, applied, .. } = stream;
             let here = matches!(streaming, StreamState::Catchup | StreamState::InSync);
@@ -225,6 +231,7 @@ impl EventLoop {
                 cluster_name: self.catalog.read(|state| state.name.clone()),
             });
         }
+
         let history = self.catalog.read(|state| {
             let older = state.history.len().saturating_sub(HISTORY_ENTRIES.into());
             state.history.iter().skip(older).cloned().collect()
@@ -241,6 +248,7 @@ impl EventLoop {
         if self.coordinator.serving().is_none() {
             return self.event_log.clear();
         }
+
         for Notice { dbid, hosts, text } in self.event_log.observe(self.coordinator.cluster_state())
         {
             tracing::warn!(target: EVENT_TARGET, "{text}");
@@ -269,6 +277,7 @@ impl EventLoop {
                             .get(&link)
                             .copied()
                             .unwrap_or((Role::Client, Naming::Nothing));
+
                         let caller = connection.client(envelope, role, naming);
                         if !Request::SERVICES.contains(service) {
                             return self.host.services().dispatch(
@@ -278,9 +287,11 @@ impl EventLoop {
                                 body.clone(),
                             );
                         }
+
                         if !caller.admit(*service) {
                             return;
                         }
+
                         // The step function answers a request that cannot be read.
                         if let Ok(request) = Request::decode_for(*service, body)
                             && self.handle_outside_of_core(link, request, caller.reply(*op))
@@ -290,12 +301,14 @@ impl EventLoop {
                     }
                     _ => {}
                 }
+
                 let passive = self.coordinator.serving().is_none();
                 if (passive || self.standby_clients.contains(&link))
                     && self.handle_as_standby(link, &connection, &envelope, &message)
                 {
                     return;
                 }
+
                 self.connections.entry(link).or_insert(connection);
                 self.step_coordinator(Input::Frame { link, envelope, message });
             }
@@ -342,6 +355,7 @@ impl EventLoop {
         if request.change().is_some() {
             self.step_coordinator(Input::Administrator { link, name: administrator.clone() });
         }
+
         let answer = match (request, reply.caller().peer_identity()) {
             (Request::Introduce { administrator }, _) => {
                 let name = administrator.chars().filter(char::is_ascii_graphic);
@@ -354,7 +368,9 @@ impl EventLoop {
                 self.connections.remove(&link);
                 self.standby_clients.insert(link);
                 self.event_log.activated_by = Some(administrator);
-                let (voters, events) = (Arc::clone(&self.voter_client), self.events.clone());
+
+                let voters = Arc::clone(&self.voter_client);
+                let events = self.events.clone();
                 tokio::spawn(async move {
                     let outcome = voters.activate(force).await;
                     let answer = outcome.map_or_else(Answer::Denied, |text| Answer::Done { text });
@@ -443,13 +459,16 @@ impl EventLoop {
             log: LogId::default(),
             capabilities,
         };
+
         if envelope.cluster == ClusterId::default() {
             envelope.cluster = cluster;
         }
+
         match check_hello(&own, &envelope, hello) {
             Ok(chosen) => {
                 self.standby_clients.insert(link);
-                let (protocol, history) = (chosen.protocol, History::default());
+                let protocol = chosen.protocol;
+                let history = History::default();
                 let welcome = Message::Welcome { from: instance, protocol, capabilities, history };
                 connection.send(&envelope, &welcome);
             }
@@ -464,10 +483,12 @@ impl EventLoop {
         if let Input::CatalogConfig { config } = &event {
             self.event_log.set_config(Some(config));
         }
+
         let mut out = Vec::new();
         self.coordinator.step(self.now, event, &mut out);
         let serving = self.coordinator.serving().map(|epoch| epoch.number);
         self.archive.update(&self.catalog, self.identity.cluster, serving);
+
         // ORDER: the service finds its new partition map here once it is told of the success.
         let table = super::routes::from_catalog(
             &self.catalog,
@@ -476,9 +497,11 @@ impl EventLoop {
             &self.archive,
         );
         self.routes.publish(table);
+
         for action in out {
             self.perform(action);
         }
+
         let epoch = self.coordinator.serving();
         self.map_requests.set_epoch(epoch);
         if epoch.is_none() {
@@ -507,6 +530,7 @@ impl EventLoop {
                     CoordinatorEvent::ConfigRecorded { .. }
                         | CoordinatorEvent::FailoverStarted { .. }
                 );
+
                 if let CoordinatorEvent::HealthChanged {
                     instance,
                     health: Health::Dead { .. },
@@ -640,10 +664,12 @@ mod tests {
             PeerIdentity::Client("app".to_owned()),
             PeerIdentity::Host("h1".to_owned()),
         ];
+
         assert!(
             is_relevant(&Message::Keepalive, Some(&instance))
                 && is_relevant(&Message::Keepalive, None)
         );
+
         for peer in &others {
             assert!(!is_relevant(&Message::Keepalive, Some(peer)), "{peer}");
             assert!(is_relevant(&Message::ReadConfig { op: 1 }, Some(peer)), "{peer}");

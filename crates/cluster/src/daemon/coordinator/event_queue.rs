@@ -36,6 +36,7 @@ impl<T> EventQueue<T> {
             // The connections to the agents are tasks of this thread, and need their turn too.
             tokio::task::yield_now().await;
         }
+
         let mut events = Vec::new();
         tokio::select! {
             biased;
@@ -92,7 +93,9 @@ mod tests {
             for instance in (0..16).map(InstanceId) {
                 sender.send(Input::Watch { instance, shard: ShardId(0) }).unwrap();
             }
-            let (silent, mut dead) = (InstanceId(7), BTreeSet::new());
+
+            let silent = InstanceId(7);
+            let mut dead = BTreeSet::new();
             while queue.started.elapsed() < Duration::from_secs(60) {
                 let Batch { events, now } =
                     queue.next(detector.deadline().unwrap_or_default()).await;
@@ -100,6 +103,7 @@ mod tests {
                     let mut actions = Vec::new();
                     detector.step(now, event, &mut actions);
                     tokio::time::advance(step_time).await;
+
                     for action in actions {
                         match action {
                             Action::Ping { instance, counter, .. }
@@ -120,6 +124,7 @@ mod tests {
                     }
                 }
             }
+
             assert_eq!(dead, BTreeSet::from([silent]), "{step_time:?} for each step");
             assert!(queue.receiver.len() <= 16, "{} events wait", queue.receiver.len());
         }

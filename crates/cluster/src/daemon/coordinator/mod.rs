@@ -87,27 +87,32 @@ pub fn run(
     let dir = &config.data_dir;
     crate::daemon::known_addresses::inherit();
     identity::check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
+
     let own = ProcessKind::Instance(config.identity.instance);
     let certificates = Certificates::load(config.agent.tls.as_deref(), own)?;
-    let (tls, client) =
-        (certificates.tls(), certificates.client().for_cluster(config.identity.cluster));
+    let tls = certificates.tls();
+    let client = certificates.client().for_cluster(config.identity.cluster);
+
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
     base_backup::settle_interrupted(dir)?;
     if begin == StartMode::Init {
         create(config)?;
     }
+
     let (events, receiver) = unbounded_channel();
     let OpenCoordinator { host, catalog, identity: coordinator_identity, routes, voter_client } =
         open(config, ports.bound(), tls, &events, start_router)?;
     let catalog_replica = host.replica().clone();
     on_listening(catalog_replica.local_addr());
+
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let options = CoordinatorOptions {
         copied_from: crate::archive::load(&copied_from_path(dir)).map(ClusterId),
         utc_micros: u64::try_from(since.as_micros()).unwrap_or_default(),
         ..CoordinatorOptions::default()
     };
+
     let mut queue = event_queue::EventQueue::new(receiver);
     let coordinator = Coordinator::new(
         coordinator_identity,
@@ -117,7 +122,9 @@ pub fn run(
         Micros(0),
     )
     .with_voters(config.voters.clone());
+
     let tell = events.clone();
+
     // With a single address, heartbeats are sent from it. Otherwise the system chooses one for each
     // route.
     let source = (config.listen.len() == 1).then(|| catalog_replica.local_addr().ip());
@@ -126,9 +133,11 @@ pub fn run(
         drop(tell.send(LoopEvent::Coordinator(event)));
     })?;
     let mut event_log = EventLog::new(coordinator_identity.instance);
+
     // A standby hears no configuration while its coordinator is down.
     event_log
         .set_config(Replica::read_control(dir).ok().and_then(|control| control.config).as_ref());
+
     let tell = events.clone();
     let submit =
         move |change| drop(tell.send(LoopEvent::Coordinator(Input::Submit(Box::new(change)))));
@@ -155,6 +164,7 @@ pub fn run(
         has_automatic_takeover: config.coordinator_takeover.is_some(),
         archive: ClusterArchive::new(client, Arc::new(submit)),
     };
+
     let mut backup_source = None;
     let ended_by = runtime.block_on(async {
         tokio::select! {
@@ -170,6 +180,7 @@ pub fn run(
     if ended_by.is_ok() {
         runtime.block_on(event_loop.report_last_events(&mut queue));
     }
+
     let closed = event_loop.host.close();
     let stop: Stop = ended_by?;
     closed?;
@@ -261,6 +272,7 @@ fn open(
                 VoterEvent::NotAReplica(text) => LoopEvent::NotACatalogReplica(text),
                 VoterEvent::RolledBack(_) => return,
             };
+
             // If the queue is closed, the process is exiting.
             drop(voter_events.send(event));
         }),

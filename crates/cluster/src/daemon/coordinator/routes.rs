@@ -19,6 +19,7 @@ pub(super) fn from_catalog(
     let Some(epoch) = coordinator.serving() else {
         return RoutingTable::not_serving(cluster, instance);
     };
+
     let is_layout_complete = coordinator.is_layout_complete();
     catalog.read(|state| {
         let routes = state.shards.iter().filter_map(|(shard, row)| {
@@ -33,6 +34,7 @@ pub(super) fn from_catalog(
             };
             Some((*shard, route))
         });
+
         let may_move =
             matches!(state.run_state, ClusterRunState::Running | ClusterRunState::Creating)
                 && !archive.is_following();

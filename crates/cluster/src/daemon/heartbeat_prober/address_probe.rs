@@ -66,6 +66,7 @@ impl AddressProbe {
         if self.unanswered >= MAX_UNANSWERED {
             self.reset_socket();
         }
+
         self.unanswered = self.unanswered.saturating_add(1);
         self.reachability.record_request(self.index);
         let socket = match self.socket.take() {
@@ -75,12 +76,14 @@ impl AddressProbe {
                 Err(error) => return self.on_error(&error),
             },
         };
+
         let mut sent = socket.send(request).await;
         if sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
             // The error belongs to the previous request; this one was not sent.
             self.on_refused();
             sent = socket.send(request).await;
         }
+
         self.socket = Some(socket);
         if let Err(error) = sent {
             self.on_error(&error);
@@ -102,6 +105,7 @@ impl AddressProbe {
             };
             datagram = inside;
         }
+
         match Heartbeat::decode(datagram) {
             Ok(beat) => {
                 self.unanswered = 0;
@@ -145,6 +149,7 @@ impl AddressProbe {
         } else {
             IpAddr::from(Ipv6Addr::UNSPECIFIED)
         };
+
         let source = self.source.filter(|source| source.is_ipv4() == to.is_ipv4());
         let socket = datagram::bind_shared(SocketAddr::new(source.unwrap_or(any), 0))?;
         socket.set_nonblocking(true)?;

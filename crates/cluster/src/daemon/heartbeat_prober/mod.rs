@@ -76,6 +76,7 @@ impl HeartbeatProber {
             instances: BTreeMap::new(),
             keys: keys.clone(),
         };
+
         outrigger_node::process::spawn_thread("probe", move || {
             runtime.block_on(task.run(queue));
             // A pending name resolution must not keep the thread alive.
@@ -128,7 +129,10 @@ impl ProberTask {
         if !same && self.instances.remove(&instance).is_some() {
             (self.on_event)(Input::UnreachableAddresses { instance, addresses: Vec::new() });
         }
-        let (source, on_event, keys) = (self.source, &self.on_event, &self.keys);
+
+        let source = self.source;
+        let on_event = &self.on_event;
+        let keys = &self.keys;
         self.instances.entry(instance).or_insert_with(|| {
             let reachability = Reachability::new(instance, addresses.clone(), Arc::clone(on_event));
             let senders = (0..addresses.len()).map(|index| {
@@ -136,6 +140,7 @@ impl ProberTask {
                 let probe =
                     AddressProbe::new(Arc::clone(&reachability), index, source, keys.clone());
                 let dials = Arc::clone(&reachability).dial(index);
+
                 // The task ends with its queue, which the `ProbedInstance` owns.
                 tokio::spawn(async {
                     tokio::select! { () = probe.run(queue) => {}, () = dials => {} }
@@ -154,11 +159,13 @@ fn targets(addresses: Vec<String>) -> Vec<Target> {
         if Resolver::system().is_retired(&address) {
             known.clear();
         }
+
         // A name service may rotate its answers.
         known.sort_unstable();
         targets.extend(known.iter().map(|at| (address.clone(), Some(*at))));
         targets.extend(known.is_empty().then_some((address, None)));
     }
+
     targets
 }
 
@@ -197,7 +204,8 @@ mod tests {
     }
 
     fn ping(counter: u64) -> HeartbeatRequest {
-        let (cluster, shard) = (CLUSTER, SHARD);
+        let cluster = CLUSTER;
+        let shard = SHARD;
         HeartbeatRequest {
             cluster,
             shard,
@@ -221,6 +229,7 @@ mod tests {
                 .unwrap();
         let (pinging, received) = start(false);
         pinging.probe(vec![at.clone()], &ping(1));
+
         let Input::Heartbeat { from, heartbeat } = received.recv().unwrap() else { panic!() };
         assert_eq!((from, heartbeat.incarnation, heartbeat.counter), (A, 7, 1));
         drop(beating);
@@ -235,16 +244,19 @@ mod tests {
             HeartbeatResponder::start(&[&at], identity(CLUSTER), 7, None, Arc::default(), None)
                 .unwrap();
         let (pinging, received) = start(false);
+
         // One refuses, the other does not resolve.
         let silent = vec![unused_address(), "no.such.host.invalid:1".to_owned()];
         let addresses = [silent.clone(), vec![at]].concat();
-        let (mut counter, mut beats) = (0, 0);
+        let mut counter = 0;
+        let mut beats = 0;
         let reported = loop {
             // Each request waits for the last answer, because a slow responder counts as silent.
             if beats == counter {
                 counter += 1;
                 pinging.probe(addresses.clone(), &ping(counter));
             }
+
             match received.recv_timeout(Duration::from_secs(60)).unwrap() {
                 Input::Heartbeat { heartbeat, .. } => {
                     beats += u64::from(heartbeat.incarnation == 7)
@@ -269,6 +281,7 @@ mod tests {
         let sockets = [first, Plain::bind(("127.0.0.3", port)).unwrap()];
         let ips = sockets.iter().map(|socket| socket.local_addr().unwrap().ip());
         Resolver::system().remember("two.invalid", ips.collect());
+
         let (prober, _heard) = start(false);
         prober.probe(vec![format!("two.invalid:{port}")], &ping(1));
         for socket in sockets {
@@ -283,7 +296,8 @@ mod tests {
         let (pinging, received) = start(true);
         let pinging = Arc::new(pinging);
         // Replaces the TLS connection over which keys are sent.
-        let (coordinator, keys) = (Arc::downgrade(&pinging), mpsc::channel());
+        let coordinator = Arc::downgrade(&pinging);
+        let keys = mpsc::channel();
         let tell = move |key| {
             keys.0.send(key).ok();
             coordinator.upgrade().is_some_and(|pinging| {

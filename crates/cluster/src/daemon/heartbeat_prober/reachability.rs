@@ -152,11 +152,13 @@ impl Reachability {
         if let Some(status) = probe.statuses.get_mut(at) {
             change(status);
         }
+
         if is_refused(&probe.statuses) {
             // Only new refusals count from now on.
             probe.statuses.iter_mut().for_each(|status| status.refused = false);
             (self.on_event)(Input::ConnectionRefused { instance: self.instance });
         }
+
         let silent = silent_addresses(&probe.statuses);
         let mut names = self.names(&silent);
         let is_closed = |at: &usize| {
@@ -164,11 +166,13 @@ impl Reachability {
                 && probe.statuses.get(*at).is_some_and(AddressStatus::answers)
         };
         let closed: Vec<_> = (0..self.addresses.len()).filter(is_closed).chain(silent).collect();
+
         for name in self.names(&closed) {
             if !names.contains(&name) {
                 names.push(format!("{name} (TCP; it answers on UDP)"));
             }
         }
+
         if names != probe.reported_silent {
             tracing::warn!(
                 instance = %self.instance, silent = ?names,

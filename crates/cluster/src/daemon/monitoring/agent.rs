@@ -9,11 +9,15 @@ use crate::agent::{Agent, AgentResponse, ProcessState};
 pub(crate) fn report_agent(agent: &Agent) {
     let AgentResponse::Status { instances, .. } = agent.status() else { return };
     let specs = &agent.state().specs;
-    let (mut desired, mut running, mut health) = (0_u32, 0_u32, Ok(()));
+    let mut desired = 0_u32;
+    let mut running = 0_u32;
+    let mut health = Ok(());
+
     for child in instances {
         if !specs.get(&child.dbid).is_some_and(|spec| spec.desired_state.should_run()) {
             continue;
         }
+
         desired += 1;
         match child.process {
             ProcessState::Running { .. } | ProcessState::Rebuilding { .. } => running += 1,
@@ -21,6 +25,7 @@ pub(crate) fn report_agent(agent: &Agent) {
             _ => {}
         }
     }
+
     gauge!("outrigger_agent_desired_processes").set(desired);
     gauge!("outrigger_agent_running_processes").set(running);
     publish(health, None);

@@ -34,6 +34,7 @@ impl ReplicaReporter {
         if self.ticks.replace(status.ticks) == Some(status.ticks) {
             return;
         }
+
         gauge!("outrigger_replica_disk_wait_seconds").set(host.disk_wait(status));
         counter!("outrigger_replica_promotions_total").absolute(status.counters.promotions);
         counter!("outrigger_replica_in_sync_exits_total").absolute(status.counters.in_sync_exits);
