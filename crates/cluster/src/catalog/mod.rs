@@ -9,6 +9,7 @@
 pub mod addresses;
 mod backup;
 mod image;
+mod invariants;
 pub(crate) mod operation;
 mod partition_map;
 pub(crate) mod record;
@@ -120,7 +121,15 @@ impl Inner {
     }
 
     fn apply_record(&mut self, record: &Record, rules: Rules) {
+        let must_stay_consistent = cfg!(debug_assertions)
+            && !matches!(record.change, Change::Restore { .. })
+            && self.state.find_inconsistency().is_none();
+
         let result = self.state.apply(record.at, &record.change, rules);
+        if must_stay_consistent {
+            debug_assert_eq!(self.state.find_inconsistency(), None, "after {:?}", record.change);
+        }
+
         if self.outcomes_for_epoch == Some(record.ticket.epoch) {
             let shard = match record.change {
                 Change::CreateShard { shard, .. } | Change::SwapConfig { shard, .. } => Some(shard),

@@ -15,6 +15,7 @@ use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::invariants::check_succession;
 use super::operation::{Operation, OperationId};
 use super::partition_map::{MoveProgress, PartitionMap};
 use super::record::Change;
@@ -347,6 +348,7 @@ impl CatalogState {
 
                 let after = row.register.config().cloned();
                 if let (Some(before), Some(after)) = (before, after) {
+                    check_succession(&before, &after, rules);
                     self.mark_loss_accepted(*shard, &before, &after);
                     self.record_status_changes(at, *shard, &before, &after);
                     self.finish_builds(*shard, &after);

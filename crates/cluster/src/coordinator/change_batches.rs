@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::connections::Requester;
+use super::pending_records::{PendingRecord, PendingRecords};
 use crate::admin::Answer;
 use crate::catalog::Change;
 
@@ -75,6 +76,10 @@ impl ChangeBatches {
 
     pub(super) fn is_empty(&self) -> bool {
         self.batches.is_empty()
+    }
+
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.batches.contains_key(&id)
     }
 
     /// Adds a batch, and returns its number. `requester` gets `answer` when all changes are
@@ -171,6 +176,19 @@ impl ChangeBatches {
             Some(reason) => Err(format!("not all changes were recorded: {reason}")),
         };
         Some(BatchAnswer { requester, result })
+    }
+
+    pub(super) fn check_invariants(&self, records: &PendingRecords) {
+        for (batch_id, batch) in &self.batches {
+            let pending = records
+                .count(|record| matches!(record, PendingRecord::Batch { id } if id == batch_id));
+            assert_eq!(batch.in_flight, pending, "batch {batch_id} has miscounted its records");
+            assert!(pending > 0, "batch {batch_id} has no record whose decision would advance it");
+
+            if batch.order == BatchOrder::Sequential || !batch.is_confirmed {
+                assert_eq!(pending, 1, "batch {batch_id} did not wait for its previous change");
+            }
+        }
     }
 }
 

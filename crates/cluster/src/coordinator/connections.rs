@@ -96,6 +96,10 @@ impl Connections {
         out.extend(std::mem::take(&mut self.open).into_keys().map(Action::CloseLink));
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
     pub(super) fn peer(&self, link: LinkId) -> Option<Peer> {
         self.open.get(&link).map(|connection| connection.peer)
     }
@@ -205,5 +209,19 @@ impl Connections {
     fn instances(&self) -> impl Iterator<Item = (LinkId, &Connection)> {
         let open = self.open.iter().map(|(id, connection)| (*id, connection));
         open.filter(|(_, connection)| connection.peer.role == Role::Instance)
+    }
+
+    pub(super) fn check_invariants(&self, catalog: &ServedCatalog) {
+        let mut connected = BTreeSet::new();
+        for (_, connection) in self.instances() {
+            let Peer { shard, instance, .. } = connection.peer;
+            assert!(connected.insert((shard, instance)), "{instance} has two connections");
+
+            let recorded = catalog.read(|state| Some(catalog.config_in(state, shard)?.version));
+            assert!(
+                connection.notified_version <= recorded,
+                "S1: {instance} was sent a configuration that is not recorded"
+            );
+        }
     }
 }

@@ -60,6 +60,7 @@ mod forced_promotion;
 mod handshake;
 mod host_changes;
 mod instance_specs;
+mod invariants;
 mod messages;
 mod min_in_sync;
 mod mirror_removals;
@@ -275,6 +276,10 @@ impl Coordinator {
 
         // ORDER: keepalives come last, because every other message makes one unnecessary.
         self.send_keepalives(out);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
     }
 
     /// Routes an event to the part that it concerns.

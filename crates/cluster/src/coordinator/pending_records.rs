@@ -1,6 +1,6 @@
 //! The records that wait for the catalog's decision, with the requests that wait for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ShardConfig;
@@ -112,5 +112,21 @@ impl PendingRecords {
             }
         }
         false
+    }
+
+    pub(super) fn count(&self, is_wanted: impl Fn(&PendingRecord) -> bool) -> usize {
+        self.records.values().filter(|record| is_wanted(record)).count()
+    }
+
+    pub(super) fn check_invariants(&self, epoch: u64) {
+        assert!(self.records.len() <= self.limit.max(1), "too many records are pending");
+
+        let mut failovers = BTreeSet::new();
+        for (ticket, record) in &self.records {
+            assert_eq!(ticket.epoch, epoch, "a record of another epoch is pending");
+            if let PendingRecord::FailOver { shard } = record {
+                assert!(failovers.insert(shard), "two failovers of content {shard} are pending");
+            }
+        }
     }
 }

@@ -11,6 +11,7 @@ use outrigger_replica::core::Growth;
 use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 
 use super::CATALOG;
+use super::connections::Connections;
 use super::served_catalog::ServedCatalog;
 use crate::catalog::record::MAX_REPORTS;
 
@@ -181,5 +182,19 @@ impl ReplicaReports {
     /// Returns the growth rate of a shard's log, in bytes per second.
     pub(super) fn log_growth(&self, shard: ShardId) -> u64 {
         self.log_growth.get(&shard).map_or(0, Growth::bytes_per_second)
+    }
+
+    pub(super) fn check_invariants(&self, connections: &Connections) {
+        assert!(
+            self.unrecorded.is_empty() || self.record_at.is_some(),
+            "S6: a report is not scheduled to be recorded"
+        );
+
+        for &(shard, instance) in self.latest.keys() {
+            assert!(
+                connections.to(shard, instance).next().is_some(),
+                "S10: the log end of {instance} has outlived its connection"
+            );
+        }
     }
 }

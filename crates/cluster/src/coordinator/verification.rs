@@ -109,6 +109,10 @@ impl Verification {
         Some(record)
     }
 
+    pub(super) const fn awaits_record(&self) -> bool {
+        self.record_at.is_none()
+    }
+
     /// Schedules the next record. `recorded` is false if the last one was not recorded.
     pub(super) fn record_decided(&mut self, recorded: bool, now: Micros) {
         let pause = if recorded { 0 } else { RETRY_MICROS };

@@ -177,6 +177,8 @@ impl ClusterSim {
                 RuntimeInput::Coordinator(input) => {
                     let mut actions = Vec::new();
                     runtime.coordinator.step(now, input, &mut actions);
+                    runtime.coordinator.check_invariants();
+                    runtime.coordinator.check_catalog_invariants();
                     self.mix_into_hash(node, actions.len() as u64);
                     for action in actions {
                         self.perform_coordinator_action(node, action, &mut waiting);

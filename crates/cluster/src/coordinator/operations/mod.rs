@@ -18,7 +18,7 @@ use outrigger_wal::Micros;
 
 use self::start_check::StartCheck;
 use super::Coordinator;
-use super::change_batches::BatchOrder;
+use super::change_batches::{BatchOrder, ChangeBatches};
 use super::connections::Requester;
 use super::event::{Action, Event};
 use super::served_catalog::Revision;
@@ -107,6 +107,12 @@ impl Operations {
 
     pub(super) fn deadline(&self) -> Option<Micros> {
         self.next_check.filter(|_| self.batch.is_none())
+    }
+
+    pub(super) fn check_invariants(&self, batches: &ChangeBatches) {
+        if let Some((batch, _)) = self.batch {
+            assert!(batches.contains(batch), "the operations wait for a batch that is gone");
+        }
     }
 }
 
