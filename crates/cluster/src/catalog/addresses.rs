@@ -24,10 +24,12 @@ pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState,
         }
 
         // Until the change is recorded, that agent would get the orders for the other host.
-        let is_at = |other: &&Host| {
-            other.agent_addresses.iter().any(|at| host.agent_addresses.contains(at))
+        let shares_address = |other: &&Host| {
+            other.agent_addresses.iter().any(|address| host.agent_addresses.contains(address))
         };
-        if let Some(other) = state.hosts.values().filter(is_at).find(|other| other.name != *name) {
+        if let Some(other) =
+            state.hosts.values().filter(shares_address).find(|other| other.name != *name)
+        {
             return Err(format!(
                 "the agent of {name} takes the old address of the agent of {}; give it another port",
                 other.name
@@ -54,8 +56,15 @@ pub fn addresses_in_use(state: &CatalogState) -> BTreeSet<String> {
 
 /// Returns the addresses of an instance, which keeps the network that it prefers.
 fn instance_addresses(instance: &Instance, old: &Host, new: &Host) -> Vec<String> {
-    let position = |host: &Host| host.addresses.iter().position(|at| at == instance.address());
-    let preferred = position(new).or_else(|| position(old)).and_then(|at| new.addresses.get(at));
+    let index_in =
+        |host: &Host| host.addresses.iter().position(|address| address == instance.address());
+    let index = index_in(new).or_else(|| index_in(old));
+    let preferred = index.and_then(|index| new.addresses.get(index));
+
     let others = new.addresses.iter().filter(|address| Some(*address) != preferred);
-    preferred.into_iter().chain(others).map(|at| join_address(at, instance.port())).collect()
+    preferred
+        .into_iter()
+        .chain(others)
+        .map(|address| join_address(address, instance.port()))
+        .collect()
 }

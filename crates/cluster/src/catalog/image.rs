@@ -8,7 +8,7 @@ use outrigger_wal::Lsn;
 
 use super::state::CatalogState;
 
-/// A catalog is small, so a snapshot is its encoding in pieces of this size, by their number.
+/// A catalog is small, so its snapshot is simply its encoding, in numbered pieces of this size.
 const PIECE_BYTES: usize = 64 << 10;
 
 pub(crate) fn encode(state: &CatalogState, applied: Lsn) -> Result<Bytes, CodecError> {
@@ -25,6 +25,7 @@ pub(super) fn pairs(state: &CatalogState) -> Result<Vec<Pair>, CodecError> {
     if *state == CatalogState::default() {
         return Ok(Vec::new());
     }
+
     let bytes = rpc::encode(state)?;
     let pair = |(number, piece): (u32, &[u8])| (key(number), bytes.slice_ref(piece));
     Ok((0..).zip(bytes.chunks(PIECE_BYTES)).map(pair).collect())

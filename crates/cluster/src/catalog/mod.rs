@@ -37,7 +37,6 @@ pub use state::{CatalogError, CatalogState, ShardEntry};
 /// Result of an applied record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangeOutcome {
-    /// The record.
     pub ticket: Ticket,
     /// The shard that the record changes, if any.
     pub shard: Option<ShardId>,
@@ -81,11 +80,11 @@ impl Catalog {
         Ok(Self { rules, checkpoint_file: Mutex::new(file), inner: RwLock::new(inner) })
     }
 
-    /// Calls `look` with the applied state. `look` may call this again.
-    pub fn read<T>(&self, look: impl FnOnce(&CatalogState) -> T) -> T {
+    /// Calls `reader` with the applied state. Calls may be nested.
+    pub fn read<T>(&self, reader: impl FnOnce(&CatalogState) -> T) -> T {
         // A plain nested `read` could deadlock: it waits for a queued writer, which waits for the
         // outer read.
-        look(&self.inner.read_recursive().state)
+        reader(&self.inner.read_recursive().state)
     }
 
     /// Collects the outcomes of records with this epoch in their ticket, until they are taken.
@@ -113,7 +112,10 @@ impl Catalog {
 
 impl Inner {
     fn check(&self) -> Result<(), StoreError> {
-        self.failed.clone().map_or(Ok(()), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     fn fail(&mut self, error: StoreError) -> StoreError {
@@ -154,10 +156,13 @@ impl StateStore for Catalog {
     fn apply(&self, run: &[LogRecord]) -> Result<(), StoreError> {
         let mut inner = self.inner.write();
         inner.check()?;
+
         for batch in run::batches(run, inner.applied)? {
             let decoded: Result<Vec<_>, _> = batch.iter().map(decode).collect();
             let decoded = decoded.map_err(|error| inner.fail(error))?;
-            decoded.iter().for_each(|record| inner.apply_record(record, self.rules));
+            for record in &decoded {
+                inner.apply_record(record, self.rules);
+            }
             if let Some(last) = batch.last() {
                 inner.applied = last.end;
             }
@@ -182,8 +187,11 @@ impl StateStore for Catalog {
             (image::encode(&inner.state, inner.applied), inner.applied)
         };
 
-        // ORDER: decoded before it replaces the checkpoint, for which log is recycled.
-        if let Ok(Err(error)) = body.as_ref().map(|body| image::decode(body)) {
+        // ORDER: the body is read back before it replaces the last checkpoint, because the log that
+        // it covers is then recycled.
+        if let Ok(body) = &body
+            && let Err(error) = image::decode(body)
+        {
             return Err(StoreError::UnreadableSnapshot { reason: error.to_string() });
         }
 
@@ -221,8 +229,8 @@ impl StateStore for Catalog {
         let state = image::restore(pairs)?;
         let body = image::encode(&state, at).map_err(other)?;
 
-        // ORDER: durable as a whole before it becomes visible. A crash before that leaves the
-        // catalog empty.
+        // ORDER: the state is durable as a whole before it becomes visible. A crash before that
+        // leaves the catalog empty.
         file.save(&body).map_err(|error| inner.fail(other(error)))?;
         inner.state = state;
         inner.applied = at;

@@ -196,16 +196,20 @@ impl CatalogState {
         }
 
         if let Some(outcome) = outcome {
-            let text = format!("operation {id} ({title}): {outcome}");
-            let text = failures.iter().fold(text, |text, failure| format!("{text}; {failure}"));
+            let mut text = format!("operation {id} ({title}): {outcome}");
+            for failure in failures {
+                text.push_str("; ");
+                text.push_str(failure);
+            }
             self.add_history(at, Dbid(0), truncate_text(text));
         }
 
         self.operations.retain(|other| other.id != *id);
         self.operations.push(operation.clone());
-        let is_finished = |operation: &Operation| operation.outcome.is_some();
-        if self.operations.iter().filter(|it| is_finished(it)).count() > MAX_FINISHED
-            && let Some(oldest) = self.operations.iter().position(is_finished)
+
+        let finished = self.operations.len() - self.running_operations().count();
+        if finished > MAX_FINISHED
+            && let Some(oldest) = self.operations.iter().position(|row| row.outcome.is_some())
         {
             self.operations.remove(oldest);
         }

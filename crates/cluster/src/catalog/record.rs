@@ -36,7 +36,6 @@ pub struct Ticket {
 /// A record of the catalog's log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// The record's id.
     pub ticket: Ticket,
     /// Time of the append, in microseconds UTC. It is shown in the history and decides nothing.
     pub at: u64,
@@ -48,11 +47,12 @@ pub struct Record {
 #[non_exhaustive]
 pub enum Change {
     CreateCluster {
-        /// Identity of the cluster.
         cluster: ClusterId,
     },
     /// Gives a copy of a cluster its own id, and takes the archive of the original from it.
-    AdoptCopy { cluster: ClusterId },
+    AdoptCopy {
+        cluster: ClusterId,
+    },
     CreateShard {
         shard: ShardId,
         /// Identity of its log.
@@ -82,13 +82,17 @@ pub enum Change {
     PutHost(Host),
     /// Removes a host that has no instances.
     RemoveHost {
-        /// Name of the host.
         name: String,
     },
     /// Adds an instance, or changes its desired state.
-    PutInstance { dbid: Dbid, row: Instance },
+    PutInstance {
+        dbid: Dbid,
+        row: Instance,
+    },
     /// Removes an instance that no configuration names.
-    RemoveInstance { dbid: Dbid },
+    RemoveInstance {
+        dbid: Dbid,
+    },
     /// Changes a setting.
     Set {
         /// Name of the setting.
@@ -111,7 +115,10 @@ pub enum Change {
         map: Arc<PartitionMap>,
     },
     /// Compare-and-swap of the settings of the archive.
-    SetArchiveSettings { expected: Bytes, value: Bytes },
+    SetArchiveSettings {
+        expected: Bytes,
+        value: Bytes,
+    },
     /// Adds a row to the history.
     Note {
         /// The instance; 0 for the cluster.

@@ -52,10 +52,8 @@ pub enum CatalogError {
     /// The register refuses this configuration.
     #[error(transparent)]
     Conflict(#[from] Conflict),
-    /// The shard does not exist.
     #[error("there is no content {shard}: initialize its first instance")]
     NoShard { shard: ShardId },
-    /// The shard exists already.
     #[error("content {shard} exists already")]
     ShardExists { shard: ShardId },
     /// The catalog belongs to another cluster.
@@ -81,7 +79,6 @@ pub enum CatalogError {
     TooManyRows,
     #[error("the settings of the archive were changed meanwhile: repeat the command")]
     ArchiveSettingsChanged,
-    /// The instance's host is unknown.
     #[error("the instance's host is not in the catalog: add the host first")]
     NoHost,
     /// The host still has instances.
@@ -90,7 +87,6 @@ pub enum CatalogError {
         /// One of its instances.
         dbid: Dbid,
     },
-    /// The instance does not exist.
     #[error("there is no instance {dbid}")]
     NoInstance { dbid: Dbid },
     /// Another instance has the same identity, directory or addresses.
@@ -148,11 +144,9 @@ pub struct CatalogState {
     pub cluster: Option<ClusterId>,
     /// The name by which administrators know the cluster. Unlike its id, it need not be unique.
     pub name: String,
-    /// Shards by id.
     pub shards: BTreeMap<ShardId, ShardEntry>,
     /// Hosts by name.
     pub hosts: BTreeMap<String, Host>,
-    /// Instances by dbid.
     pub instances: BTreeMap<Dbid, Instance>,
     /// Explicit settings by name; all others have their defaults.
     pub settings: BTreeMap<String, u64>,
@@ -188,13 +182,13 @@ impl SegmentStatus {
     /// `u`; a lost one is reported as a double fault instead.
     #[must_use]
     pub fn of(config: &ShardConfig, instance: InstanceId) -> Self {
-        let primary = config.primary == instance;
-        let synced = config.in_sync_set().count() > 1 && config.is_in_sync(instance);
-        let up = primary || config.is_in_sync(instance);
+        let is_primary = config.primary == instance;
+        let is_synced = config.in_sync_set().count() > 1 && config.is_in_sync(instance);
+        let is_up = is_primary || config.is_in_sync(instance);
         Self {
-            role: if primary { 'p' } else { 'm' },
-            mode: if synced { 's' } else { 'n' },
-            status: if up { 'u' } else { 'd' },
+            role: if is_primary { 'p' } else { 'm' },
+            mode: if is_synced { 's' } else { 'n' },
+            status: if is_up { 'u' } else { 'd' },
         }
     }
 }
@@ -203,11 +197,10 @@ impl CatalogState {
     /// Returns the shard that `instance` serves.
     #[must_use]
     pub fn shard_of(&self, instance: InstanceId) -> Option<ShardId> {
-        let mut shards = self.shards.iter();
-        shards.find_map(|(id, shard)| {
-            let config = shard.register.config();
-            config.and_then(|config| config.replica(instance)).map(|_| *id)
-        })
+        let (shard, _) = self.shards.iter().find(|(_, entry)| {
+            entry.register.config().is_some_and(|config| config.replica(instance).is_some())
+        })?;
+        Some(*shard)
     }
 
     #[must_use]
@@ -236,13 +229,11 @@ impl CatalogState {
                 Ok(())
             }
             Change::RemoveHost { name } => {
-                match self.instances.iter().find(|(_, row)| row.host == *name) {
-                    Some((dbid, _)) => Err(CatalogError::HostInUse { dbid: *dbid }),
-                    None => {
-                        self.hosts.remove(name);
-                        Ok(())
-                    }
+                if let Some((dbid, _)) = self.instances.iter().find(|(_, row)| row.host == *name) {
+                    return Err(CatalogError::HostInUse { dbid: *dbid });
                 }
+                self.hosts.remove(name);
+                Ok(())
             }
             Change::PutInstance { dbid, row } => self.put_instance(at, *dbid, row),
             Change::RemoveInstance { dbid } => self.remove_instance(at, *dbid),
@@ -254,16 +245,13 @@ impl CatalogState {
                 self.name.clone_from(name);
                 Ok(())
             }
-            Change::SetRunState(up) => {
-                if self.run_state != *up {
-                    self.add_history(
-                        at,
-                        Dbid(0),
-                        format!("the cluster is {}", describe_run_state(up)),
-                    );
+            Change::SetRunState(run_state) => {
+                if self.run_state != *run_state {
+                    let text = format!("the cluster is {}", describe_run_state(run_state));
+                    self.add_history(at, Dbid(0), text);
                 }
 
-                self.run_state = up.clone();
+                self.run_state = run_state.clone();
                 Ok(())
             }
             Change::RecordReports { reports } => {
@@ -276,7 +264,7 @@ impl CatalogState {
             }
             Change::SetArchiveSettings { expected, value } => {
                 // A repeated request finds its own value.
-                if ![expected, value].contains(&&self.archive_settings) {
+                if self.archive_settings != *expected && self.archive_settings != *value {
                     return Err(CatalogError::ArchiveSettingsChanged);
                 }
                 self.archive_settings = value.clone();
@@ -284,7 +272,9 @@ impl CatalogState {
                 Ok(())
             }
             Change::PutOperations(operations) => {
-                operations.iter().for_each(|operation| self.put_operation(at, operation));
+                for operation in operations {
+                    self.put_operation(at, operation);
+                }
                 Ok(())
             }
             Change::Restore { body } => self.restore(at, body),
@@ -293,13 +283,15 @@ impl CatalogState {
                 self.add_history(at, *dbid, text.clone());
                 Ok(())
             }
-            Change::CreateCluster { cluster } => match self.cluster.replace(*cluster) {
-                Some(found) if found != *cluster => {
-                    self.cluster = Some(found);
-                    Err(CatalogError::WrongCluster { found, expected: *cluster })
+            Change::CreateCluster { cluster } => {
+                if let Some(found) = self.cluster
+                    && found != *cluster
+                {
+                    return Err(CatalogError::WrongCluster { found, expected: *cluster });
                 }
-                _ => Ok(()),
-            },
+                self.cluster = Some(*cluster);
+                Ok(())
+            }
             Change::AdoptCopy { cluster } => {
                 let original = self.cluster.replace(*cluster).unwrap_or_default();
                 self.archive_settings.clear();
@@ -308,38 +300,19 @@ impl CatalogState {
                 Ok(())
             }
             Change::CreateShard { shard, log, segment_bytes, config } => {
-                if self.shards.contains_key(shard) {
-                    return Err(CatalogError::ShardExists { shard: *shard });
-                }
-                if self.shards.len() >= MAX_SHARDS {
-                    return Err(CatalogError::TooManyShards);
-                }
-
-                let found = *segment_bytes;
-                if !is_segment_size(found) {
-                    return Err(CatalogError::SegmentBytes { found });
-                }
-
-                self.check_unassigned(
-                    *shard,
-                    config.replicas.iter().map(|replica| replica.instance),
-                )?;
-
-                let mut register = Register::default();
-                register.create(config.clone())?;
-                let created = ShardEntry { log: *log, segment_bytes: found, register };
-                self.shards.insert(*shard, created);
-                Ok(())
+                self.create_shard(*shard, *log, *segment_bytes, config)
             }
             Change::SwapConfig { shard, seen, new, proposer, reports } => {
-                let added = new.replicas.iter().map(|replica| replica.instance);
-                let free = self.check_unassigned(*shard, added);
+                let unassigned = self.check_unassigned(*shard, new);
                 let Some(row) = self.shards.get_mut(shard) else {
                     return Err(CatalogError::NoShard { shard: *shard });
                 };
 
-                reports.iter().for_each(|report| row.record_report(*shard, report));
-                free?;
+                // The reports count even if the swap is refused.
+                for report in reports {
+                    row.record_report(*shard, report);
+                }
+                unassigned?;
                 let before = row.register.config().cloned();
 
                 // A replica that an agent manages stays excluded until it is recovered.
@@ -358,6 +331,30 @@ impl CatalogState {
         }
     }
 
+    fn create_shard(
+        &mut self,
+        shard: ShardId,
+        log: LogId,
+        segment_bytes: u64,
+        config: &ShardConfig,
+    ) -> Result<(), CatalogError> {
+        if self.shards.contains_key(&shard) {
+            return Err(CatalogError::ShardExists { shard });
+        }
+        if self.shards.len() >= MAX_SHARDS {
+            return Err(CatalogError::TooManyShards);
+        }
+        if !is_segment_size(segment_bytes) {
+            return Err(CatalogError::SegmentBytes { found: segment_bytes });
+        }
+        self.check_unassigned(shard, config)?;
+
+        let mut register = Register::default();
+        register.create(config.clone())?;
+        self.shards.insert(shard, ShardEntry { log, segment_bytes, register });
+        Ok(())
+    }
+
     /// Restores a recovered catalog completely or not at all.
     fn restore(&mut self, at: u64, body: &[u8]) -> Result<(), CatalogError> {
         let empty = self.shards.is_empty() && self.instances.is_empty() && self.hosts.is_empty();
@@ -366,17 +363,15 @@ impl CatalogState {
         }
 
         let (restored, _) = super::image::decode(body).map_err(|_| CatalogError::NotACatalog)?;
-        match (self.cluster, restored.cluster) {
-            (Some(expected), Some(found)) if expected != found => {
-                return Err(CatalogError::WrongCluster { found, expected });
-            }
-            _ => {}
+        if let (Some(expected), Some(found)) = (self.cluster, restored.cluster)
+            && expected != found
+        {
+            return Err(CatalogError::WrongCluster { found, expected });
         }
 
         let before = std::mem::replace(self, restored);
         self.cluster = before.cluster.or(self.cluster);
-        let known = self.history.len();
-        for row in self.history.iter_mut().take(known) {
+        for row in &mut self.history {
             row.at = at;
         }
         Ok(())
@@ -434,10 +429,10 @@ impl CatalogState {
             return false;
         };
 
-        let primary = config.primary == row.instance;
+        let is_primary = config.primary == row.instance;
         match row.desired_state {
-            DesiredState::Rebuild(_) => primary || config.is_in_sync(row.instance),
-            DesiredState::Removed => primary,
+            DesiredState::Rebuild(_) => is_primary || config.is_in_sync(row.instance),
+            DesiredState::Removed => is_primary,
             DesiredState::Down | DesiredState::New | DesiredState::Up => false,
         }
     }
@@ -450,8 +445,9 @@ impl CatalogState {
         }
 
         for row in self.instances.values_mut().filter(|row| row.shard == shard) {
-            let made = matches!(row.desired_state, DesiredState::New | DesiredState::Rebuild(_));
-            if made && config.is_in_sync(row.instance) {
+            let is_being_built =
+                matches!(row.desired_state, DesiredState::New | DesiredState::Rebuild(_));
+            if is_being_built && config.is_in_sync(row.instance) {
                 row.desired_state = DesiredState::Up;
             }
         }
@@ -472,8 +468,8 @@ impl CatalogState {
     /// S8, S10: accepting a loss for an unverified shard also settles what its missing replicas may
     /// hold.
     fn mark_loss_accepted(&mut self, shard: ShardId, before: &ShardConfig, after: &ShardConfig) {
-        if let Some(mark) =
-            self.unverified_epoch().filter(|_| before.accepted_loss != after.accepted_loss)
+        if before.accepted_loss != after.accepted_loss
+            && let Some(mark) = self.unverified_epoch()
         {
             self.settings.insert(format!("{LOSS_ACCEPTED_PREFIX}{}", shard.0), mark);
         }
@@ -482,17 +478,17 @@ impl CatalogState {
     /// Returns whether a loss was accepted for the shard since the catalog became unverified.
     #[must_use]
     pub fn is_loss_accepted(&self, shard: ShardId) -> bool {
-        let mark = self.unverified_epoch();
-        mark.is_some()
-            && self.settings.get(&format!("{LOSS_ACCEPTED_PREFIX}{}", shard.0)).copied() == mark
+        let Some(epoch) = self.unverified_epoch() else { return false };
+        self.settings.get(&format!("{LOSS_ACCEPTED_PREFIX}{}", shard.0)) == Some(&epoch)
     }
 
     /// Returns the epoch that started with a possibly incomplete catalog, until every shard is
     /// verified (S8).
     #[must_use]
     pub fn unverified_epoch(&self) -> Option<u64> {
-        let of = |key| self.settings.get(key).copied().unwrap_or_default();
-        Some(of(UNVERIFIED_EPOCH)).filter(|mark| *mark > of(VERIFIED_EPOCH))
+        let setting = |key| self.settings.get(key).copied().unwrap_or_default();
+        let unverified = setting(UNVERIFIED_EPOCH);
+        if unverified > setting(VERIFIED_EPOCH) { Some(unverified) } else { None }
     }
 
     /// Adds a history row for each instance whose status has changed.
@@ -505,15 +501,15 @@ impl CatalogState {
     ) {
         let mut changed = Vec::new();
         for (dbid, row) in self.instances.iter().filter(|(_, row)| row.shard == shard) {
-            let known =
+            let old_status =
                 before.replica(row.instance).map(|_| SegmentStatus::of(before, row.instance));
             if after.replica(row.instance).is_none() {
                 continue;
             }
 
-            let now = SegmentStatus::of(after, row.instance);
-            if known != Some(now) {
-                let SegmentStatus { role, mode, status } = now;
+            let new_status = SegmentStatus::of(after, row.instance);
+            if old_status != Some(new_status) {
+                let SegmentStatus { role, mode, status } = new_status;
                 let text = format!(
                     "{STATUS_ROW_PREFIX} for dbid {dbid} with contentid {shard} to \
                      {role}, {status}, and {mode}"
@@ -535,21 +531,21 @@ impl CatalogState {
         }
     }
 
-    fn check_unassigned(
-        &self,
-        shard: ShardId,
-        mut instances: impl Iterator<Item = InstanceId>,
-    ) -> Result<(), CatalogError> {
-        let taken = instances.find_map(|instance| {
-            let other = self.shard_of(instance).filter(|other| *other != shard)?;
-            Some(CatalogError::ServesOtherShard { instance, shard: other })
-        });
-        taken.map_or(Ok(()), Err)
+    /// Checks that no replica of this configuration belongs to another shard.
+    fn check_unassigned(&self, shard: ShardId, config: &ShardConfig) -> Result<(), CatalogError> {
+        for instance in config.replicas.iter().map(|replica| replica.instance) {
+            if let Some(other) = self.shard_of(instance)
+                && other != shard
+            {
+                return Err(CatalogError::ServesOtherShard { instance, shard: other });
+            }
+        }
+        Ok(())
     }
 }
 
-fn describe_run_state(up: &ClusterRunState) -> String {
-    match up {
+fn describe_run_state(run_state: &ClusterRunState) -> String {
+    match run_state {
         ClusterRunState::Creating => "being created".to_owned(),
         ClusterRunState::Running => "up".to_owned(),
         ClusterRunState::Stopped => "stopped".to_owned(),

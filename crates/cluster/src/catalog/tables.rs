@@ -43,7 +43,8 @@ pub struct Host {
     pub rack: Option<String>,
     /// Storage system of the host's disks, if it is shared.
     pub storage: Option<String>,
-    /// Program of its instances with data, and the first arguments; empty for that of the agent.
+    /// The program and leading arguments for the host's data instances. If it is empty, the agent
+    /// uses its own program.
     pub program: Vec<String>,
 }
 
@@ -139,7 +140,7 @@ pub struct HistoryEntry {
     pub description: String,
 }
 
-/// Begins the rows of the history that have the words and letters of WarehousePG.
+/// The prefix of those history rows that use WarehousePG's wording.
 pub const STATUS_ROW_PREFIX: &str = "FTS: update role, status, and mode";
 
 /// Whether the cluster should be up.

@@ -34,10 +34,13 @@ impl Coordinator {
 fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, String> {
     let new = readdressed(state, hosts)?;
 
-    // A process listens on other addresses only after a start.
+    // The cluster must stop, because a process binds its addresses only when it starts.
     let mut changes = vec![Change::SetRunState(ClusterRunState::Stopped)];
-    let moved = new.instances.iter().filter(|(dbid, row)| state.instances.get(dbid) != Some(row));
-    changes.extend(moved.map(|(dbid, row)| Change::PutInstance { dbid: *dbid, row: row.clone() }));
+    for (dbid, row) in &new.instances {
+        if state.instances.get(dbid) != Some(row) {
+            changes.push(Change::PutInstance { dbid: *dbid, row: row.clone() });
+        }
+    }
 
     for (shard, row) in &state.shards {
         let Some(config) = row.register.config() else { continue };

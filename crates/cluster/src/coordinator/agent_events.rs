@@ -75,18 +75,24 @@ impl Coordinator {
 
         if self.agents.needs_specs(self.catalog.revision(), self.now) {
             let (specs, addresses, backup) = self.catalog.read(|state| {
-                let stops = self.is_stopping_cluster;
                 if !instance_specs::is_up(state) {
                     self.agents.expire_specs(state, self.now);
                 }
 
-                let hosts = state.hosts.values();
-                let addresses = hosts.map(|host| (host.name.clone(), host.agent_addresses.clone()));
-                (
-                    instance_specs::derive(&self.catalog, self.now, state, &self.agents, stops),
-                    addresses.collect(),
-                    CatalogBackup::from_state(state, self.catalog.voters()).encode(),
-                )
+                let specs = instance_specs::derive(
+                    &self.catalog,
+                    self.now,
+                    state,
+                    &self.agents,
+                    self.is_stopping_cluster,
+                );
+                let addresses = state
+                    .hosts
+                    .values()
+                    .map(|host| (host.name.clone(), host.agent_addresses.clone()))
+                    .collect();
+                let backup = CatalogBackup::from_state(state, self.catalog.voters()).encode();
+                (specs, addresses, backup)
             });
 
             // LIMIT: a catalog that is too large for a backup is stored at no agent. An event

@@ -108,7 +108,8 @@ impl Agents {
         agent.sent = None;
         agent.last_refusal = None;
         agent.followed_epoch = 0;
-        agent.statuses.iter().flatten().map(|(_, seen)| seen.instance).collect()
+
+        agent.statuses.iter().flatten().map(|(_, status)| status.instance).collect()
     }
 
     /// Records that an agent has accepted the specifications with this number.
@@ -137,7 +138,9 @@ impl Agents {
         }
 
         let agent = self.hosts.entry(host.to_owned()).or_default();
-        agent.is_refusing |= agent.sent.as_ref().is_some_and(|sent| !sent.confirmed);
+        if agent.sent.as_ref().is_some_and(|sent| !sent.confirmed) {
+            agent.is_refusing = true;
+        }
         if agent.last_refusal.as_ref() == Some(&text) {
             return;
         }
@@ -165,7 +168,8 @@ impl Agents {
         if followed > epoch {
             return Some(format!("it follows epoch {followed}, and this coordinator has {epoch}"));
         }
-        agent.last_refusal.clone().filter(|_| agent.is_refusing)
+
+        if agent.is_refusing { agent.last_refusal.clone() } else { None }
     }
 
     /// Records the statuses of a host's instances. Returns what they mean for failure detection.
@@ -177,25 +181,23 @@ impl Agents {
         self.specs_revision = None;
         let agent = self.hosts.entry(host.to_owned()).or_default();
         let before = agent.statuses.take().unwrap_or_default();
-        let news = instances.iter().filter_map(|seen| {
-            let instance = seen.instance;
-            let known = before.get(&seen.dbid).map(|seen| &seen.process);
-            match &seen.process {
-                // The agent is still saving the first order of this instance, so nothing has
-                // exited.
-                ProcessState::Stopped if seen.run == 0 => None,
-                ProcessState::Exited { .. } | ProcessState::Stopped
-                    if known != Some(&seen.process) =>
-                {
-                    Some(detect::Input::Exited { instance, incarnation: None })
-                }
-                _ => None,
-            }
-        });
 
-        let news = news.collect();
-        agent.statuses = Some(instances.into_iter().map(|seen| (seen.dbid, seen)).collect());
-        news
+        let mut exits = Vec::new();
+        for status in &instances {
+            let has_exited = match status.process {
+                ProcessState::Exited { .. } => true,
+                // In run 0 the agent is still saving the instance's first order.
+                ProcessState::Stopped => status.run > 0,
+                _ => false,
+            };
+            let previous = before.get(&status.dbid).map(|previous| &previous.process);
+            if has_exited && previous != Some(&status.process) {
+                exits.push(detect::Input::Exited { instance: status.instance, incarnation: None });
+            }
+        }
+
+        agent.statuses = Some(instances.into_iter().map(|status| (status.dbid, status)).collect());
+        exits
     }
 
     pub(super) fn is_connected(&self, host: &str) -> bool {
@@ -215,17 +217,18 @@ impl Agents {
 
     /// Returns the status of an instance if its agent is connected.
     pub(super) fn status(&self, dbid: Dbid, row: &Instance) -> Option<&InstanceStatus> {
-        self.last_status(dbid, row).filter(|_| self.is_connected(&row.host))
+        if self.is_connected(&row.host) { self.last_status(dbid, row) } else { None }
     }
 
     /// Returns whether an instance may have a process. If its agent is out of reach, it counts as
     /// stopped after a while, because it cannot be stopped.
     pub(super) fn may_have_process(&self, dbid: Dbid, row: &Instance, now: Micros) -> bool {
-        let is_process = self.last_status(dbid, row).map(has_process);
+        let had_process = self.last_status(dbid, row).is_some_and(has_process);
         let agent = self.hosts.get(&row.host);
-        let Some(expiry) = self.unknown_until(agent) else { return is_process == Some(true) };
-        let was_reported = agent.is_some_and(|agent| agent.statuses.is_some());
-        now < expiry && is_process.unwrap_or(!was_reported)
+        let Some(expiry) = self.unknown_until(agent) else { return had_process };
+
+        let has_reported = agent.is_some_and(|agent| agent.statuses.is_some());
+        now < expiry && (had_process || !has_reported)
     }
 
     /// Returns until when the instances of a host count as running, if their state is unknown.
@@ -252,16 +255,17 @@ impl Agents {
     /// Returns whether the specifications must be derived again. They depend on the catalog, its
     /// configuration and the agents' statuses. Most steps change none of these.
     pub(super) fn needs_specs(&mut self, revision: Revision, now: Micros) -> bool {
-        let expired = self.specs_expire.take_if(|at| *at <= now).is_some();
+        let expired = self.specs_expire.take_if(|expiry| *expiry <= now).is_some();
         let changed = self.specs_revision != Some(revision);
         self.specs_revision = Some(revision);
         changed || expired
     }
 
-    /// Has the specifications derived again when the next host out of reach counts as stopped.
+    /// Makes the specifications expire when the next unreachable host starts to count as stopped.
     pub(super) fn expire_specs(&mut self, state: &CatalogState, now: Micros) {
-        let hosts = state.hosts.keys().filter_map(|host| self.unknown_until(self.hosts.get(host)));
-        self.specs_expire = hosts.filter(|at| *at > now).min();
+        let expiries =
+            state.hosts.keys().filter_map(|host| self.unknown_until(self.hosts.get(host)));
+        self.specs_expire = expiries.filter(|expiry| *expiry > now).min();
     }
 
     /// Keeps connections to the agents at these addresses.
@@ -278,9 +282,9 @@ impl Agents {
         for (host, specs) in specs {
             let agent = self.hosts.get_mut(&host).filter(|agent| agent.connected);
             let Some(agent) = agent else { continue };
-            let same =
+            let is_unchanged =
                 |sent: &SentSpecs| sent.specs == specs && sent.catalog_backup == *catalog_backup;
-            if agent.sent.as_ref().is_some_and(same) {
+            if agent.sent.as_ref().is_some_and(is_unchanged) {
                 continue;
             }
 
@@ -304,8 +308,9 @@ impl Agents {
     ) {
         for (host, agent) in self.hosts.iter_mut().filter(|(_, agent)| agent.connected) {
             let Some(sent) = &mut agent.sent else { continue };
-            let waits = sent.sent_at.is_some_and(|at| now.since(at) < RETRY_MICROS);
-            if sent.confirmed || waits {
+            let was_just_sent =
+                sent.sent_at.is_some_and(|sent_at| now.since(sent_at) < RETRY_MICROS);
+            if sent.confirmed || was_just_sent {
                 continue;
             }
 
@@ -332,9 +337,9 @@ impl Agents {
     }
 }
 
-const fn has_process(seen: &InstanceStatus) -> bool {
+const fn has_process(status: &InstanceStatus) -> bool {
     matches!(
-        seen.process,
+        status.process,
         ProcessState::Running { .. } | ProcessState::Starting | ProcessState::Rebuilding { .. }
     )
 }

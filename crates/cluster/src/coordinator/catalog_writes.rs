@@ -159,10 +159,8 @@ impl Coordinator {
         pending: &PendingRecord,
         out: &mut Vec<Action>,
     ) {
-        let Some((shard, config)) = shard.and_then(|at| Some((at, self.catalog.config(at)?)))
-        else {
-            return;
-        };
+        let Some(shard) = shard else { return };
+        let Some(config) = self.catalog.config(shard) else { return };
 
         if matches!(pending, PendingRecord::Promote { .. } | PendingRecord::FailOver { .. }) {
             self.counters.promotions = self.counters.promotions.saturating_add(1);

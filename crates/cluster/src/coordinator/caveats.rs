@@ -27,10 +27,14 @@ pub(super) struct Caveats {
 
 impl Caveats {
     pub(super) fn new(state: &CatalogState) -> Self {
-        let configs = state.shards.values().filter_map(|shard| shard.register.config());
-        let begun = configs.filter(|config| config.epoch.number > 0);
-        let unheard = begun.flat_map(|config| config.in_sync_set().map(|at| (at, config.epoch)));
-        Self { unheard: unheard.collect(), ..Self::default() }
+        let mut unheard = BTreeMap::new();
+        for config in state.shards.values().filter_map(|entry| entry.register.config()) {
+            if config.epoch.number > 0 {
+                unheard.extend(config.in_sync_set().map(|instance| (instance, config.epoch)));
+            }
+        }
+
+        Self { unheard, ..Self::default() }
     }
 
     fn clear(&mut self, instance: InstanceId, kind: CaveatKind) {
@@ -41,7 +45,7 @@ impl Caveats {
 
     /// Returns the caveats of the replicas that still exist.
     pub(super) fn list(&self, state: &CatalogState) -> Vec<Caveat> {
-        let found = self.found.iter().filter(|(at, _)| state.shard_of(**at).is_some());
+        let found = self.found.iter().filter(|(instance, _)| state.shard_of(**instance).is_some());
         found.map(|(_, caveat)| caveat.clone()).collect()
     }
 
@@ -69,23 +73,30 @@ impl Coordinator {
             self.caveats.clear(instance, kind);
         }
 
-        let config = self.catalog.config(shard).filter(|config| !config.is_in_sync(instance));
-        let Some(config) = config else { return };
-        let had = config.replica(config.primary).map(|it| it.durable).unwrap_or_default();
-        let is_accepted = config.accepted_loss.is_some_and(|loss| loss.epoch > report.epoch);
+        let Some(config) = self.catalog.config(shard) else { return };
+        if config.is_in_sync(instance) {
+            return;
+        }
+
+        let primary_floor =
+            config.replica(config.primary).map(|primary| primary.durable).unwrap_or_default();
+        let is_loss_accepted = config.accepted_loss.is_some_and(|loss| loss.epoch > report.epoch);
         let should_run = |state: &CatalogState| {
             state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
         };
 
-        if report.epoch < had.epoch && report.commit > had.lsn && !is_accepted {
+        if report.epoch < primary_floor.epoch
+            && report.commit > primary_floor.lsn
+            && !is_loss_accepted
+        {
             let text = format!(
                 "has commits up to {}, but its primary went on from {} or earlier, as after a \
                  restore from a disk snapshot: this replica holds acknowledged rows that are not \
                  served",
-                report.commit, had.lsn
+                report.commit, primary_floor.lsn
             );
             self.add_caveat(shard, instance, CaveatKind::HasLostCommits, &text, out);
-        } else if is_late && !is_accepted && self.catalog.read(should_run) {
+        } else if is_late && !is_loss_accepted && self.catalog.read(should_run) {
             self.recovery.await_verification(shard);
         }
     }
@@ -99,11 +110,12 @@ impl Coordinator {
     ) {
         let Some(config) = self.catalog.config(envelope.shard) else { return };
         self.caveats.unheard.remove(&instance);
-        let own = envelope.epoch;
+
+        let known = envelope.epoch;
         let recorded = config.epoch;
-        let (kind, text) = if own.number == recorded.number && own != recorded {
+        let (kind, text) = if known.number == recorded.number && known != recorded {
             let text = format!(
-                "is in epoch {own}, but {recorded} is recorded: two epochs have one number, and \
+                "is in epoch {known}, but {recorded} is recorded: two epochs have one number, and \
                  each may have commits that the other lacks"
             );
             (CaveatKind::EpochConflict, text)
@@ -118,10 +130,11 @@ impl Coordinator {
             );
             (CaveatKind::AheadOfCatalog, text)
         };
+
         self.add_caveat(envelope.shard, instance, kind, &text, out);
     }
 
-    /// Notes the replicas that a recorded configuration leaves behind unheard.
+    /// Notes the replicas that a new configuration drops from the in-sync set before they reported.
     pub(super) fn note_uncompared(
         &mut self,
         shard: ShardId,
@@ -132,9 +145,15 @@ impl Coordinator {
             let instance = replica.instance;
             let kind = CaveatKind::NotCompared;
             if replica.in_sync {
-                // It may be in sync before its next report. What still holds is found again.
+                // The replica may come in sync before its next report. A caveat that still holds
+                // will be found again.
                 self.caveats.found.remove(&instance);
-            } else if self.caveats.unheard.remove(&instance).is_some_and(|at| at != config.epoch) {
+            } else if self
+                .caveats
+                .unheard
+                .remove(&instance)
+                .is_some_and(|epoch| epoch != config.epoch)
+            {
                 let primary = self.catalog.dbid_of(config.primary);
                 let text = format!(
                     "was absent when dbid {primary} began to serve, so their logs were not \
@@ -156,7 +175,9 @@ impl Coordinator {
         let kind = CaveatKind::BelowFloor;
         match (decision, self.primary_changes.decision(shard)) {
             (Decision::DoubleFault { replicas }, _) => {
-                for replica in replicas.iter().filter(|it| it.in_sync && it.below_floor) {
+                for replica in
+                    replicas.iter().filter(|replica| replica.in_sync && replica.below_floor)
+                {
                     let text = format!(
                         "went back in time, as after a restore from a disk snapshot: its log ends \
                          at {}, before commits that it has acknowledged; it does not serve",
@@ -166,7 +187,9 @@ impl Coordinator {
                 }
             }
             (_, Some(Decision::DoubleFault { replicas })) => {
-                replicas.iter().for_each(|replica| self.caveats.clear(replica.instance, kind));
+                for replica in replicas {
+                    self.caveats.clear(replica.instance, kind);
+                }
             }
             _ => {}
         }

@@ -48,9 +48,10 @@ pub(super) struct BatchAnswer {
 impl ChangeBatch {
     /// Returns whether the next change must wait for those in flight.
     fn must_wait(&self) -> bool {
-        let alone =
+        let must_go_alone =
             matches!(self.queued.front(), Some(Change::SetRunState(_) | Change::PutOperations(_)));
-        self.in_flight > 0 && (alone || !self.is_confirmed || self.order == BatchOrder::Sequential)
+        self.in_flight > 0
+            && (must_go_alone || !self.is_confirmed || self.order == BatchOrder::Sequential)
     }
 
     fn is_over(&self) -> bool {
@@ -91,14 +92,17 @@ impl ChangeBatches {
         requester: Option<Requester>,
         answer: impl Into<Answer>,
     ) -> u64 {
-        let answer = answer.into();
+        let batch = ChangeBatch {
+            is_confirmed: requester.is_none() || changes.is_empty(),
+            queued: changes.into(),
+            in_flight: 0,
+            requester,
+            answer: answer.into(),
+            failure: None,
+            order,
+        };
+
         self.last_id = self.last_id.wrapping_add(1);
-        let queued = VecDeque::from(changes);
-        let in_flight = 0;
-        let failure = None;
-        let is_confirmed = requester.is_none() || queued.is_empty();
-        let batch =
-            ChangeBatch { queued, in_flight, requester, answer, failure, order, is_confirmed };
         self.batches.insert(self.last_id, batch);
         self.last_id
     }
@@ -134,7 +138,7 @@ impl ChangeBatches {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         batch.in_flight = batch.in_flight.saturating_sub(1);
         if batch.in_flight > 0 {
-            // It is appended when one of those in flight is decided.
+            // The change is appended again when one of those in flight is decided.
             batch.queued.push_front(change);
         } else {
             batch.failure =
@@ -150,17 +154,16 @@ impl ChangeBatches {
         result: Result<(), String>,
         waits: impl FnOnce(Requester) -> bool,
     ) {
-        if let Some(batch) = self.batches.get_mut(&id) {
-            batch.in_flight = batch.in_flight.saturating_sub(1);
-            if !std::mem::replace(&mut batch.is_confirmed, true)
-                && batch.requester.is_some_and(|requester| !waits(requester))
-            {
-                batch.failure = Some("the command has ended".to_owned());
-            }
+        let Some(batch) = self.batches.get_mut(&id) else { return };
+        batch.in_flight = batch.in_flight.saturating_sub(1);
 
-            if let Err(reason) = result {
-                batch.failure.get_or_insert(reason);
-            }
+        if !batch.is_confirmed && batch.requester.is_some_and(|requester| !waits(requester)) {
+            batch.failure = Some("the command has ended".to_owned());
+        }
+        batch.is_confirmed = true;
+
+        if let Err(reason) = result {
+            batch.failure.get_or_insert(reason);
         }
     }
 

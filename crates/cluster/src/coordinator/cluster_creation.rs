@@ -25,18 +25,21 @@ impl Coordinator {
         spec: ClusterSpec,
         out: &mut Vec<Action>,
     ) {
-        let (up, known) =
+        let (run_state, known) =
             self.catalog.read(|state| (state.run_state.clone(), state.instances.clone()));
         let wanted: BTreeMap<_, _> =
             spec.rows.iter().map(|(dbid, row)| (*dbid, row.clone())).collect();
-        let same = |a: &Instance, b: &Instance| {
-            (a.shard, a.instance, &a.host) == (b.shard, b.instance, &b.host)
+        let is_wanted = |dbid: &Dbid, row: &Instance| {
+            wanted.get(dbid).is_some_and(|new| {
+                new.shard == row.shard && new.instance == row.instance && new.host == row.host
+            })
         };
-        let again = known.len() == wanted.len()
-            && known.iter().zip(&wanted).all(|(a, b)| a.0 == b.0 && same(a.1, b.1));
-        if up != ClusterRunState::Creating {
+        let foreign = known.iter().find(|(dbid, row)| !is_wanted(dbid, row));
+
+        if run_state != ClusterRunState::Creating {
+            let is_repetition = foreign.is_none() && known.len() == wanted.len();
             let text = "the cluster exists already".to_owned();
-            return if again {
+            return if is_repetition {
                 self.respond_done(requester, text, out)
             } else {
                 self.deny(requester, text, out)
@@ -44,9 +47,7 @@ impl Coordinator {
         }
 
         // An interrupted creation can only be continued, not replaced by another one.
-        let other =
-            known.iter().find(|(dbid, row)| !wanted.get(*dbid).is_some_and(|at| same(row, at)));
-        if let Some((dbid, _)) = other {
+        if let Some((dbid, _)) = foreign {
             let text = format!(
                 "another cluster was partly created here: instance {dbid} does not \
                          belong to this one"
@@ -60,25 +61,18 @@ impl Coordinator {
         }
 
         let name = spec.name.clone();
-        match self.creation_changes(spec) {
-            Ok(mut changes) => {
-                if self.catalog.read(|state| state.cluster.is_none()) {
-                    changes
-                        .push(Change::CreateCluster { cluster: self.catalog.identity().cluster });
-                }
-
-                changes.push(Change::SetName(name));
-                changes.push(Change::SetRunState(ClusterRunState::Running));
-                self.submit_changes(
-                    changes,
-                    Some(requester),
-                    "the cluster is created".to_owned(),
-                    out,
-                );
-                self.batches.mark_creation();
-            }
-            Err(text) => self.deny(requester, text, out),
+        let mut changes = match self.creation_changes(spec) {
+            Ok(changes) => changes,
+            Err(text) => return self.deny(requester, text, out),
+        };
+        if self.catalog.read(|state| state.cluster.is_none()) {
+            changes.push(Change::CreateCluster { cluster: self.catalog.identity().cluster });
         }
+        changes.push(Change::SetName(name));
+        changes.push(Change::SetRunState(ClusterRunState::Running));
+
+        self.submit_changes(changes, Some(requester), "the cluster is created".to_owned(), out);
+        self.batches.mark_creation();
     }
 
     /// Returns the changes that create the missing hosts, instances and shards.
@@ -92,12 +86,15 @@ impl Coordinator {
             ));
         }
 
-        let of_restore = [settings::RESTORED_SHARDS, settings::RESTORED_EPOCH];
-        for (name, value) in settings.iter().filter(|(name, _)| !of_restore.contains(&&**name)) {
-            settings::check(name, *value)?;
+        for (name, value) in &settings {
+            let is_set_by_restore =
+                name == settings::RESTORED_SHARDS || name == settings::RESTORED_EPOCH;
+            if !is_set_by_restore {
+                settings::check(name, *value)?;
+            }
         }
-
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;
+
         let floor = settings::number(&settings, min_in_sync::SETTING)
             .unwrap_or_else(|| self.catalog.settings().min_in_sync.into());
         let mut changes: Vec<_> = hosts.into_iter().map(Change::PutHost).collect();
@@ -105,13 +102,13 @@ impl Coordinator {
 
         let shards: BTreeSet<_> =
             rows.iter().map(|(_, row)| row.shard).filter(|shard| shard.0 >= 0).collect();
-        let there: BTreeSet<ShardId> =
+        let existing: BTreeSet<ShardId> =
             self.catalog.read(|state| state.shards.keys().copied().collect());
         for (dbid, row) in &rows {
             changes.push(Change::PutInstance { dbid: *dbid, row: row.clone() });
         }
 
-        for shard in shards.difference(&there) {
+        for shard in shards.difference(&existing) {
             let replicas: Vec<_> = rows.iter().filter(|(_, row)| row.shard == *shard).collect();
             let primary = replicas.iter().find(|(_, row)| row.preferred_role == Role::Primary);
             let Some((_, primary)) = primary else {
@@ -149,13 +146,13 @@ fn validate_rows(
     hosts: &[Host],
     rows: &[(Dbid, Instance)],
 ) -> Result<(), String> {
-    for (at, (dbid, row)) in rows.iter().enumerate() {
-        let after = rows.get(at.saturating_add(1)..).unwrap_or_default();
+    for (index, (dbid, row)) in rows.iter().enumerate() {
+        let later_rows = rows.get(index.saturating_add(1)..).unwrap_or_default();
         if !state.hosts.contains_key(&row.host) && !hosts.iter().any(|host| host.name == row.host) {
             return Err(format!("instance {dbid} is on host {:?}, which is not listed", row.host));
         }
 
-        for (other_dbid, other) in after {
+        for (other_dbid, other) in later_rows {
             let both = format!("instances {dbid} and {other_dbid}");
             let same_host = other.host == row.host;
             if other_dbid == dbid || other.instance == row.instance {
@@ -169,10 +166,9 @@ fn validate_rows(
                 return Err(format!("{both} have the same data directory or address"));
             }
 
-            let primary = Role::Primary;
             if other.shard == row.shard
-                && other.preferred_role == primary
-                && row.preferred_role == primary
+                && other.preferred_role == Role::Primary
+                && row.preferred_role == Role::Primary
             {
                 return Err(format!("{both} are both primary of content {}", row.shard));
             }

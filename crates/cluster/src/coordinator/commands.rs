@@ -1,7 +1,7 @@
 //! Requests of administrators and clients.
 //!
-//! A promotion is refused while the primary
-//! responds, and while it is too early to tell. Refusals name their reason.
+//! A promotion is refused while the primary responds, and while it is too early to tell. Refusals
+//! name their reason.
 
 use bytes::Bytes;
 use outrigger_net::message::{Message, Role};
@@ -43,17 +43,19 @@ impl Coordinator {
             return;
         }
 
-        let entry = self.connections.administrator(requester).zip(request.change());
-        // Only an empty catalog can be restored, so nothing may be added before that. An operation
-        // makes its own entry.
-        let entry =
-            entry.filter(|_| !matches!(request, Request::Restore { .. } | Request::Submit(_)));
-        let denials = self.counters.denials;
+        let entry = match request {
+            // Only an empty catalog can be restored, so nothing may be added before that. An
+            // operation makes its own entry in the history.
+            Request::Restore { .. } | Request::Submit(_) => None,
+            _ => self.connections.administrator(requester).zip(request.change()),
+        };
 
+        let denials_before = self.counters.denials;
         self.carry_out(requester, request, out);
+        let was_denied = self.counters.denials != denials_before;
 
         // The entry does not wait for the outcome, which may come under another coordinator.
-        if let Some((name, change)) = entry.filter(|_| self.counters.denials == denials) {
+        if !was_denied && let Some((name, change)) = entry {
             self.add_history(Dbid(0), format!("{name} asked to {change}"), out);
         }
     }
@@ -61,8 +63,8 @@ impl Coordinator {
     fn carry_out(&mut self, requester: Requester, request: Request, out: &mut Vec<Action>) {
         match request {
             Request::Promote { shard, loss } => {
-                if let Err(text) = self.promote(requester, shard, loss, out) {
-                    self.deny(requester, text, out);
+                if let Err(denial) = self.promote(requester, shard, loss, out) {
+                    self.deny(requester, denial, out);
                 }
             }
             Request::State => {
@@ -78,17 +80,19 @@ impl Coordinator {
                 let administrator = self.connections.administrator(requester).unwrap_or_default();
                 self.operations.enqueue(requester, Command::Submit { task, administrator });
             }
-            Request::Check(task) => match self.catalog.shared().read(|it| self.plan(it, task)) {
-                Ok(_) => self.respond_done(requester, String::new(), out),
-                Err(text) => self.deny(requester, text, out),
-            },
+            Request::Check(task) => {
+                match self.catalog.shared().read(|state| self.plan(state, task)) {
+                    Ok(_) => self.respond_done(requester, String::new(), out),
+                    Err(text) => self.deny(requester, text, out),
+                }
+            }
             Request::Cancel(id) => self.operations.enqueue(requester, Command::Cancel(id)),
             Request::Operations => {
-                let mut all: Vec<_> = self.catalog.read(|state| {
-                    state.operations.iter().map(|it| self.operation_state(it)).collect()
+                let mut operations: Vec<_> = self.catalog.read(|state| {
+                    state.operations.iter().map(|row| self.operation_state(row)).collect()
                 });
-                all.sort_by_key(|operation| operation.id);
-                self.respond(requester, &Answer::Operations(all), out);
+                operations.sort_by_key(|operation| operation.id);
+                self.respond(requester, &Answer::Operations(operations), out);
             }
             // The driver answers this itself, if it has a journal.
             Request::Diagnostics => self.deny(requester, "this coordinator has no journal", out),
@@ -110,22 +114,9 @@ impl Coordinator {
                 self.respond(requester, &Answer::History(rows), out);
             }
             Request::Set { key, value } => {
-                let effects = crate::settings::check(&key, value).and_then(|()| match &*key {
-                    min_in_sync::SETTING => self.catalog.read(|it| min_in_sync::changes(it, value)),
-                    _ => Ok(Vec::new()),
-                });
-                let mut changes = match effects {
-                    Ok(changes) => changes,
-                    Err(text) => return self.deny(requester, text, out),
-                };
-
-                // ORDER: a setting is shown only when it holds for every shard.
-                let text = format!("{key} is now {value}");
-                changes.push(Change::Set { key, value });
-
-                let id =
-                    self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
-                self.advance_batch(id, out);
+                if let Err(text) = self.change_setting(requester, key, value, out) {
+                    self.deny(requester, text, out);
+                }
             }
             Request::Activate { .. } => {
                 let text = "this is the acting coordinator; use --force only if a majority of its \
@@ -164,6 +155,30 @@ impl Coordinator {
                 self.deny(requester, text, out);
             }
         }
+    }
+
+    fn change_setting(
+        &mut self,
+        requester: Requester,
+        key: String,
+        value: u64,
+        out: &mut Vec<Action>,
+    ) -> Result<(), String> {
+        crate::settings::check(&key, value)?;
+        let mut changes = match key.as_str() {
+            min_in_sync::SETTING => {
+                self.catalog.read(|state| min_in_sync::changes(state, value))?
+            }
+            _ => Vec::new(),
+        };
+
+        // ORDER: the setting comes last, so that it is shown only when it holds for every shard.
+        let text = format!("{key} is now {value}");
+        changes.push(Change::Set { key, value });
+
+        let id = self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
+        self.advance_batch(id, out);
+        Ok(())
     }
 
     pub(super) fn respond_done(
@@ -223,8 +238,7 @@ impl Coordinator {
             .into());
         }
 
-        let answers = self.detection.is_up(primary);
-        if answers || self.is_reachable(shard, primary) {
+        if self.detection.is_up(primary) || self.is_reachable(shard, primary) {
             return Err(format!(
                 "the primary of content {shard}, {}, is alive and in touch with the coordinator; \
                  stop it first",
@@ -233,12 +247,12 @@ impl Coordinator {
             .into());
         }
 
-        let since = self.catalog.served_micros(self.now);
-        if since < self.options.silence_millis.saturating_mul(1000) {
+        let served_micros = self.catalog.served_micros(self.now);
+        if served_micros < self.options.silence_millis.saturating_mul(1000) {
             return Err(format!(
                 "the coordinator has served for only {} ms, and a running primary may take {} ms \
                  to connect; ask again then",
-                since / 1000,
+                served_micros / 1000,
                 self.options.silence_millis
             )
             .into());
@@ -287,10 +301,8 @@ impl Coordinator {
                 self.deny(requester, Denial { reason: DenialReason::Conflict, text }, out);
             }
             (Ok(()), _) => {
-                let text = format!(
-                    "{to} was promoted, but another instance has become primary \
-                                    since"
-                );
+                let text =
+                    format!("{to} was promoted, but another instance has become primary since");
                 self.deny(requester, text, out);
             }
         }

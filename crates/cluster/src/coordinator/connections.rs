@@ -69,17 +69,20 @@ impl Connections {
     }
 
     pub(super) fn insert(&mut self, link: LinkId, peer: Peer, now: Micros) {
-        let last_received = now;
-        let last_sent = now;
-        let administrator = None;
-        let notified_version = None;
-        let connection =
-            Connection { peer, administrator, last_received, last_sent, notified_version };
+        let connection = Connection {
+            peer,
+            administrator: None,
+            last_received: now,
+            last_sent: now,
+            notified_version: None,
+        };
         self.open.insert(link, connection);
     }
 
     pub(super) fn set_administrator(&mut self, link: LinkId, name: String) {
-        self.open.entry(link).and_modify(|connection| connection.administrator = Some(name));
+        if let Some(connection) = self.open.get_mut(&link) {
+            connection.administrator = Some(name);
+        }
     }
 
     /// Returns who has sent a request that changes something: the name in the certificate, or
@@ -154,6 +157,7 @@ impl Connections {
         };
         connection.notified_version = connection.notified_version.max(sent_version);
         connection.last_sent = now;
+
         let envelope = catalog.envelope(connection.peer.shard, connection.peer.session);
         out.push(Action::Send { link, envelope, message });
     }
@@ -166,16 +170,20 @@ impl Connections {
         now: Micros,
         out: &mut Vec<Action>,
     ) {
-        let due: Vec<(LinkId, ShardConfig)> = catalog.read(|state| {
-            let instances = self.instances().filter_map(|(id, connection)| {
-                let config = catalog.config_in(state, connection.peer.shard)?;
-                (connection.notified_version < Some(config.version)).then(|| (id, config.clone()))
-            });
-            instances.collect()
+        let mut due: Vec<(LinkId, ShardId, ShardConfig)> = Vec::new();
+        catalog.read(|state| {
+            for (link, connection) in self.instances() {
+                let shard = connection.peer.shard;
+                if let Some(config) = catalog.config_in(state, shard)
+                    && connection.notified_version < Some(config.version)
+                {
+                    due.push((link, shard, config.clone()));
+                }
+            }
         });
 
-        for (link, config) in due {
-            if self.peer(link).is_some_and(|it| it.shard == CATALOG || is_verified(it.shard)) {
+        for (link, shard, config) in due {
+            if shard == CATALOG || is_verified(shard) {
                 let update = Message::ConfigUpdate { op: 0, config: Some(config) };
                 self.send(link, update, catalog, now, out);
             }

@@ -17,7 +17,8 @@ use crate::detect::{self, DetectOptions, Detector, Observation};
 use crate::failover::ReplicaView;
 use crate::heartbeat::{FlappingReplica, HeartbeatRequest};
 
-/// Answers over a connection after which the network is shown to drop datagrams.
+/// After this many answers in a row over the connection alone, the state of the cluster reports
+/// that the network drops datagrams.
 const LINK_ONLY_ANSWERS: u32 = 10;
 
 /// The watched instances, and what is known about them.
@@ -84,11 +85,11 @@ impl Detection {
                     self.due.insert(shard);
                     out.push(Action::Event(Event::HealthChanged { shard, instance, health }));
                 }
-                detect::Action::IdentityMismatch { instance, answer: found } => {
+                detect::Action::IdentityMismatch { instance, answer } => {
                     let text = format!(
                         "instance {} of cluster {} answers where {instance} should: two \
                          processes have the same identity or address; stop one of them",
-                        found.instance, found.cluster
+                        answer.instance, answer.cluster
                     );
                     let kind = AlarmKind::DuplicateIdentity;
                     out.push(Action::Event(Event::Alarm { kind, text }));
@@ -119,19 +120,21 @@ impl Detection {
             return;
         }
 
-        let gone: Vec<_> =
-            self.watched.keys().filter(|at| !wanted.contains_key(*at)).copied().collect();
+        let gone: Vec<_> = self
+            .watched
+            .keys()
+            .filter(|instance| !wanted.contains_key(*instance))
+            .copied()
+            .collect();
         for instance in gone {
             self.step(detect::Input::Unwatch { instance }, catalog, now, out);
         }
 
-        for (instance, shard) in &wanted {
-            if self.watched.contains_key(instance) {
+        for (&instance, &shard) in &wanted {
+            if self.watched.contains_key(&instance) {
                 continue;
             }
 
-            let instance = *instance;
-            let shard = *shard;
             self.step(detect::Input::Watch { instance, shard }, catalog, now, out);
             if connections.is_reachable(shard, instance, now) {
                 self.step(detect::Input::Connected { instance }, catalog, now, out);
@@ -159,21 +162,23 @@ impl Detection {
     }
 
     pub(super) fn is_up(&self, instance: InstanceId) -> bool {
-        self.observation(instance).is_some_and(|at| at.health.is_up())
+        self.observation(instance).is_some_and(|observation| observation.health.is_up())
     }
 
     pub(super) fn has_failed_on_full_disk(&self, instance: InstanceId) -> bool {
-        self.observation(instance).is_some_and(|seen| {
-            matches!(seen.health, detect::Health::Dead { reason: detect::FailureReason::Disk, .. })
-                && seen.last_heartbeat.is_some_and(|beat| beat.free_mib == Some(0))
-        })
+        let Some(Observation { health, last_heartbeat, .. }) = self.observation(instance) else {
+            return false;
+        };
+        matches!(health, detect::Health::Dead { reason: detect::FailureReason::Disk, .. })
+            && last_heartbeat.is_some_and(|heartbeat| heartbeat.free_mib == Some(0))
     }
 
     /// Returns whether an instance must be asked over its connection, too.
     pub(super) fn needs_link(&self, instance: InstanceId, now: Micros) -> bool {
-        let last_heard = self.observation(instance).and_then(|seen| seen.last_heard);
+        let last_heard = self.observation(instance).and_then(|observation| observation.last_heard);
         let limit = self.options().interval().saturating_mul(3) / 2;
-        self.link_only.contains_key(&instance) || last_heard.is_none_or(|at| now.since(at) > limit)
+        self.link_only.contains_key(&instance)
+            || last_heard.is_none_or(|heard_at| now.since(heard_at) > limit)
     }
 
     pub(super) fn heard_over_link(&mut self, instance: InstanceId) {
@@ -192,13 +197,19 @@ impl Detection {
             && self.link_only.get(&instance).is_some_and(|answers| *answers >= LINK_ONLY_ANSWERS)
     }
 
-    pub(super) fn set_unreachable_addresses(&mut self, instance: InstanceId, at: Vec<String>) {
-        self.unreachable_addresses.insert(instance, at);
+    pub(super) fn set_unreachable_addresses(
+        &mut self,
+        instance: InstanceId,
+        addresses: Vec<String>,
+    ) {
+        self.unreachable_addresses.insert(instance, addresses);
     }
 
     pub(super) fn unreachable_addresses(&self, instance: InstanceId) -> Vec<String> {
-        let known = self.unreachable_addresses.get(&instance);
-        known.filter(|_| self.watched.contains_key(&instance)).cloned().unwrap_or_default()
+        if !self.watched.contains_key(&instance) {
+            return Vec::new();
+        }
+        self.unreachable_addresses.get(&instance).cloned().unwrap_or_default()
     }
 
     /// Returns the views of a shard's replicas for a decision about it.
@@ -215,7 +226,9 @@ impl Detection {
             if replica.instance == config.primary {
                 replica.idle_micros = idle_micros;
             }
-            if let Some(flapping) = flapping.filter(|it| it.replica == replica.instance) {
+            if let Some(flapping) = flapping
+                && flapping.replica == replica.instance
+            {
                 replica.attempts = self.new_attempts(flapping);
             }
 
@@ -229,7 +242,7 @@ impl Detection {
 
     /// Returns whether too few in-sync mirrors are up for the floor of the in-sync set.
     pub(super) fn waits_for_floor(&self, config: &ShardConfig) -> bool {
-        let is_up = |at: &InstanceId| *at == config.primary || self.is_up(*at);
+        let is_up = |instance: &InstanceId| *instance == config.primary || self.is_up(*instance);
         config.in_sync_set().filter(is_up).count() < config.required_copies()
     }
 
@@ -238,11 +251,13 @@ impl Detection {
     fn idle_micros(&mut self, shard: ShardId, config: &ShardConfig) -> u64 {
         let now = self.detector.awake();
         let is_excused = self.waits_for_floor(config);
-        let known = self.epochs.entry(shard).or_insert((config.epoch, now));
-        if known.0 != config.epoch || is_excused {
-            *known = (config.epoch, now);
+        let (known_epoch, since) = self.epochs.entry(shard).or_insert((config.epoch, now));
+        if *known_epoch != config.epoch || is_excused {
+            *known_epoch = config.epoch;
+            *since = now;
         }
-        self.detector.idle_micros(config.primary, known.1)
+
+        self.detector.idle_micros(config.primary, *since)
     }
 
     /// Records whether the primary of a shard is isolated, and returns for how long it has been.
@@ -284,8 +299,8 @@ impl Detection {
     /// Returns the mirror that, according to the primary, connects again and again. The primary
     /// must be in the recorded epoch.
     fn flapping_mirror(&self, config: &ShardConfig) -> Option<FlappingReplica> {
-        let beat = self.observation(config.primary)?.last_heartbeat?;
-        beat.flapping.filter(|_| beat.progress.is_some_and(|at| at.epoch == config.epoch))
+        let heartbeat = self.observation(config.primary)?.last_heartbeat?;
+        if heartbeat.progress?.epoch == config.epoch { heartbeat.flapping } else { None }
     }
 
     /// S6: returns whether a replica reports a log end below its durable floor. Reports from before
@@ -297,16 +312,19 @@ impl Detection {
         floor: DurableMark,
     ) -> bool {
         let now = self.detector.awake();
-        let known = self.floors.entry((shard, instance)).or_insert((floor, now));
-        if known.0 != floor {
-            *known = (floor, now);
+        let (known_floor, since) = self.floors.entry((shard, instance)).or_insert((floor, now));
+        if *known_floor != floor {
+            *known_floor = floor;
+            *since = now;
+        }
+        if !self.detector.was_heard_after(instance, *since) {
+            return false;
         }
 
-        let since = known.1;
-        let Some(seen) = self.observation(instance) else { return false };
-        let later = self.detector.was_heard_after(instance, since);
-        let progress = seen.last_heartbeat.and_then(|beat| beat.progress).filter(|_| later);
-        progress.is_some_and(|at| at.epoch.number == floor.epoch && at.durable < floor.lsn)
+        let progress =
+            self.observation(instance).and_then(|observation| observation.last_heartbeat?.progress);
+        let Some(progress) = progress else { return false };
+        progress.epoch.number == floor.epoch && progress.durable < floor.lsn
     }
 
     /// Returns when the detector must run again.

@@ -25,7 +25,6 @@ pub enum Input {
     Frame {
         /// The connection. Its number is never used again.
         link: LinkId,
-        /// The envelope of the message.
         envelope: Envelope,
         message: Message,
     },
@@ -34,7 +33,6 @@ pub enum Input {
     Applied,
     /// A record was not appended, and will not be.
     AppendFailed {
-        /// Identifies the record.
         ticket: Ticket,
         /// The reason, as text.
         text: String,
@@ -51,7 +49,6 @@ pub enum Input {
     /// The progress of a replica of the catalog: the coordinator's own, or one that it streams to.
     CatalogReplicaProgress {
         instance: InstanceId,
-        /// Whether it is connected.
         connected: bool,
         durable: Lsn,
         commit: Lsn,
@@ -59,13 +56,10 @@ pub enum Input {
     },
     /// The connection to an agent was established or lost.
     AgentConnection {
-        /// The agent's host.
         host: String,
-        /// Whether it is connected.
         connected: bool,
     },
     AgentResponse {
-        /// The agent's host.
         host: String,
         response: AgentResponse,
     },
@@ -117,18 +111,9 @@ pub enum Input {
 pub enum Action {
     /// Append a record to the catalog's log. The catalog applies the record once it is committed.
     /// [`Input::Applied`] or [`Input::AppendFailed`] follows.
-    Append {
-        /// Identifies the record.
-        ticket: Ticket,
-        record: Bytes,
-    },
+    Append { ticket: Ticket, record: Bytes },
     /// Send a message.
-    Send {
-        link: LinkId,
-        /// The envelope of the message.
-        envelope: Envelope,
-        message: Message,
-    },
+    Send { link: LinkId, envelope: Envelope, message: Message },
     /// Close a connection after everything was sent. No further messages from it are delivered.
     CloseLink(LinkId),
     /// Keep connections to these agents, and to no others. [`Input::AgentConnection`] reports their
@@ -138,16 +123,12 @@ pub enum Action {
         agents: Vec<(String, Vec<String>)>,
     },
     /// Send a request to an agent. [`Input::AgentResponse`] brings the responses.
-    AskAgent {
-        /// The agent's host.
-        host: String,
-        request: AgentRequest,
-    },
+    AskAgent { host: String, request: AgentRequest },
     /// Tell the service whether its partition map was recorded.
     PartitionMapDecided {
         /// Identifies the request.
         id: u64,
-        /// The reason if it was not, as text.
+        /// The error says why the map was not recorded.
         result: Result<(), String>,
     },
     /// Send a heartbeat request to an instance.
@@ -218,7 +199,6 @@ pub enum Event {
     },
     /// Something that must not happen. An administrator has to act.
     Alarm {
-        /// For programs.
         kind: AlarmKind,
         /// The message for the operator.
         text: String,
@@ -233,6 +213,6 @@ pub enum AlarmKind {
     Superseded,
     /// Two processes have one identity or one address.
     DuplicateIdentity,
-    /// Anything else: the text says it.
+    /// Any other alarm, which only its message describes.
     Other,
 }

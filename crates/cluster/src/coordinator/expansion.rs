@@ -10,7 +10,7 @@ use crate::catalog::tables::{Dbid, Instance};
 use crate::catalog::{CatalogState, Change, MoveProgress, PartitionMap};
 
 impl Coordinator {
-    /// Returns what is missing of new shards. Rows move to them as soon as they are in sync.
+    /// Returns the changes that new shards still need. Rows move to them once they are in sync.
     pub(super) fn shard_additions(
         &mut self,
         state: &CatalogState,
@@ -48,8 +48,11 @@ impl Coordinator {
 /// Returns what an expansion waits for, unless every shard has its rows.
 pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
     // The new shards of a second site get their rows from the log of its source.
-    let map =
-        state.partition_map.as_ref().filter(|_| ArchiveSettings::of(state).follow.is_none())?;
+    if ArchiveSettings::of(state).follow.is_some() {
+        return None;
+    }
+
+    let map = state.partition_map.as_ref()?;
     if let Some(MoveProgress { moved, planned }) = map.moves {
         let text = format!("{moved} of {planned} buckets of rows have moved");
         let done = moved.into();
@@ -71,15 +74,15 @@ pub(super) fn check_ready(state: &CatalogState) -> Result<(), String> {
         ));
     }
 
-    let late: Vec<_> = state
+    let lagging: Vec<_> = state
         .data_shards()
         .filter(|shard| !state.is_fully_in_sync(*shard))
         .map(|shard| format!("content {shard}"))
         .collect();
 
-    if !late.is_empty() {
-        let late = late.join(", ");
-        return Err(format!("not in sync: {late}; use `outrigger recover` first"));
+    if !lagging.is_empty() {
+        let lagging = lagging.join(", ");
+        return Err(format!("not in sync: {lagging}; use `outrigger recover` first"));
     }
     Ok(())
 }

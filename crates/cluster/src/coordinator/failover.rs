@@ -22,12 +22,11 @@ use super::verification::VerificationRecord;
 use super::{Coordinator, PendingRecord};
 use crate::catalog::tables::{ClusterRunState, Dbid};
 use crate::catalog::{CatalogError, Change};
-use crate::detect::{self, DetectOptions};
+use crate::detect;
 use crate::failover::{
     CatalogTrust, Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer, decide,
 };
 use crate::heartbeat::InstancePhase;
-use crate::settings;
 
 impl Coordinator {
     /// Watches the instances that should run, decides about the shards that are due, and carries
@@ -37,12 +36,9 @@ impl Coordinator {
             return;
         }
 
-        let changed = self.primary_changes.observe(&self.catalog);
-        if changed {
-            self.detection.set_options(
-                self.catalog
-                    .read(|state| DetectOptions::new(&settings::of(state), &settings::of(state))),
-            );
+        let catalog_has_changed = self.primary_changes.observe(&self.catalog);
+        if catalog_has_changed {
+            self.detection.set_options(self.catalog.detect_options());
             self.detection.watch(&self.connections, &self.catalog, self.now, out);
         }
 
@@ -50,12 +46,13 @@ impl Coordinator {
 
         // ORDER: a decision needs to know whether its shard is verified (S8).
         self.advance_verification(out);
+
         let mut due = self.detection.take_due();
-        if changed {
+        if catalog_has_changed {
             due.extend(self.catalog.read(|state| state.shards.keys().copied().collect::<Vec<_>>()));
         }
-
         due.extend(self.primary_changes.unsettled());
+
         if !self.catalog.is_running() {
             self.primary_changes.clear();
             return;
@@ -88,8 +85,9 @@ impl Coordinator {
 
     fn decide(&mut self, shard: ShardId) -> Decision {
         // Reports count before they are recorded (S6).
-        let register = self.reports.register(shard, &self.catalog);
-        let Some(register) = register else { return Decision::Nothing };
+        let Some(register) = self.reports.register(shard, &self.catalog) else {
+            return Decision::Nothing;
+        };
         let Some(config) = register.config() else { return Decision::Nothing };
 
         let mut replicas = self.detection.replica_views(shard, config, &register);
@@ -115,14 +113,17 @@ impl Coordinator {
     /// Returns whether a primary serves according to its heartbeats, but hears neither this
     /// coordinator nor a healthy mirror over TCP. It can then neither commit nor remove the mirror.
     fn is_isolated(&self, shard: ShardId, config: &ShardConfig) -> bool {
-        let beat = |instance| self.detection.observation(instance)?.last_heartbeat;
+        let heartbeat_of = |instance| self.detection.observation(instance)?.last_heartbeat;
         let grace = self.detection.options().mirror_grace();
         let lacks_stream = |mirror| {
-            beat(mirror).is_some_and(|it| it.stream_age_micros.is_none_or(|age| age >= grace))
+            let Some(heartbeat) = heartbeat_of(mirror) else { return false };
+            heartbeat.stream_age_micros.is_none_or(|age| age >= grace)
         };
-        (!self.is_reachable(shard, config.primary) || self.awaits_answer(shard))
-            && beat(config.primary).is_some_and(|it| it.phase == InstancePhase::Primary)
-            && self.healthy_mirrors(shard, config).any(lacks_stream)
+
+        let is_cut_off = !self.is_reachable(shard, config.primary) || self.awaits_answer(shard);
+        let claims_to_serve = heartbeat_of(config.primary)
+            .is_some_and(|heartbeat| heartbeat.phase == InstancePhase::Primary);
+        is_cut_off && claims_to_serve && self.healthy_mirrors(shard, config).any(lacks_stream)
     }
 
     fn execute(&mut self, shard: ShardId, decision: &Decision, out: &mut Vec<Action>) {
@@ -138,21 +139,29 @@ impl Coordinator {
             Decision::DropMirror { mirror, attempts } => {
                 self.drop_mirror(shard, *mirror, *attempts, out);
             }
-            Decision::DoubleFault { replicas } => {
-                let last = self.primary_changes.decision(shard);
-
-                // A shard without an epoch has never served, and `init` reports why.
-                let has_served = self.catalog.config(shard).is_some_and(|it| it.epoch.number > 0);
-                if has_served && !matches!(last, Some(Decision::DoubleFault { .. })) {
-                    let faults = replicas.iter();
-                    let faults = faults.map(|fault| describe_fault(&self.catalog, shard, fault));
-                    let faults = faults.collect::<Vec<_>>().join("; ");
-                    let text = format!("double fault of contentid {shard}: {faults}");
-                    self.add_history(self.catalog.primary_dbid(shard), text, out);
-                }
-            }
-            _ => {}
+            Decision::DoubleFault { replicas } => self.note_double_fault(shard, replicas, out),
+            Decision::Nothing | Decision::WaitFor { .. } | Decision::Unverified { .. } => {}
         }
+    }
+
+    /// Adds a double fault to the history when it begins.
+    fn note_double_fault(
+        &mut self,
+        shard: ShardId,
+        replicas: &[ReplicaFault],
+        out: &mut Vec<Action>,
+    ) {
+        // A shard without an epoch has never served, and `init` reports why.
+        let has_served = self.catalog.config(shard).is_some_and(|config| config.epoch.number > 0);
+        let last_decision = self.primary_changes.decision(shard);
+        if !has_served || matches!(last_decision, Some(Decision::DoubleFault { .. })) {
+            return;
+        }
+
+        let faults: Vec<_> =
+            replicas.iter().map(|fault| describe_fault(&self.catalog, shard, fault)).collect();
+        let text = format!("double fault of contentid {shard}: {}", faults.join("; "));
+        self.add_history(self.catalog.primary_dbid(shard), text, out);
     }
 
     /// Tells the primary about in-sync mirrors whose disk has failed. They stay connected, so it
@@ -165,15 +174,13 @@ impl Coordinator {
     ) {
         let Some(config) = self.catalog.config(shard) else { return };
         let Some(link) = self.connections.to(shard, config.primary).next() else { return };
+
         for mirror in mirrors.iter().filter(|mirror| config.is_in_sync(**mirror)) {
-            let health = self.detection.observation(*mirror).map(|seen| seen.health);
+            let health = self.detection.observation(*mirror).map(|observation| observation.health);
             if let Some(detect::Health::Dead { reason: detect::FailureReason::Disk, .. }) = health {
                 let body = detect::DiskVerdict(*mirror).encode().unwrap_or_default();
-                self.send(
-                    link,
-                    Message::Request { op: 0, service: Service::DiskVerdict, body },
-                    out,
-                );
+                let verdict = Message::Request { op: 0, service: Service::DiskVerdict, body };
+                self.send(link, verdict, out);
             }
         }
     }
@@ -187,12 +194,11 @@ impl Coordinator {
         attempts: u32,
         out: &mut Vec<Action>,
     ) {
-        let Some(config) = self.catalog.config(shard).filter(|_| self.is_verified(shard)) else {
+        let Some(config) = self.catalog.config(shard) else { return };
+        if !self.is_verified(shard) || config.is_in_sync(mirror) || config.is_excluded(mirror) {
             return;
-        };
-
-        let stays_out = config.is_in_sync(mirror) || config.is_excluded(mirror);
-        if stays_out || !self.primary_changes.propose_exclusion(shard, config.version) {
+        }
+        if !self.primary_changes.propose_exclusion(shard, config.version) {
             return;
         }
 
@@ -274,8 +280,7 @@ impl Coordinator {
         through: InstanceId,
         out: &mut Vec<Action>,
     ) {
-        let link = self.connections.to(shard, through).next();
-        let Some(link) = link else { return };
+        let Some(link) = self.connections.to(shard, through).next() else { return };
         let Some(config) = self.catalog.config(shard) else { return };
 
         let timeout_millis = millis(self.catalog.settings().switchover_timeout);
@@ -308,11 +313,9 @@ impl Coordinator {
 
         let text = format!("the cluster is shutting down: {reason}");
         out.push(Action::Event(Event::Alarm { kind: AlarmKind::Other, text }));
-        if !self.append(
-            Change::SetRunState(ClusterRunState::ShutDown { reason }),
-            PendingRecord::ShutDown,
-            out,
-        ) {
+
+        let change = Change::SetRunState(ClusterRunState::ShutDown { reason });
+        if !self.append(change, PendingRecord::ShutDown, out) {
             self.primary_changes.back_off(shard, self.now.plus(RETRY_MICROS));
         }
     }
@@ -325,12 +328,12 @@ fn describe_fault(catalog: &ServedCatalog, shard: ShardId, replica: &ReplicaFaul
     let durable = replica.durable.max(floor).unwrap_or_default();
     let sync = if replica.in_sync { "in sync" } else { "not in sync" };
 
-    let seen = match replica.health {
+    let condition = match replica.health {
         Some(detect::Health::Dead { reason, .. }) => reason.as_str(),
         Some(detect::Health::Up) if catalog.is_primary(shard, replica.instance) => {
             detect::FailureReason::NotServing.as_str()
         }
         _ => "not up",
     };
-    format!("dbid {dbid}, {sync}, durable to {durable}: {seen}")
+    format!("dbid {dbid}, {sync}, durable to {durable}: {condition}")
 }

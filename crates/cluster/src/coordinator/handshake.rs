@@ -16,8 +16,13 @@ use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator};
 use crate::detect;
 
-/// The reason, its text, and whether to raise an alarm.
-pub(super) type Refusal = (RefusalReason, String, bool);
+/// Why a message is refused and its connection closed.
+pub(super) struct Refusal {
+    reason: RefusalReason,
+    text: String,
+    /// Whether the peer knows something that the catalog does not, which raises an alarm.
+    contradicts_catalog: bool,
+}
 
 impl Coordinator {
     /// Handles a message. The first one on a connection must be `Hello`.
@@ -38,37 +43,35 @@ impl Coordinator {
             Message::Hello { from, .. } => *from,
             _ => self.connections.peer(link).map(|peer| peer.instance).unwrap_or_default(),
         };
-        let taken = match self.connections.peer(link) {
+        let result = match self.connections.peer(link) {
             None => self.handle_hello(link, envelope, message, out),
             Some(peer) => fence(&self.catalog, &peer, &envelope)
                 .and_then(|()| self.handle_message(link, peer, &envelope, message, out)),
         };
+        let Err(Refusal { reason, text, contradicts_catalog }) = result else { return };
 
-        if let Err((reason, text, alarm)) = taken {
-            if alarm {
-                let kind = match reason {
-                    RefusalReason::StaleVersion | RefusalReason::StaleEpoch => {
-                        AlarmKind::Superseded
-                    }
-                    _ => AlarmKind::Other,
-                };
+        if contradicts_catalog {
+            let kind = match reason {
+                RefusalReason::StaleVersion | RefusalReason::StaleEpoch => AlarmKind::Superseded,
+                _ => AlarmKind::Other,
+            };
 
-                // An instance that is ahead proves it; an equal number with another nonce does not.
-                if reason != RefusalReason::EpochConflict {
-                    self.verification.contradict();
-                }
-
-                self.note_contradiction(sender, &envelope, out);
-                out.push(Action::Event(Event::Alarm { kind, text: text.clone() }));
+            // An instance that is ahead proves that the catalog lacks changes. An epoch with the
+            // same number and another nonce does not.
+            if reason != RefusalReason::EpochConflict {
+                self.verification.contradict();
             }
 
-            self.refuse(link, &envelope, reason, text, out);
+            self.note_contradiction(sender, &envelope, out);
+            out.push(Action::Event(Event::Alarm { kind, text: text.clone() }));
         }
+
+        self.refuse(link, &envelope, reason, text, out);
     }
 
     fn handle_hello(
         &mut self,
-        id: LinkId,
+        link: LinkId,
         mut envelope: Envelope,
         message: Message,
         out: &mut Vec<Action>,
@@ -103,7 +106,7 @@ impl Coordinator {
             }
         };
 
-        let me = LocalIdentity {
+        let local = LocalIdentity {
             cluster: identity.cluster,
             shard,
             instance: identity.instance,
@@ -111,28 +114,31 @@ impl Coordinator {
             capabilities: Capabilities::CURRENT,
         };
 
-        let chosen = check_hello(&me, &envelope, &message)
-            .map_err(|(reason, text)| (reason, text, false))?;
+        let chosen = check_hello(&local, &envelope, &message)
+            .or_else(|(reason, text)| refuse(reason, text))?;
         let peer = Peer { role, shard, instance: from, session, version: envelope.version };
         fence(&self.catalog, &peer, &envelope)?;
 
         if role == Role::Instance {
             // Only the newest connection of an instance counts.
             let older: Vec<_> = self.connections.to(shard, from).collect();
-            older.into_iter().for_each(|link| self.close_link(link, out));
+            for old_link in older {
+                self.close_link(old_link, out);
+            }
             out.push(Action::Event(Event::InstanceConnected { shard, instance: from }));
         }
 
-        self.connections.insert(id, peer, self.now);
+        self.connections.insert(link, peer, self.now);
         let welcome = Message::Welcome {
             from: identity.instance,
             protocol: chosen.protocol,
             capabilities: Capabilities::CURRENT,
             history: History::default(),
         };
-        self.send(id, welcome, out);
+        self.send(link, welcome, out);
 
-        // ORDER: after the welcome, because this may send a heartbeat request over the connection.
+        // ORDER: detection comes after the welcome, because it may send a heartbeat request over
+        // the connection.
         if role == Role::Instance {
             self.detect(detect::Input::Connected { instance: from }, out);
         }
@@ -169,13 +175,8 @@ fn log_of(catalog: &ServedCatalog, shard: ShardId, instance: InstanceId) -> Resu
 
     catalog.read(|state| {
         let Some(row) = state.shards.get(&shard) else {
-            return refuse(
-                RefusalReason::WrongShard,
-                format!(
-                    "there is no content {shard} in \
-                this cluster"
-                ),
-            );
+            let text = format!("there is no content {shard} in this cluster");
+            return refuse(RefusalReason::WrongShard, text);
         };
 
         let replica = row.register.config().and_then(|config| config.replica(instance));
@@ -188,66 +189,71 @@ fn log_of(catalog: &ServedCatalog, shard: ShardId, instance: InstanceId) -> Resu
 }
 
 /// S0: checks the envelope of a message.
-fn fence(catalog: &ServedCatalog, link: &Peer, envelope: &Envelope) -> Result<(), Refusal> {
+fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<(), Refusal> {
     let cluster = catalog.identity().cluster;
-    let nameless = link.role != Role::Instance && envelope.cluster == ClusterId::default();
-    if envelope.cluster != cluster && !nameless {
+    let accepts_any_cluster =
+        peer.role != Role::Instance && envelope.cluster == ClusterId::default();
+    if envelope.cluster != cluster && !accepts_any_cluster {
         let text = format!("this is cluster {cluster}, not {}", envelope.cluster);
         return refuse(RefusalReason::WrongCluster, text);
     }
-    if envelope.shard != link.shard {
-        let text = format!("the connection is for content {}, not {}", link.shard, envelope.shard);
+    if envelope.shard != peer.shard {
+        let text = format!("the connection is for content {}, not {}", peer.shard, envelope.shard);
         return refuse(RefusalReason::WrongShard, text);
     }
-    if envelope.session != link.session {
+    if envelope.session != peer.session {
         return refuse(
             RefusalReason::UnexpectedMessage,
             "the message belongs to another session".to_owned(),
         );
     }
 
-    if link.role != Role::Instance {
+    if peer.role != Role::Instance {
         return Ok(());
     }
 
     let own = catalog.epoch_number();
-    let lost = "the catalog of this coordinator lacks changes; stop the coordinator and \
+    let advice = "the catalog of this coordinator lacks changes; stop the coordinator and \
                 investigate";
     if envelope.coordinator_epoch > own {
         let text = format!(
-            "{} follows a coordinator of epoch {}, but this one has epoch {own}: {lost}",
-            link.instance, envelope.coordinator_epoch
+            "{} follows a coordinator of epoch {}, but this one has epoch {own}: {advice}",
+            peer.instance, envelope.coordinator_epoch
         );
-        return Err((RefusalReason::StaleCoordinator, text, true));
+        return contradict(RefusalReason::StaleCoordinator, text);
     }
 
-    let Some(config) = catalog.config(link.shard) else { return Ok(()) };
+    let Some(config) = catalog.config(peer.shard) else { return Ok(()) };
     if envelope.version > config.version {
         let text = format!(
-            "{} has configuration version {}, but the newest one recorded here is {}: {lost}",
-            link.instance, envelope.version.0, config.version.0
+            "{} has configuration version {}, but the newest one recorded here is {}: {advice}",
+            peer.instance, envelope.version.0, config.version.0
         );
-        return Err((RefusalReason::StaleVersion, text, true));
+        return contradict(RefusalReason::StaleVersion, text);
     }
 
     if envelope.epoch.number > config.epoch.number {
         let text = format!(
-            "{} is in epoch {}, but the newest one recorded here is {}: {lost}",
-            link.instance, envelope.epoch, config.epoch
+            "{} is in epoch {}, but the newest one recorded here is {}: {advice}",
+            peer.instance, envelope.epoch, config.epoch
         );
-        return Err((RefusalReason::StaleEpoch, text, true));
+        return contradict(RefusalReason::StaleEpoch, text);
     }
 
     if envelope.epoch.number == config.epoch.number && envelope.epoch != config.epoch {
         let text = format!(
             "{} is in epoch {}, but {} is recorded: two primaries share an epoch number",
-            link.instance, envelope.epoch, config.epoch
+            peer.instance, envelope.epoch, config.epoch
         );
-        return Err((RefusalReason::EpochConflict, text, true));
+        return contradict(RefusalReason::EpochConflict, text);
     }
     Ok(())
 }
 
 pub(super) const fn refuse<T>(reason: RefusalReason, text: String) -> Result<T, Refusal> {
-    Err((reason, text, false))
+    Err(Refusal { reason, text, contradicts_catalog: false })
+}
+
+const fn contradict(reason: RefusalReason, text: String) -> Result<(), Refusal> {
+    Err(Refusal { reason, text, contradicts_catalog: true })
 }

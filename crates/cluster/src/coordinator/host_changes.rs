@@ -23,6 +23,7 @@ impl Coordinator {
         if let Err(denial) = self.catalog.read(|state| self.check_vote(state, host, votes)) {
             return self.deny(requester, denial, out);
         }
+
         let text = format!("host {host} {} vote", if votes { "gets a" } else { "loses its" });
         self.submit_changes(vec![set_should_vote(host, Some(votes))], Some(requester), text, out);
     }
@@ -35,6 +36,7 @@ impl Coordinator {
         };
         let text = format!("host {host} was removed");
         changes.push(Change::Note { dbid: Dbid(0), text: text.clone() });
+
         let id = self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
         self.advance_batch(id, out);
     }
@@ -61,13 +63,15 @@ impl Coordinator {
                 return Err(Denial { reason: DenialReason::NotReady, text });
             }
 
-            // Its agent will never report that the data is removed.
+            // The agent is gone, so it will never report that the data is removed.
             changes.push(Change::RemoveInstance { dbid: *dbid });
         }
 
         self.check_vote(state, host, false)?;
         changes.push(Change::RemoveHost { name: host.to_owned() });
-        changes.extend(should_vote(state, host).map(|_| set_should_vote(host, None)));
+        if should_vote(state, host).is_some() {
+            changes.push(set_should_vote(host, None));
+        }
         Ok(changes)
     }
 

@@ -77,26 +77,33 @@ fn shutdown_stage(
         return ShutdownStage::Up;
     }
 
-    let mut primaries = false;
-    let mut data = false;
-    let mut standby = false;
-    let instances = state.instances.iter();
+    let mut has_primaries = false;
+    let mut has_mirrors = false;
+    let mut has_standby = false;
+    for (dbid, row) in &state.instances {
+        if !agents.may_have_process(*dbid, row, now) {
+            continue;
+        }
 
-    for (_, row) in instances.filter(|(dbid, row)| agents.may_have_process(**dbid, row, now)) {
-        let primary = catalog.config_in(state, row.shard).map(|config| config.primary);
-        let primary = primary == Some(row.instance);
-        data |= row.shard != CATALOG;
-        primaries |= row.shard != CATALOG && primary;
-        standby |= row.shard == CATALOG && row.instance != catalog.identity().instance;
+        let config = catalog.config_in(state, row.shard);
+        if row.shard == CATALOG {
+            has_standby |= row.instance != catalog.identity().instance;
+        } else if config.is_some_and(|config| config.primary == row.instance) {
+            has_primaries = true;
+        } else {
+            has_mirrors = true;
+        }
     }
 
-    let all = state.run_state == ClusterRunState::Stopped && stops_coordinator;
-    match (primaries, data, standby) {
-        (true, _, _) => ShutdownStage::Primaries,
-        (false, true, _) => ShutdownStage::Mirrors,
-        (false, false, _) if !all => ShutdownStage::Mirrors,
-        (false, false, true) => ShutdownStage::Standby,
-        (false, false, false) => ShutdownStage::Coordinator,
+    let stops_everything = state.run_state == ClusterRunState::Stopped && stops_coordinator;
+    if has_primaries {
+        ShutdownStage::Primaries
+    } else if has_mirrors || !stops_everything {
+        ShutdownStage::Mirrors
+    } else if has_standby {
+        ShutdownStage::Standby
+    } else {
+        ShutdownStage::Coordinator
     }
 }
 
@@ -122,11 +129,12 @@ impl Source<'_> {
         let settings =
             self.state.settings.iter().filter(|(name, _)| is_process_setting(row.shard, name));
         let settings = settings.map(|(name, value)| (name.clone(), *value)).collect();
+
         let (wanted, run) = self.desired_state(dbid, row)?;
-        let own = self.catalog.own_config().filter(|_| is_catalog && wanted.should_run());
-        if own.is_some_and(|own| own.replica(row.instance).is_none()) {
+        let is_unlisted = config.is_some_and(|config| config.replica(row.instance).is_none());
+        if is_catalog && wanted.should_run() && is_unlisted {
             // ORDER: the voters add the replica to the configuration first. Before that it would
-            // find itself missing there, and end.
+            // find itself missing there, and exit.
             return None;
         }
 
@@ -160,29 +168,28 @@ impl Source<'_> {
     fn desired_state(&self, dbid: Dbid, row: &Instance) -> Option<(DesiredState, u64)> {
         let stage = self.stage;
         let config = self.catalog.config_in(self.state, row.shard);
-        let primary = config.is_some_and(|config| config.primary == row.instance);
-        let named = config.is_some_and(|config| config.replica(row.instance).is_some());
-        let needed = primary || config.is_some_and(|config| config.is_in_sync(row.instance));
-        let seen_run = self.agents.last_status(dbid, row).map_or(0, |seen| seen.run);
+        let is_primary = config.is_some_and(|config| config.primary == row.instance);
+        let is_listed = config.is_some_and(|config| config.replica(row.instance).is_some());
+        let is_needed = is_primary || config.is_some_and(|config| config.is_in_sync(row.instance));
+        let agent_run = self.agents.last_status(dbid, row).map_or(0, |status| status.run);
 
         // An administrator may have started or stopped a coordinator at its agent since.
-        let run = if row.shard == CATALOG { row.run.max(seen_run) } else { row.run };
+        let run = if row.shard == CATALOG { row.run.max(agent_run) } else { row.run };
         let wanted = match row.desired_state {
             // ORDER: the replica leaves the in-sync set, then the configuration. Its data is
             // removed last, under a higher number than the one that stops it.
-            DesiredState::Removed if named && !primary => {
-                let before = row.run.saturating_sub(1);
-                let catalog = row.shard == CATALOG;
-                return Some((
-                    DesiredState::Down,
-                    if catalog { before.max(seen_run) } else { before },
-                ));
+            DesiredState::Removed if is_listed && !is_primary => {
+                let mut stop_run = row.run.saturating_sub(1);
+                if row.shard == CATALOG {
+                    stop_run = stop_run.max(agent_run);
+                }
+                return Some((DesiredState::Down, stop_run));
             }
-            DesiredState::Removed if primary => DesiredState::Up,
+            DesiredState::Removed if is_primary => DesiredState::Up,
             // A standby that was to be stopped has been activated since.
             DesiredState::Down if row.instance == self.own_instance() => DesiredState::Up,
             // The rebuild is complete: the replica is in sync.
-            DesiredState::Rebuild(_) if needed => DesiredState::Up,
+            DesiredState::Rebuild(_) if is_needed => DesiredState::Up,
             wanted => wanted,
         };
         if stage == ShutdownStage::Up || wanted == DesiredState::Removed {
@@ -190,7 +197,7 @@ impl Source<'_> {
         }
 
         if row.shard == CATALOG {
-            let down = if row.instance == self.own_instance() {
+            let must_stop = if row.instance == self.own_instance() {
                 stage == ShutdownStage::Coordinator
             } else {
                 stage >= ShutdownStage::Standby
@@ -198,17 +205,17 @@ impl Source<'_> {
 
             // While the other instances stop, the coordinator and the standby remain as
             // administrators want them.
-            return down.then_some((DesiredState::Down, run));
+            return if must_stop { Some((DesiredState::Down, run)) } else { None };
         }
 
-        let down = primary || stage >= ShutdownStage::Mirrors;
-        if !down {
+        let must_stop = is_primary || stage >= ShutdownStage::Mirrors;
+        if !must_stop {
             return Some((wanted, run));
         }
 
         // A number that was not carried out yet stays reserved for its purpose. A start is recorded
         // before the cluster runs, and a stop must not use up its number.
-        let seen = self.agents.last_status(dbid, row)?;
-        Some((DesiredState::Down, run.min(seen.run)))
+        let status = self.agents.last_status(dbid, row)?;
+        Some((DesiredState::Down, run.min(status.run)))
     }
 }

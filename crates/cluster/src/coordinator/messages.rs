@@ -39,6 +39,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> Result<(), Refusal> {
         self.connections.record_received(link, self.now);
+
         let Peer { role, shard, instance, .. } = peer;
         match (role, message) {
             (_, Message::Keepalive) => {}
@@ -108,21 +109,20 @@ impl Coordinator {
 
         let proposer = Initiator::Instance(instance);
         let rules = self.catalog.rules();
-        let settled = self.catalog.read(|state| {
+        let early_result = self.catalog.read(|state| {
             let register = state.shards.get(&shard).map(|row| &row.register)?;
             if register.is_recorded(&new) {
                 return Some(true);
             }
 
             // The applied version only increases: a request that cannot win now cannot win later.
-            register.decide(seen, &new, proposer, rules).err().map(|conflict| {
-                tracing::debug!(%shard, %instance, %conflict, "an instance proposed a \
-                    configuration change that cannot win");
-                false
-            })
+            let Err(conflict) = register.decide(seen, &new, proposer, rules) else { return None };
+            tracing::debug!(%shard, %instance, %conflict, "an instance proposed a \
+                configuration change that cannot win");
+            Some(false)
         });
 
-        if let Some(won) = settled {
+        if let Some(won) = early_result {
             self.send_swap_result(requester, shard, won, out);
             return;
         }
@@ -161,21 +161,27 @@ impl Coordinator {
         // discarded. No replica may learn it before all have shown that they know no other.
         if let Message::ConfigUpdate { config: Some(config), .. }
         | Message::CompareAndSwapResult { current: config, .. } = &mut message
-            && let Some(peer) = self.connections.peer(link).filter(|it| it.shard != CATALOG)
+            && let Some(peer) = self.connections.peer(link)
+            && peer.shard != CATALOG
             && peer.version < config.version
             && !self.is_verified(peer.shard)
         {
             config.version = ConfigVersion(0);
             config.epoch = Epoch::NONE;
         }
+
         self.connections.send(link, message, &self.catalog, self.now, out);
     }
 
     /// Closes connections that were silent for too long, and sends keepalives on idle ones.
     pub(super) fn send_keepalives(&mut self, out: &mut Vec<Action>) {
         let (silent, idle) = self.connections.silent_and_idle(self.now);
-        silent.into_iter().for_each(|link| self.close_link(link, out));
-        idle.into_iter().for_each(|link| self.send(link, Message::Keepalive, out));
+        for link in silent {
+            self.close_link(link, out);
+        }
+        for link in idle {
+            self.send(link, Message::Keepalive, out);
+        }
     }
 
     pub(super) fn close_link(&mut self, link: LinkId, out: &mut Vec<Action>) {
@@ -205,24 +211,23 @@ impl Coordinator {
     /// Passes an event to failure detection. An instance that does not answer datagrams gets its
     /// heartbeat requests over its connection, too: a firewall or a wrong name is no failure.
     pub(super) fn detect(&mut self, event: detect::Input, out: &mut Vec<Action>) {
-        let known = out.len();
+        let earlier_actions = out.len();
         self.detection.step(event, &self.catalog, self.now, out);
-        let pings = out.iter().skip(known).filter_map(|action| match action {
-            Action::Ping { ping, .. } => Some(*ping),
-            _ => None,
-        });
-        let silent = pings.filter(|ping| self.detection.needs_link(ping.to, self.now));
 
-        for ping in silent.collect::<Vec<_>>() {
-            let link = self.connections.to(ping.shard, ping.to).next();
-            if let Some(link) = link {
-                let body = Bytes::copy_from_slice(&ping.encode());
-                self.send(
-                    link,
-                    Message::Request { op: ping.counter, service: Service::Heartbeat, body },
-                    out,
-                );
+        let mut pings = Vec::new();
+        for action in &out[earlier_actions..] {
+            if let Action::Ping { ping, .. } = action
+                && self.detection.needs_link(ping.to, self.now)
+            {
+                pings.push(*ping);
             }
+        }
+
+        for ping in pings {
+            let Some(link) = self.connections.to(ping.shard, ping.to).next() else { continue };
+            let body = Bytes::copy_from_slice(&ping.encode());
+            let request = Message::Request { op: ping.counter, service: Service::Heartbeat, body };
+            self.send(link, request, out);
         }
     }
 

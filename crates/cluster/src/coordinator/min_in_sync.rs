@@ -17,7 +17,11 @@ pub(super) fn changes(state: &CatalogState, setting: u64) -> Result<Vec<Change>,
     let mut changes = Vec::new();
     for shard in state.data_shards() {
         let config = state.shards.get(&shard).and_then(|row| row.register.config());
-        let Some(config) = config.filter(|it| it.min_in_sync.copies != copies) else { continue };
+        let Some(config) = config else { continue };
+        if config.min_in_sync.copies == copies {
+            continue;
+        }
+
         let seen = config.version;
         let min_in_sync = MinInSync { copies, ..config.min_in_sync };
         let new = ShardConfig { version: seen.next(), min_in_sync, ..config.clone() };

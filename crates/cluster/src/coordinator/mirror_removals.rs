@@ -28,9 +28,11 @@ impl Coordinator {
     /// Handles the compare-and-swap request of an instance.
     pub(super) fn request_swap(&mut self, swap: SwapRequest, out: &mut Vec<Action>) {
         let SwapRequest { requester, shard, instance, ref new, .. } = swap;
-        let config = self.catalog.config(shard).filter(|config| config.primary == instance);
-        let is_removed = |mirror: InstanceId| !new.is_in_sync(mirror);
-        if !config.is_some_and(|config| self.healthy_mirrors(shard, &config).any(is_removed)) {
+        let removes_healthy_mirror = self.catalog.config(shard).is_some_and(|config| {
+            config.primary == instance
+                && self.healthy_mirrors(shard, &config).any(|mirror| !new.is_in_sync(mirror))
+        });
+        if !removes_healthy_mirror {
             return self.swap_config(swap, out);
         }
 
@@ -64,8 +66,10 @@ impl Coordinator {
         shard: ShardId,
         config: &ShardConfig,
     ) -> impl Iterator<Item = InstanceId> {
-        config.in_sync_set().filter(move |at| {
-            *at != config.primary && self.detection.is_up(*at) && self.is_reachable(shard, *at)
+        config.in_sync_set().filter(move |replica| {
+            *replica != config.primary
+                && self.detection.is_up(*replica)
+                && self.is_reachable(shard, *replica)
         })
     }
 }

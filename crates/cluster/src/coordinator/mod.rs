@@ -7,8 +7,8 @@
 //!
 //! # Guarantees
 //! - Every incoming message is fenced (S0).
-//! - It tells only what the catalog has applied, so everything it tells is committed (S1). Each
-//!   connected instance receives every newest configuration.
+//! - It reveals only what the catalog has applied, so peers never learn anything uncommitted (S1).
+//!   Each connected instance receives the newest configuration of its shard.
 //! - A request is answered after the catalog has decided the change.
 //! - A failover promotes only a member of the in-sync set (S3), unless an administrator accepts
 //!   data loss (S10).
@@ -36,7 +36,7 @@
 //! - `handshake`: admission of connections, and the fence on every message (S0); `messages`: all
 //!   other messages of peers
 //! - `catalog_writes`: changes, from the proposal to the answer
-//! - `commands`: requests of administrators and clients; `registration`: new instances
+//! - `commands`: requests of administrators and clients
 //! - `failover`, `forced_promotion`: changes of primary
 //! - `replica_recovery`, `replica_changes`: readmission, addition and removal of replicas
 //! - `cluster_creation`, `expansion`: creation and expansion of a cluster
@@ -101,7 +101,6 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::catalog::{Catalog, Change};
 use crate::detect::{self, DetectOptions};
-use crate::settings;
 
 pub use crate::placement::CATALOG;
 pub use event::{Action, AlarmKind, Event, Input};
@@ -238,9 +237,9 @@ impl Coordinator {
     }
 
     /// Handles one event and appends the actions that follow.
-    pub fn step(&mut self, now: Micros, event: Input, out: &mut Vec<Action>) {
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
         self.now = self.now.max(now);
-        self.handle(event, out);
+        self.handle(input, out);
 
         // ORDER: decisions of the catalog come first. The steps below would otherwise repeat
         // changes that are decided already.
@@ -283,8 +282,8 @@ impl Coordinator {
     }
 
     /// Routes an event to the part that it concerns.
-    fn handle(&mut self, event: Input, out: &mut Vec<Action>) {
-        match event {
+    fn handle(&mut self, input: Input, out: &mut Vec<Action>) {
+        match input {
             Input::Serving(epoch) => self.set_serving(epoch, out),
             Input::Frame { link, envelope, message } => {
                 self.handle_frame(link, envelope, message, out)
@@ -389,10 +388,7 @@ impl Coordinator {
         self.is_stopping_cluster = false;
 
         let cluster = self.catalog.identity().cluster;
-        let options = self
-            .catalog
-            .read(|state| DetectOptions::new(&settings::of(state), &settings::of(state)));
-        self.detection = Detection::new(cluster, options, self.now);
+        self.detection = Detection::new(cluster, self.catalog.detect_options(), self.now);
         self.catalog.serve(epoch, self.now);
 
         let Some(epoch) = epoch else {
@@ -423,7 +419,8 @@ impl Coordinator {
     }
 }
 
-/// Derives numbers from a random seed. They are unique across restarts.
+/// Derives nonces and ids from a random seed. It hashes all 128 bits of the seed, more than a small
+/// generator can hold, because the results must be unique across restarts.
 #[derive(Debug)]
 struct RandomBits {
     seed: u128,

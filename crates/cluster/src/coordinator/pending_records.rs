@@ -85,9 +85,10 @@ impl PendingRecords {
     }
 
     pub(super) fn has_failover(&self, shard: ShardId) -> bool {
-        let mut records = self.records.values();
-        records
-            .any(|record| matches!(record, PendingRecord::FailOver { shard: of } if *of == shard))
+        self.records.values().any(|record| match record {
+            PendingRecord::FailOver { shard: pending_shard } => *pending_shard == shard,
+            _ => false,
+        })
     }
 
     pub(super) fn has_shutdown(&self) -> bool {
@@ -103,8 +104,8 @@ impl PendingRecords {
         config: &ShardConfig,
     ) -> bool {
         for record in self.records.values_mut() {
-            if let PendingRecord::Swap { requester: waiting, shard: of, new } = record
-                && *of == shard
+            if let PendingRecord::Swap { requester: waiting, shard: pending_shard, new } = record
+                && *pending_shard == shard
                 && *new == *config
             {
                 *waiting = requester;

@@ -71,10 +71,10 @@ impl PrimaryChanges {
 
     /// Returns the shards whose decision may change through time alone.
     pub(super) fn unsettled(&self) -> impl Iterator<Item = ShardId> {
-        let unwell = self.decisions.iter().filter(|(_, decision)| {
+        let unsettled = self.decisions.iter().filter(|(_, decision)| {
             !matches!(decision, Decision::Nothing | Decision::MirrorDown { .. })
         });
-        unwell.map(|(shard, _)| *shard).chain(self.pending.keys().copied())
+        unsettled.map(|(shard, _)| *shard).chain(self.pending.keys().copied())
     }
 
     /// Forgets the decisions and pending changes, because the cluster does not run.
@@ -86,7 +86,7 @@ impl PrimaryChanges {
     /// Returns the change of primary that was started in this epoch.
     pub(super) fn pending(&self, shard: ShardId, epoch: Epoch) -> Option<PrimaryChange> {
         let (started_in, change) = self.pending.get(&shard)?;
-        (*started_in == epoch).then_some(*change)
+        if *started_in == epoch { Some(*change) } else { None }
     }
 
     /// Records that a change of primary was started in this epoch.
@@ -106,17 +106,15 @@ impl PrimaryChanges {
 
     /// Forgets a change of an earlier epoch, and a switchover that took too long.
     pub(super) fn expire(&mut self, shard: ShardId, catalog: &ServedCatalog, now: Micros) {
+        let Some((started_in, change)) = self.pending.get(&shard) else { return };
+
         let limit = millis(catalog.settings().switchover_timeout).saturating_mul(1000);
         let limit = limit.saturating_mul(SWITCHOVER_TIMEOUT_FACTOR);
-        let epoch = catalog.config(shard).map(|config| config.epoch);
-        let is_over = |(started_in, change): &(Epoch, PrimaryChange)| {
-            let late = matches!(
-                change,
-                PrimaryChange::Switchover { since, .. } if now.since(*since) >= limit
-            );
-            late || Some(*started_in) != epoch
-        };
-        if self.pending.get(&shard).is_some_and(is_over) {
+        let is_late =
+            matches!(change, PrimaryChange::Switchover { since, .. } if now.since(*since) >= limit);
+        let is_outdated = catalog.config(shard).is_none_or(|config| config.epoch != *started_in);
+
+        if is_late || is_outdated {
             self.pending.remove(&shard);
         }
     }
@@ -137,7 +135,9 @@ impl PrimaryChanges {
     /// Attempts no failover of any shard before this time.
     pub(super) fn back_off_all(&mut self, until: Micros) {
         let shards: Vec<_> = self.decisions.keys().copied().collect();
-        shards.into_iter().for_each(|shard| self.back_off(shard, until));
+        for shard in shards {
+            self.back_off(shard, until);
+        }
     }
 
     pub(super) fn is_backing_off(&self, shard: ShardId, now: Micros) -> bool {
@@ -151,6 +151,6 @@ impl PrimaryChanges {
 
     /// Returns when a failover must be tried again.
     pub(super) fn deadline(&self, now: Micros) -> Option<Micros> {
-        self.retry_at.values().filter(|at| **at > now).min().copied()
+        self.retry_at.values().filter(|retry_at| **retry_at > now).min().copied()
     }
 }

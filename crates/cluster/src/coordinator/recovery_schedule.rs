@@ -47,11 +47,8 @@ pub(super) struct RecoverySchedule {
 struct Attempts {
     /// The number of the last specification that failed.
     run: u64,
-    /// The number of failures.
     failures: u32,
-    /// The number of failed full rebuilds.
     full_failures: u32,
-    /// The time of the next attempt.
     retry_at: Micros,
 }
 
@@ -127,9 +124,9 @@ impl RecoverySchedule {
         for (instance, shard) in excluded {
             let since = known.get(&instance).copied().unwrap_or(now);
             self.excluded_since.insert(instance, since);
-            let asked = self.readmitted_at.get(&shard);
-            let waits = asked.is_some_and(|at| now.since(*at) < RETRY_MICROS);
-            if now.since(since) >= limit_micros && !waits {
+            let last_readmission = self.readmitted_at.get(&shard);
+            let is_too_soon = last_readmission.is_some_and(|time| now.since(*time) < RETRY_MICROS);
+            if now.since(since) >= limit_micros && !is_too_soon {
                 due.insert(shard);
             }
         }
@@ -156,20 +153,21 @@ impl RecoverySchedule {
 
     /// Returns whether the deletion of removed replicas may be proposed now. Then a pause follows.
     pub(super) fn start_deletion(&mut self, now: Micros) -> bool {
-        let waits = self.deleted_at.is_some_and(|at| now.since(at) < RETRY_MICROS);
-        if !waits {
-            self.deleted_at = Some(now);
+        if self.deleted_at.is_some_and(|time| now.since(time) < RETRY_MICROS) {
+            return false;
         }
-        !waits
+
+        self.deleted_at = Some(now);
+        true
     }
 
     /// Returns when the recovery must continue, if replicas rejoin after `limit_micros`.
     pub(super) fn deadline(&self, limit_micros: u64, now: Micros) -> Option<Micros> {
-        let rejoins = self.excluded_since.values().map(|at| at.plus(limit_micros));
-        let rejoins = rejoins.map(|at| if at > now { at } else { now.plus(RETRY_MICROS) });
+        let rejoins = self.excluded_since.values().map(|time| time.plus(limit_micros));
+        let rejoins = rejoins.map(|time| if time > now { time } else { now.plus(RETRY_MICROS) });
         let attempts = self.attempts.values().map(|attempts| attempts.retry_at);
-        let deletion = self.deleted_at.map(|at| at.plus(RETRY_MICROS));
-        rejoins.chain(attempts.chain(deletion).filter(|at| *at > now)).min()
+        let deletion = self.deleted_at.map(|time| time.plus(RETRY_MICROS));
+        rejoins.chain(attempts.chain(deletion).filter(|time| *time > now)).min()
     }
 }
 

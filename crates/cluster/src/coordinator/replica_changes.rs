@@ -19,7 +19,7 @@ use crate::catalog::tables::{Dbid, DesiredState, Host, Instance};
 use crate::catalog::{CatalogState, Change};
 
 impl Coordinator {
-    /// Returns what is missing of new replicas: their hosts, rows and places in the configurations.
+    /// Returns the changes that new replicas still need: hosts, rows and places in configurations.
     pub(super) fn replica_additions(
         &self,
         state: &CatalogState,
@@ -44,10 +44,10 @@ impl Coordinator {
             let config = known.ok_or_else(|| no_shard(shard))?;
             let seen = config.version;
             let mut new = ShardConfig { version: seen.next(), ..config };
-            let most = self.options.replicas.saturating_add(1);
-            if new.replicas.len() >= most {
+            let limit = self.options.replicas.saturating_add(1);
+            if new.replicas.len() >= limit {
                 let text = format!(
-                    "content {shard} would have more than {most} replicas, one of them on its \
+                    "content {shard} would have more than {limit} replicas, one of them on its \
                      way out; finish that move with `outrigger recover`, or give up a failed one \
                      with `outrigger recover -p HOST`"
                 );
@@ -76,8 +76,8 @@ impl Coordinator {
     /// Like [`reissue`], but also for a standby, whose number an administrator may have raised at
     /// its agent.
     pub(super) fn order(&self, dbid: Dbid, row: &Instance, wanted: DesiredState) -> Change {
-        let seen = self.agents.last_status(dbid, row).map_or(0, |seen| seen.run);
-        reissue(dbid, &Instance { run: row.run.max(seen), ..row.clone() }, wanted)
+        let agent_run = self.agents.last_status(dbid, row).map_or(0, |status| status.run);
+        reissue(dbid, &Instance { run: row.run.max(agent_run), ..row.clone() }, wanted)
     }
 
     /// Deletes removed replicas: from the configuration once no commit waits for them, and then
@@ -86,6 +86,7 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return;
         }
+
         let changes = self.catalog.read(|state| deletions(&self.catalog, &self.agents, state));
         if !changes.is_empty() && self.recovery.start_deletion(self.now) {
             self.submit_changes(changes, None, String::new(), out);
@@ -97,6 +98,7 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return;
         }
+
         let change = self.standby.advance(&self.catalog, self.now, &self.agents, out);
         if let Some(change) = change {
             self.submit_changes(vec![change], None, String::new(), out);
@@ -135,31 +137,37 @@ pub(super) fn set_replicas(
 
 /// Returns the changes that delete removed replicas.
 fn deletions(catalog: &ServedCatalog, agents: &Agents, state: &CatalogState) -> Vec<Change> {
-    let gone = state
-        .instances
-        .iter()
-        .filter(|(_, row)| row.desired_state == DesiredState::Removed && row.shard != CATALOG);
-    gone.filter_map(|(dbid, row)| {
-        let config = catalog.config_in(state, row.shard)?;
+    let mut changes = Vec::new();
+    for (&dbid, row) in &state.instances {
+        if row.desired_state != DesiredState::Removed || row.shard == CATALOG {
+            continue;
+        }
+        let Some(config) = catalog.config_in(state, row.shard) else { continue };
+
         match config.replica(row.instance) {
-            // It was promoted just as its removal was recorded, so it stays.
+            // The replica was promoted just as its removal was recorded, so it stays.
             Some(_) if config.primary == row.instance => {
-                Some(reissue(*dbid, row, DesiredState::Up))
+                changes.push(reissue(dbid, row, DesiredState::Up));
             }
-            Some(replica) if replica.in_sync => None,
+            // Commits wait for the replica until its primary drops it from the in-sync set.
+            Some(replica) if replica.in_sync => {}
             Some(_) => {
                 let mut replicas = config.replicas.clone();
                 replicas.retain(|replica| replica.instance != row.instance);
-                Some(set_replicas(row.shard, config, replicas))
+                changes.push(set_replicas(row.shard, config, replicas));
             }
             None => {
-                let seen = agents.last_status(*dbid, row)?;
-                let removed = seen.process == ProcessState::Removed && seen.run == row.run;
-                removed.then_some(Change::RemoveInstance { dbid: *dbid })
+                if let Some(status) = agents.last_status(dbid, row)
+                    && status.process == ProcessState::Removed
+                    && status.run == row.run
+                {
+                    changes.push(Change::RemoveInstance { dbid });
+                }
             }
         }
-    })
-    .collect()
+    }
+
+    changes
 }
 
 /// Checks whether a replica can be added.
@@ -184,8 +192,7 @@ fn can_add(
         return can_add_standby(catalog, state, row);
     }
 
-    let on_host = |other: &&Instance| other.shard == shard && other.host == row.host;
-    if state.instances.values().any(|other| on_host(&other)) {
+    if state.instances.values().any(|other| other.shard == shard && other.host == row.host) {
         return Err(format!("content {shard} has a replica on host {} already", row.host));
     }
     Ok(())

@@ -19,7 +19,7 @@ use super::replica_changes::{reissue, set_replicas};
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator};
 use crate::admin::{CaveatKind, RecoverMode};
-use crate::agent::{ExitCause, ProcessState};
+use crate::agent::{ExitCause, InstanceStatus, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
 
@@ -46,16 +46,19 @@ impl Coordinator {
         let mut replicas = config.replicas.clone();
 
         // Only an administrator readmits an instance that was stopped on purpose.
-        let stays = |row: &Instance| {
-            instance.map_or(!row.desired_state.should_run(), |named| named != row.instance)
+        let stays_out = |row: &Instance| match instance {
+            Some(named) => named != row.instance,
+            None => !row.desired_state.should_run(),
         };
-        let out = |instance| state.row_of(instance).is_some_and(|(_, row)| stays(row));
 
-        for replica in replicas.iter_mut().filter(|replica| !out(replica.instance)) {
+        for replica in &mut replicas {
+            if state.row_of(replica.instance).is_some_and(|(_, row)| stays_out(row)) {
+                continue;
+            }
             replica.excluded = false;
 
-            // The floor keeps a lost mirror in sync, where it cannot be rebuilt. Its primary lets
-            // it go only if it has every commit itself.
+            // `min_in_sync` keeps a lost mirror in sync, where it cannot be rebuilt. Marking it as
+            // incomplete lets the primary drop it, provided that the primary has every commit.
             if mode != RecoverMode::Auto
                 && replica.in_sync
                 && config.required_copies() > 1
@@ -74,30 +77,23 @@ impl Coordinator {
 
         for replica in &config.replicas {
             let Some((dbid, row)) = state.row_of(replica.instance) else { continue };
-            let seen = self.agents.status(dbid, row);
+            if stays_out(row) {
+                continue;
+            }
 
-            // An instance that has not failed under its current number is being recovered already.
-            let runs = row.desired_state.should_run()
-                && seen.is_none_or(|seen| {
-                    use ProcessState::{Exited, Rebuilding, Removed, Stopped};
-                    match seen.process {
-                        Exited { .. } | Stopped | Removed => seen.run < row.run,
-                        // A rebuild learns its rate when it starts.
-                        Rebuilding { .. } => [0, row.max_rate_bytes].contains(&max_rate_bytes),
-                        _ => true,
-                    }
-                });
+            let has_every_commit = replica.in_sync || config.primary == replica.instance;
+            let is_under_way = match self.agents.status(dbid, row) {
+                Some(status) => is_order_under_way(row, status, max_rate_bytes),
+                // The escalation does not cover primaries and in-sync replicas. If nothing is heard
+                // of such an instance, it is started again.
+                None => !has_every_commit || self.is_reachable(shard, replica.instance),
+            };
+            let runs = row.desired_state.should_run() && is_under_way;
 
-            let safe = replica.in_sync || config.primary == replica.instance;
-            // The escalation does not cover primaries and in-sync replicas. If the agent does not
-            // report such an instance, it is started again.
-            let runs =
-                runs && (seen.is_some() || !safe || self.is_reachable(shard, replica.instance));
             let wanted = match mode {
-                _ if stays(row) => continue,
-                _ if safe && runs => continue,
+                _ if has_every_commit && runs => continue,
                 // A replica with every commit is started, never rebuilt.
-                _ if safe => DesiredState::Up,
+                _ if has_every_commit => DesiredState::Up,
                 RecoverMode::Auto if runs => continue,
                 // An instance that was never completed is created again.
                 RecoverMode::Auto if row.desired_state.should_run() => row.desired_state,
@@ -123,11 +119,9 @@ impl Coordinator {
         let excluded = self.catalog.read(|state| rejoining_replicas(state, limit));
         let by_policy =
             self.recovery.due_for_rejoin(excluded, limit.saturating_mul(1000), self.now);
-        let verification = &self.verification;
-        let catalog = &self.catalog;
-        let reports = &self.reports;
-        let late =
-            self.recovery.take_verified(|shard| verification.is_verified(shard, catalog, reports));
+        let late = self.recovery.take_verified(|shard| {
+            self.verification.is_verified(shard, &self.catalog, &self.reports)
+        });
 
         for &shard in by_policy.union(&late) {
             let Some(config) = self.catalog.config(shard) else { continue };
@@ -145,9 +139,11 @@ impl Coordinator {
 
     /// Returns the next attempts for readmitted replicas whose process has exited.
     fn escalations(&mut self, out: &mut Vec<Action>) -> Vec<Change> {
-        let (exited, well) =
+        let (exited, settled) =
             self.catalog.read(|state| exited_replicas(&self.catalog, &self.agents, state));
-        well.into_iter().for_each(|dbid| self.recovery.forget(dbid));
+        for dbid in settled {
+            self.recovery.forget(dbid);
+        }
 
         let mut changes = Vec::new();
         for (dbid, row, cause) in exited {
@@ -182,6 +178,20 @@ impl Coordinator {
     }
 }
 
+/// Returns whether the last order for an instance has not failed, and needs no other rate.
+fn is_order_under_way(row: &Instance, status: &InstanceStatus, max_rate_bytes: u64) -> bool {
+    match status.process {
+        ProcessState::Exited { .. } | ProcessState::Stopped | ProcessState::Removed => {
+            status.run < row.run
+        }
+        // A rebuild learns its rate only when it starts.
+        ProcessState::Rebuilding { .. } => {
+            max_rate_bytes == 0 || max_rate_bytes == row.max_rate_bytes
+        }
+        _ => true,
+    }
+}
+
 /// Returns the excluded replicas that rejoin after `limit_millis`.
 fn rejoining_replicas(state: &CatalogState, limit_millis: u64) -> Vec<(InstanceId, ShardId)> {
     if limit_millis == u64::MAX {
@@ -189,13 +199,15 @@ fn rejoining_replicas(state: &CatalogState, limit_millis: u64) -> Vec<(InstanceI
     }
 
     let mut excluded = Vec::new();
-    for (shard, row) in &state.shards {
-        let replicas = row.register.config().into_iter().flat_map(|config| &config.replicas);
-        let replicas = replicas.filter(|replica| {
-            let row = state.row_of(replica.instance);
-            replica.excluded && row.is_some_and(|(_, row)| row.desired_state.should_run())
-        });
-        excluded.extend(replicas.map(|replica| (replica.instance, *shard)));
+    for (shard, entry) in &state.shards {
+        let Some(config) = entry.register.config() else { continue };
+        for replica in config.replicas.iter().filter(|replica| replica.excluded) {
+            if let Some((_, row)) = state.row_of(replica.instance)
+                && row.desired_state.should_run()
+            {
+                excluded.push((replica.instance, *shard));
+            }
+        }
     }
     excluded
 }
@@ -208,8 +220,8 @@ fn exited_replicas(
     agents: &Agents,
     state: &CatalogState,
 ) -> (Vec<(Dbid, Instance, ExitCause)>, BTreeSet<Dbid>) {
-    let mut found = Vec::new();
-    let mut well = BTreeSet::new();
+    let mut exited = Vec::new();
+    let mut settled = BTreeSet::new();
     for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard != CATALOG) {
         let Some(config) = catalog.config_in(state, row.shard) else { continue };
         let Some(replica) = config.replica(row.instance) else { continue };
@@ -218,19 +230,20 @@ fn exited_replicas(
             || replica.excluded
             || !row.desired_state.should_run()
         {
-            well.insert(*dbid);
-            continue;
+            settled.insert(*dbid);
+        } else if let Some(cause) = exit_cause(agents, *dbid, row) {
+            exited.push((*dbid, row.clone(), cause));
         }
-        found.extend(exit_cause(agents, *dbid, row).map(|cause| (*dbid, row.clone(), cause)));
     }
 
-    (found, well)
+    (exited, settled)
 }
 
 /// Returns why the process of an instance has exited, if it ran under the current number.
 fn exit_cause(agents: &Agents, dbid: Dbid, row: &Instance) -> Option<ExitCause> {
-    match agents.status(dbid, row).filter(|seen| seen.run == row.run)?.process {
-        ProcessState::Exited { cause, .. } => Some(cause),
+    let status = agents.status(dbid, row)?;
+    match status.process {
+        ProcessState::Exited { cause, .. } if status.run == row.run => Some(cause),
         _ => None,
     }
 }

@@ -93,7 +93,7 @@ impl ReplicaReports {
 
     /// Removes and returns reports that must be recorded now.
     pub(super) fn take_due(&mut self, now: Micros) -> Vec<(ShardId, DurableReport)> {
-        if self.record_at.take_if(|at| *at <= now).is_none() {
+        if self.record_at.take_if(|record_at| *record_at <= now).is_none() {
             return Vec::new();
         }
 
@@ -116,16 +116,21 @@ impl ReplicaReports {
     }
 
     /// Records progress that no register has to accept.
-    pub(super) fn set_progress(&mut self, shard: ShardId, at: InstanceId, now: ReportedProgress) {
-        self.progress.insert((shard, at), now);
+    pub(super) fn set_progress(
+        &mut self,
+        shard: ShardId,
+        instance: InstanceId,
+        progress: ReportedProgress,
+    ) {
+        self.progress.insert((shard, instance), progress);
     }
 
     /// Returns the register of a shard, with the reports that no record contains yet.
     pub(super) fn register(&self, shard: ShardId, catalog: &ServedCatalog) -> Option<Register> {
         let mut register =
             catalog.read(|state| state.shards.get(&shard).map(|row| row.register.clone()))?;
-        for ((of, _), report) in &self.unrecorded {
-            if *of == shard && register.report(report).is_err() {
+        for ((report_shard, _), report) in &self.unrecorded {
+            if *report_shard == shard && register.report(report).is_err() {
                 // A newer recorded configuration has outdated this report.
                 continue;
             }
@@ -142,31 +147,35 @@ impl ReplicaReports {
     }
 
     /// Returns the last accepted report of a replica.
-    pub(super) fn progress(&self, shard: ShardId, at: InstanceId) -> Option<ReportedProgress> {
-        self.progress.get(&(shard, at)).copied()
+    pub(super) fn progress(
+        &self,
+        shard: ShardId,
+        instance: InstanceId,
+    ) -> Option<ReportedProgress> {
+        self.progress.get(&(shard, instance)).copied()
     }
 
     /// Returns whether a mirror is in sync, and all in-sync replicas have reported in this epoch.
     pub(super) fn is_settled(&self, shard: ShardId, config: &ShardConfig) -> bool {
-        let epoch_of = |instance| self.progress(shard, instance).map(|at| at.epoch);
+        let epoch_of = |instance| self.progress(shard, instance).map(|progress| progress.epoch);
         config.in_sync_set().count() > 1
             && config.in_sync_set().all(|instance| epoch_of(instance) == Some(config.epoch.number))
     }
 
     /// Returns the epoch and LSN at which the log of a replica ends, from its last report on this
     /// connection.
-    pub(super) fn log_end(&self, shard: ShardId, at: InstanceId) -> Option<(u64, Lsn)> {
-        self.latest.get(&(shard, at)).map(|report| (report.epoch, report.durable))
+    pub(super) fn log_end(&self, shard: ShardId, instance: InstanceId) -> Option<(u64, Lsn)> {
+        self.latest.get(&(shard, instance)).map(|report| (report.epoch, report.durable))
     }
 
     /// Forgets where the log of a disconnected replica ends.
-    pub(super) fn forget_log_end(&mut self, shard: ShardId, at: InstanceId) {
-        self.latest.remove(&(shard, at));
+    pub(super) fn forget_log_end(&mut self, shard: ShardId, instance: InstanceId) {
+        self.latest.remove(&(shard, instance));
     }
 
     /// S8: records that an instance durably refuses every earlier coordinator.
-    pub(super) fn add_follower(&mut self, shard: ShardId, at: InstanceId) {
-        self.followers.insert((shard, at));
+    pub(super) fn add_follower(&mut self, shard: ShardId, instance: InstanceId) {
+        self.followers.insert((shard, instance));
     }
 
     /// Returns the replicas of a configuration that do not follow this coordinator yet.
@@ -176,7 +185,7 @@ impl ReplicaReports {
         config: &ShardConfig,
     ) -> Vec<InstanceId> {
         let replicas = config.replicas.iter().map(|replica| replica.instance);
-        replicas.filter(|at| !self.followers.contains(&(shard, *at))).collect()
+        replicas.filter(|instance| !self.followers.contains(&(shard, *instance))).collect()
     }
 
     /// Returns the growth rate of a shard's log, in bytes per second.

@@ -12,6 +12,7 @@ use super::{CATALOG, CoordinatorIdentity};
 use crate::admin::ShardLocation;
 use crate::catalog::tables::Dbid;
 use crate::catalog::{Catalog, CatalogState, ChangeOutcome};
+use crate::detect::DetectOptions;
 use crate::settings::{self, ClusterSettings};
 
 /// A position in the history of the catalog: the applied LSN, and the version of its configuration.
@@ -26,7 +27,7 @@ pub(super) struct ServedCatalog {
     own_config: Option<ShardConfig>,
     /// The addresses of the voters' agents, in their fixed order.
     voters: Vec<Vec<String>>,
-    /// The epoch in which the coordinator serves, and its begin.
+    /// The epoch in which the coordinator serves, and since when.
     serving: Option<(Epoch, Micros)>,
 }
 
@@ -52,11 +53,11 @@ impl ServedCatalog {
 
     /// Takes a configuration that the voters have recorded. Returns whether it is a newer one.
     pub(super) fn set_own_config(&mut self, config: ShardConfig) -> bool {
-        let newer = self.own_config.as_ref().is_none_or(|own| own.version < config.version);
-        if newer {
+        let is_newer = self.own_config.as_ref().is_none_or(|own| own.version < config.version);
+        if is_newer {
             self.own_config = Some(config);
         }
-        newer
+        is_newer
     }
 
     pub(super) const fn identity(&self) -> &CoordinatorIdentity {
@@ -86,8 +87,8 @@ impl ServedCatalog {
         self.serving.map_or(0, |(_, since)| now.since(since))
     }
 
-    pub(super) fn read<T>(&self, look: impl FnOnce(&CatalogState) -> T) -> T {
-        self.catalog.read(look)
+    pub(super) fn read<T>(&self, reader: impl FnOnce(&CatalogState) -> T) -> T {
+        self.catalog.read(reader)
     }
 
     /// Returns the catalog, for a reader that changes the coordinator meanwhile.
@@ -115,6 +116,10 @@ impl ServedCatalog {
 
     pub(super) fn settings(&self) -> ClusterSettings {
         self.read(settings::of)
+    }
+
+    pub(super) fn detect_options(&self) -> DetectOptions {
+        self.read(|state| DetectOptions::new(&settings::of(state), &settings::of(state)))
     }
 
     /// Returns the applied configuration of a shard; for the catalog, the one that its voters

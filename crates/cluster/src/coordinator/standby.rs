@@ -54,7 +54,7 @@ impl StandbyChanges {
         agents: &Agents,
         out: &mut Vec<Action>,
     ) -> Option<Change> {
-        if self.requested_at.is_some_and(|at| now.since(at) < RETRY_MICROS) {
+        if self.requested_at.is_some_and(|time| now.since(time) < RETRY_MICROS) {
             return None;
         }
 
@@ -75,7 +75,7 @@ impl StandbyChanges {
 
     /// Returns when the change must be requested again.
     pub(super) fn deadline(&self, now: Micros) -> Option<Micros> {
-        self.requested_at.map(|at| at.plus(RETRY_MICROS)).filter(|at| *at > now)
+        self.requested_at.map(|time| time.plus(RETRY_MICROS)).filter(|time| *time > now)
     }
 }
 
@@ -87,24 +87,23 @@ pub(super) fn can_add_standby(
 ) -> Result<(), String> {
     let own = catalog.identity().instance;
     let rows = state.instances.values().filter(|row| row.shard == CATALOG);
-    let mine = rows.clone().find(|other| other.instance == own);
-    let Some(mine) = mine else {
+    let Some(coordinator) = rows.clone().find(|other| other.instance == own) else {
         return Err("the catalog has no row for the coordinator, because `outrigger init` did \
                     not create this cluster"
             .to_owned());
     };
-    if mine.host == row.host {
+    if coordinator.host == row.host {
         return Err(format!(
             "host {} has the coordinator; the standby must be on another host",
             row.host
         ));
     }
 
-    if mine.port() != row.port() {
+    if coordinator.port() != row.port() {
         return Err(format!(
             "the standby must listen on the coordinator's port {}, not {}, because clients \
              expect it there",
-            mine.port(),
+            coordinator.port(),
             row.port()
         ));
     }
@@ -115,8 +114,7 @@ pub(super) fn can_add_standby(
         let replica = catalog.own_config().and_then(|own| own.replica(other.instance));
         other.desired_state == DesiredState::Removed && replica.is_none() && other.host != row.host
     };
-    let others = |other: &&Instance| other.instance != own;
-    if let Some(other) = rows.filter(others).find(|other| !leaves(other)) {
+    if let Some(other) = rows.clone().find(|other| other.instance != own && !leaves(other)) {
         return Err(format!("there is a standby already, on host {}; remove it first", other.host));
     }
     Ok(())
@@ -124,36 +122,36 @@ pub(super) fn can_add_standby(
 
 /// Returns the next step for a replica of the catalog.
 fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instance) -> Option<Step> {
-    let own = catalog.own_config()?;
-    if own.primary != catalog.identity().instance {
+    let config = catalog.own_config()?;
+    if config.primary != catalog.identity().instance {
         return None;
     }
 
-    let mut new = ShardConfig { version: own.version.next(), ..own.clone() };
-    match (row.desired_state, own.replica(row.instance)) {
+    let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
+    match (row.desired_state, config.replica(row.instance)) {
         (DesiredState::Removed, Some(replica))
-            if replica.in_sync || own.primary == row.instance =>
+            if replica.in_sync || config.primary == row.instance =>
         {
             None
         }
         (DesiredState::Removed, Some(_)) => {
             new.replicas.retain(|replica| replica.instance != row.instance);
-            Some(Step::CatalogConfig(own.version, new))
+            Some(Step::CatalogConfig(config.version, new))
         }
         (DesiredState::Removed, None) => {
-            let seen = agents.last_status(dbid, row)?;
-            match &seen.process {
-                _ if seen.run < row.run => None,
+            let status = agents.last_status(dbid, row)?;
+            match &status.process {
+                _ if status.run < row.run => None,
                 ProcessState::Removed => Some(Step::Row(Change::RemoveInstance { dbid })),
                 ProcessState::Starting => None,
                 // An administrator has used this number at the agent while it was disconnected.
                 _ => {
-                    let row = Instance { run: seen.run, ..row.clone() };
+                    let row = Instance { run: status.run, ..row.clone() };
                     Some(Step::Row(reissue(dbid, &row, DesiredState::Removed)))
                 }
             }
         }
-        (DesiredState::Down, _) if own.primary == row.instance => {
+        (DesiredState::Down, _) if config.primary == row.instance => {
             Some(Step::Row(reissue(dbid, row, DesiredState::Up)))
         }
         // The standby is complete. From now on it only has to run.
@@ -164,11 +162,11 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
         (_, Some(replica)) if replica.addresses != row.addresses => {
             let moved = new.replicas.iter_mut().find(|replica| replica.instance == row.instance)?;
             moved.addresses.clone_from(&row.addresses);
-            Some(Step::CatalogConfig(own.version, new))
+            Some(Step::CatalogConfig(config.version, new))
         }
         (wanted, None) if wanted.should_run() => {
             new.replicas.push(new_replica(row.instance, &row.addresses));
-            Some(Step::CatalogConfig(own.version, new))
+            Some(Step::CatalogConfig(config.version, new))
         }
         _ => None,
     }

@@ -11,7 +11,7 @@ use crate::admin::{
 };
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::CatalogState;
-use crate::catalog::state::SegmentStatus as Row;
+use crate::catalog::state::SegmentStatus;
 use crate::catalog::tables::{Dbid, Instance};
 use crate::detect::{FailureReason, Health};
 use crate::failover::{Decision, PrimaryChange};
@@ -42,8 +42,11 @@ impl Coordinator {
                 votes: self.vote_states(state),
                 caveats: self.caveats.list(state),
                 instances: rows.map(|(dbid, row)| self.instance_state(state, *dbid, row)).collect(),
-                settings: state.settings.iter().map(|(key, at)| (key.clone(), *at)).collect(),
-                operations: state.running_operations().map(|it| self.operation_state(it)).collect(),
+                settings: state.settings.iter().map(|(key, value)| (key.clone(), *value)).collect(),
+                operations: state
+                    .running_operations()
+                    .map(|row| self.operation_state(row))
+                    .collect(),
                 expansion_progress: state.move_progress().map(|moves| (moves.moved, moves.planned)),
             }
         })
@@ -54,27 +57,27 @@ impl Coordinator {
         let named = config.filter(|config| config.replica(row.instance).is_some());
 
         // Nothing is known of a process whose agent does not answer.
-        let process = self.agents.status(dbid, row).map(|seen| seen.process.clone());
-        let waits = waiting_text(row, process.as_ref());
-        let health = self.detection.observation(row.instance).map(|known| known.health);
+        let process = self.agents.status(dbid, row).map(|status| status.process.clone());
+        let waiting = waiting_text(row, process.as_ref());
+        let health = self.detection.observation(row.instance).map(|observation| observation.health);
         let condition = match health {
-            _ if waits.is_some() => InstanceCondition::Other,
+            _ if waiting.is_some() => InstanceCondition::Other,
             Some(Health::Suspect { .. }) => InstanceCondition::Suspect,
             Some(Health::Dead { .. }) => InstanceCondition::Dead,
             _ => InstanceCondition::Other,
         };
 
-        let mut seen = waits.unwrap_or_else(|| health_text(health, process.as_ref()));
+        let mut text = waiting.unwrap_or_else(|| health_text(health, process.as_ref()));
         if self.detection.has_failed_on_full_disk(row.instance) {
-            seen.push_str(", because it is full; free some space");
+            text.push_str(", because it is full; free some space");
         }
 
         InstanceState {
             dbid,
             row: row.clone(),
-            segment_status: named.map(|config| Row::of(config, row.instance)),
+            segment_status: named.map(|config| SegmentStatus::of(config, row.instance)),
             condition,
-            health_text: seen,
+            health_text: text,
             is_silent: matches!(health, Some(Health::Dead { reason: FailureReason::Silent, .. })),
             unreachable_addresses: self.unreachable_addresses(row),
             process,
@@ -102,7 +105,7 @@ impl Coordinator {
             state.row_of(instance).map_or(instance.to_string(), |(dbid, _)| format!("dbid {dbid}"))
         };
         let mut condition = ShardCondition::Steady;
-        let mut words = Vec::new();
+        let mut notes = Vec::new();
 
         if shard != CATALOG && !self.is_verified(shard) {
             let silent = self
@@ -114,7 +117,7 @@ impl Coordinator {
 
             let have = if silent.len() == 1 { "has" } else { "have" };
             condition = ShardCondition::Changing;
-            words.push(format!("unverified: {} {have} not reported", silent.join(", ")));
+            notes.push(format!("unverified: {} {have} not reported", silent.join(", ")));
         }
 
         match self.primary_changes.decision(shard) {
@@ -131,7 +134,7 @@ impl Coordinator {
             }
             Some(Decision::MirrorDown { mirrors }) => {
                 let waited_for = mirrors.iter().filter(|mirror| config.is_in_sync(**mirror));
-                words.extend(waited_for.map(|mirror| format!("{} down", name(*mirror))));
+                notes.extend(waited_for.map(|mirror| format!("{} down", name(*mirror))));
             }
             Some(Decision::Promote { to }) => {
                 return (ShardCondition::Changing, format!("promoting {}", name(*to)));
@@ -172,39 +175,42 @@ impl Coordinator {
         }
 
         if shard != CATALOG && !self.is_reachable(shard, config.primary) {
-            words.push("the primary is not connected".to_owned());
+            notes.push("the primary is not connected".to_owned());
         }
 
         if self.detection.waits_for_floor(config) {
             condition = ShardCondition::BelowMinInSync;
-            words.push("writes wait for `min_in_sync`".to_owned());
+            notes.push("writes wait for `min_in_sync`".to_owned());
         }
 
         let waiting = config.replicas.iter().filter(|replica| !replica.in_sync);
-        words.extend(waiting.map(|replica| {
-            let how = if replica.excluded { "excluded" } else { "catching up" };
-            format!("{} {how}", name(replica.instance))
+        notes.extend(waiting.map(|replica| {
+            let progress = if replica.excluded { "excluded" } else { "catching up" };
+            format!("{} {progress}", name(replica.instance))
         }));
 
         // S10: shown until all replicas have the log of the promoted one.
-        if let Some(loss) = config.accepted_loss.filter(|_| !words.is_empty() && shard != CATALOG) {
-            words.push(format!(
+        if let Some(loss) = config.accepted_loss
+            && !notes.is_empty()
+            && shard != CATALOG
+        {
+            notes.push(format!(
                 "data loss after LSN {} was accepted in epoch {}",
                 loss.end, loss.epoch
             ));
         }
 
-        let text = if words.is_empty() { "ok".to_owned() } else { words.join(", ") };
+        let text = if notes.is_empty() { "ok".to_owned() } else { notes.join(", ") };
         (condition, text)
     }
 
     fn shard_state(&self, state: &CatalogState, shard: ShardId) -> Option<ShardState> {
         let config = self.catalog.config_in(state, shard)?;
         let row = state.shards.get(&shard);
-        let figures_of = |instance| self.reports.progress(shard, instance);
+        let progress_of = |instance| self.reports.progress(shard, instance);
         let durable_of = |instance| {
-            figures_of(instance)
-                .map(|figures| figures.durable)
+            progress_of(instance)
+                .map(|progress| progress.durable)
                 .or_else(|| row.map(|row| row.register.durable_floor(instance).lsn))
                 .unwrap_or_default()
         };
@@ -212,11 +218,12 @@ impl Coordinator {
         let newest = durable_of(config.primary);
         let budget = settings::of::<outrigger_node::settings::ReplicaSettings>(state).slot_budget();
         let rate = self.reports.log_growth(shard);
-        let beat = |instance| self.detection.observation(instance)?.last_heartbeat;
-        let free = |instance| Some(u64::from(beat(instance)?.free_mib?) << 20);
+        let heartbeat_of = |instance| self.detection.observation(instance)?.last_heartbeat;
+        let free_bytes_of = |instance| Some(u64::from(heartbeat_of(instance)?.free_mib?) << 20);
+
         let replicas = config.replicas.iter().map(|replica| {
             let instance = replica.instance;
-            let figures = figures_of(instance).unwrap_or_default();
+            let progress = progress_of(instance).unwrap_or_default();
             let durable = durable_of(instance);
             let lag_bytes = newest.since(durable);
             let need = SlotNeed {
@@ -233,12 +240,12 @@ impl Coordinator {
                 excluded: replica.excluded,
                 is_reachable: self.is_reachable(shard, instance),
                 durable,
-                commit: figures.commit,
-                applied: figures.applied,
+                commit: progress.commit,
+                applied: progress.applied,
                 lag_bytes,
-                slot_left_ms: slot_millis_left(&need, &budget, free(config.primary), rate),
-                free_bytes: free(instance),
-                usage: beat(instance).map(|beat| beat.usage),
+                slot_left_ms: slot_millis_left(&need, &budget, free_bytes_of(config.primary), rate),
+                free_bytes: free_bytes_of(instance),
+                usage: heartbeat_of(instance).map(|heartbeat| heartbeat.usage),
             }
         });
 
@@ -263,7 +270,7 @@ impl Coordinator {
 fn waiting_text(row: &Instance, process: Option<&ProcessState>) -> Option<String> {
     let Some(ProcessState::Exited { cause, text }) = process else { return None };
     let waits = row.desired_state.should_run() && *cause == ExitCause::SourceUnavailable;
-    waits.then(|| format!("waiting: {text}"))
+    if waits { Some(format!("waiting: {text}")) } else { None }
 }
 
 /// Returns the condition of an instance as text.
@@ -288,7 +295,7 @@ fn health_text(observed: Option<Health>, process: Option<&ProcessState>) -> Stri
         Some(ProcessState::Running { .. }) => "running".to_owned(),
         Some(ProcessState::Starting) => "starting".to_owned(),
         Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt) => "rebuilding".to_owned(),
-        Some(ProcessState::Exited { text: how, .. }) => format!("down: {how}"),
+        Some(ProcessState::Exited { text, .. }) => format!("down: {text}"),
         Some(ProcessState::Stopped) => "stopped".to_owned(),
         Some(ProcessState::Removed) => "removed".to_owned(),
         None => "unknown".to_owned(),

@@ -58,7 +58,7 @@ impl StepDownRequests {
         finished
     }
 
-    /// Returns when the time of an old primary to step down is over.
+    /// Returns when the next request times out.
     pub(super) fn deadline(&self) -> Option<Micros> {
         self.0.values().map(|request| request.deadline).min()
     }

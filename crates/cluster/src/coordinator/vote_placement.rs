@@ -1,4 +1,4 @@
-//! The decision which hosts vote, one change at a time.
+//! Decides which hosts vote, one change at a time.
 //!
 //! - An agent that has lost its vote votes again under a new id.
 //! - A host that was removed, or whose vote was taken, hands its vote to a free host, or drops it.
@@ -47,6 +47,12 @@ pub(super) struct VotePlacement<'a> {
     pub(super) is_forced: bool,
 }
 
+impl Place<'_> {
+    fn list_entry(self) -> Option<(VoterId, Vec<String>)> {
+        Some((self.voter?, self.host.agent_addresses.clone()))
+    }
+}
+
 impl Vote<'_> {
     pub(super) fn is_on(&self, host: &str) -> bool {
         self.place.is_some_and(|place| place.host.name == host)
@@ -57,28 +63,41 @@ impl VotePlacement<'_> {
     /// Returns the next change of the list.
     pub(super) fn next_change(&self) -> Option<VoterChange> {
         let free = self.free_places();
-        let first = free.first().copied();
-        let moves = self.votes.iter().filter_map(|vote| {
-            let to = match vote.place.filter(|place| place.should_vote != Some(false)) {
-                None => first,
+        let first_free = free.first().copied();
+
+        for vote in &self.votes {
+            let destination = match vote.place {
+                // The host was removed, or an administrator has taken its vote.
+                None | Some(Place { should_vote: Some(false), .. }) => first_free,
                 Some(place) if self.has_new_voter(&place) => Some(place),
                 Some(place) if place.voter == Some(vote.id) => {
-                    Some((place.host.agent_addresses != vote.addresses).then_some(place)?)
+                    if place.host.agent_addresses == vote.addresses {
+                        continue;
+                    }
+                    Some(place)
                 }
-                Some(place) if vote.is_overdue && place.should_vote.is_none() => Some(first?),
-                Some(_) => return None,
+                Some(Place { should_vote: None, .. }) if vote.is_overdue && !free.is_empty() => {
+                    first_free
+                }
+                Some(_) => continue,
             };
-            Some((Some(vote.id), to))
-        });
 
+            if self.can_change(Some(vote.id), destination) {
+                let add = destination.and_then(Place::list_entry);
+                return Some(VoterChange { remove: Some(vote.id), add });
+            }
+        }
+
+        let newcomer = first_free?;
         let voters = self.votes.len();
-        let voting = self.count(None).voting;
-        let grows = LIST_LENGTHS.iter().any(|to| voters < *to && *to <= voting + free.len());
-        let joins = first.filter(|at| voters < MAX_VOTERS && (grows || at.should_vote.is_some()));
-        let mut changes = moves.chain(joins.map(|place| (None, Some(place))));
-        let (remove, add) = changes.find(|(remove, add)| self.can_change(*remove, *add))?;
-        let add = add.and_then(|place| Some((place.voter?, place.host.agent_addresses.clone())));
-        Some(VoterChange { remove, add })
+        let available = self.count(None).voting + free.len();
+        let can_grow = LIST_LENGTHS.iter().any(|&length| voters < length && length <= available);
+        let should_join = voters < MAX_VOTERS && (can_grow || newcomer.should_vote.is_some());
+        if !should_join || !self.can_change(None, Some(newcomer)) {
+            return None;
+        }
+
+        Some(VoterChange { remove: None, add: newcomer.list_entry() })
     }
 
     /// Returns whether the list can do without the vote of this host.
@@ -94,9 +113,12 @@ impl VotePlacement<'_> {
 
     fn can_change(&self, remove: Option<VoterId>, add: Option<Place<'_>>) -> bool {
         let before = self.count(None);
-        let rest = self.count(remove);
-        let added = add.iter().len();
-        let after = VoteCount { voting: rest.voting + added, voters: rest.voters + added };
+        let mut after = self.count(remove);
+        if add.is_some() {
+            after.voting += 1;
+            after.voters += 1;
+        }
+
         match before.spare() {
             Some(_) => after.spare().is_some(),
             None => self.is_forced && after.voting >= before.voting.max(1),

@@ -50,14 +50,15 @@ impl Votes {
     }
 
     pub(super) fn deadline(&self, now: Micros) -> Option<Micros> {
-        Some(self.next_check).filter(|at| *at > now)
+        if self.next_check > now { Some(self.next_check) } else { None }
     }
 }
 
 impl Coordinator {
     /// Handles a value that the voters have recorded.
     pub(super) fn voters_recorded(&mut self, value: RegisterValue, out: &mut Vec<Action>) {
-        let addresses: Vec<_> = value.voters.iter().map(|(_, at)| at.to_vec()).collect();
+        let addresses: Vec<_> =
+            value.voters.iter().map(|(_, addresses)| addresses.to_vec()).collect();
         if self.catalog.voters() != addresses {
             self.catalog.set_voters(addresses);
             self.agents.invalidate_specs();
@@ -82,8 +83,10 @@ impl Coordinator {
             self.votes.next_check = self.now;
         }
 
-        let needs_voter = id.is_none() && self.agents.has_accepted_specs(host);
-        let Some(value) = self.votes.recorded.clone().filter(|_| needs_voter) else { return };
+        if id.is_some() || !self.agents.has_accepted_specs(host) {
+            return;
+        }
+        let Some(value) = self.votes.recorded.clone() else { return };
 
         // S8: the agent may have lost a voter, whose promises are unknown. So the id is a new one.
         let id = VoterId(u64::try_from(self.random.next() >> 64).unwrap_or_default());
@@ -96,8 +99,10 @@ impl Coordinator {
     /// Asks the agents for their voters, and proposes the next change of the list.
     pub(super) fn settle_votes(&mut self, out: &mut Vec<Action>) {
         let now = self.now;
-        let is_due = now >= self.votes.next_check && self.serving().is_some();
-        let Some(recorded) = self.votes.recorded.as_ref().filter(|_| is_due) else { return };
+        if now < self.votes.next_check || self.serving().is_none() {
+            return;
+        }
+        let Some(recorded) = &self.votes.recorded else { return };
 
         let polls_all = now >= self.votes.next_poll;
         self.votes.absent_since = self.catalog.read(|state| {
@@ -110,8 +115,11 @@ impl Coordinator {
                 }
             }
 
-            if state.run_state.is_running() && !recorded.voters.is_changing() {
-                out.extend(placement.next_change().map(Action::ChangeVoters));
+            if state.run_state.is_running()
+                && !recorded.voters.is_changing()
+                && let Some(change) = placement.next_change()
+            {
+                out.push(Action::ChangeVoters(change));
             }
 
             let since = |id| self.votes.absent_since.get(&id).copied().unwrap_or(now);
@@ -142,18 +150,26 @@ impl Coordinator {
             }
 
             let is_due = state.run_state.is_running() && placement.next_change().is_some();
-            (is_due || list.is_changing()).then(|| "a vote is still moving".to_owned())
+            if is_due || list.is_changing() {
+                Some("a vote is still moving".to_owned())
+            } else {
+                None
+            }
         })
     }
 
     /// Returns the voters. During a change, those that leave still count.
     pub(super) fn vote_states(&self, state: &CatalogState) -> Vec<VoteState> {
-        let vote = |vote: &Vote<'_>| VoteState {
-            host: vote.place.map_or_else(|| vote.addresses.join(" "), |at| at.host.name.clone()),
-            status: vote.status,
-        };
-        let mut votes: Vec<_> = self.vote_placement(state).votes.iter().map(vote).collect();
-        votes.sort_by(|one, other| one.host.cmp(&other.host));
+        let mut votes = Vec::new();
+        for vote in self.vote_placement(state).votes {
+            let host = match vote.place {
+                Some(place) => place.host.name.clone(),
+                None => vote.addresses.join(" "),
+            };
+            votes.push(VoteState { host, status: vote.status });
+        }
+
+        votes.sort_by(|left, right| left.host.cmp(&right.host));
         votes
     }
 
@@ -163,44 +179,57 @@ impl Coordinator {
             should_vote: should_vote(state, &host.name),
             voter: self.votes.voters.get(&host.name).copied().flatten(),
         });
-
         let places: Vec<_> = places.collect();
-        let recorded = self.votes.recorded.as_ref();
-        let lists = recorded.into_iter().map(|value| &value.voters);
-        let voters = lists.flat_map(|list| list.voter_ids().map(move |id| (list, id)));
-        let votes = voters.map(|(list, id)| self.vote(list, id, &places)).collect();
-        let loss = recorded.and_then(|value| value.config.accepted_loss);
-        let is_forced = loss.is_some_and(|loss| loss.epoch == self.catalog.epoch_number());
+        let Some(RegisterValue { voters, config, .. }) = &self.votes.recorded else {
+            return VotePlacement { votes: Vec::new(), places, is_forced: false };
+        };
+
+        let votes = voters.voter_ids().map(|id| self.vote(voters, id, &places)).collect();
+        let is_forced =
+            config.accepted_loss.is_some_and(|loss| loss.epoch == self.catalog.epoch_number());
         VotePlacement { votes, places, is_forced }
     }
 
     fn vote<'a>(&self, list: &'a VoterList, id: VoterId, places: &[Place<'a>]) -> Vote<'a> {
         let addresses = list.addresses(id).unwrap_or_default();
-        let is_at =
-            |place: &&Place<'_>| place.host.agent_addresses.iter().any(|at| addresses.contains(at));
-        let moved = || places.iter().find(|place| place.voter == Some(id));
-        let place = places.iter().find(is_at).or_else(moved).copied();
-        let host = place.map(|place| &place.host.name).filter(|at| self.agents.is_connected(at));
-        let status = match host.map(|host| self.votes.voters.get(host)) {
-            None => VoteStatus::Unreachable,
-            Some(Some(found)) if *found != Some(id) => VoteStatus::Lost,
-            Some(_) => VoteStatus::Voting,
+        let by_address = places.iter().find(|place| {
+            place.host.agent_addresses.iter().any(|address| addresses.contains(address))
+        });
+        let by_id = || places.iter().find(|place| place.voter == Some(id));
+        let place = by_address.or_else(by_id).copied();
+
+        let status = match place {
+            Some(Place { host, .. }) if self.agents.is_connected(&host.name) => {
+                match self.votes.voters.get(&host.name) {
+                    Some(reported) if *reported != Some(id) => VoteStatus::Lost,
+                    _ => VoteStatus::Voting,
+                }
+            }
+            _ => VoteStatus::Unreachable,
         };
 
-        let since = self.votes.absent_since.get(&id).filter(|_| status != VoteStatus::Voting);
-        let is_overdue = since.is_some_and(|since| self.now.since(*since) >= ABSENCE_MICROS);
+        let absent_since = self.votes.absent_since.get(&id);
+        let is_overdue = status != VoteStatus::Voting
+            && absent_since.is_some_and(|since| self.now.since(*since) >= ABSENCE_MICROS);
         Vote { id, addresses, place, status, is_overdue }
     }
 }
 
 /// Returns whether an administrator has given a host a vote, or taken it.
 pub(super) fn should_vote(state: &CatalogState, host: &str) -> Option<bool> {
-    let value = *state.settings.get(&format!("{SETTING_PREFIX}{host}"))?;
-    (value > 0).then_some(value == 1)
+    match state.settings.get(&format!("{SETTING_PREFIX}{host}"))? {
+        0 => None,
+        1 => Some(true),
+        _ => Some(false),
+    }
 }
 
 /// Returns the change that sets [`should_vote`].
 pub(super) fn set_should_vote(host: &str, votes: Option<bool>) -> Change {
-    let value = votes.map_or(0, |votes| if votes { 1 } else { 2 });
+    let value = match votes {
+        None => 0,
+        Some(true) => 1,
+        Some(false) => 2,
+    };
     Change::Set { key: format!("{SETTING_PREFIX}{host}"), value }
 }

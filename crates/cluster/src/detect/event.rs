@@ -24,7 +24,7 @@ pub enum Input {
     ConnectionRefused { instance: InstanceId },
     /// An instance connected to the coordinator.
     Connected { instance: InstanceId },
-    /// The connection of an instance to the coordinator exited.
+    /// The connection of an instance to the coordinator closed.
     Disconnected { instance: InstanceId },
     /// The agent saw the process of an instance exit.
     Exited {
@@ -33,7 +33,7 @@ pub enum Input {
         /// not count.
         incarnation: Option<u64>,
     },
-    /// The connection to the agent of an instance exited.
+    /// The connection to the agent of an instance closed.
     AgentDisconnected { instance: InstanceId },
     /// Time has passed.
     Tick,

@@ -42,6 +42,7 @@ pub struct Detector {
     next_due: Option<Micros>,
     /// How long the coordinator itself was suspended, in microseconds.
     suspended_micros: u64,
+    /// The number of the last heartbeat request to any instance.
     counter: u64,
     counters: Counters,
 }
@@ -63,10 +64,11 @@ impl Detector {
     }
 
     /// Handles one event and appends the actions that follow.
-    pub fn step(&mut self, now: Micros, event: Input, out: &mut Vec<Action>) {
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
         self.now = self.now.max(now);
         self.detect_own_stall();
-        match event {
+
+        match input {
             Input::Watch { instance, shard } => self.watch(instance, shard),
             Input::Unwatch { instance } => {
                 self.monitors.remove(&instance);
@@ -97,11 +99,11 @@ impl Detector {
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
         let now = self.awake();
-        let dues = self.monitors.values().map(|monitor| {
+        let deadlines = self.monitors.values().map(|monitor| {
             let ping = monitor.next_ping(&self.options);
             monitor.next_change(now, &self.options).map_or(ping, |change| change.min(ping))
         });
-        dues.min().map(|due| due.plus(self.suspended_micros))
+        deadlines.min().map(|due| due.plus(self.suspended_micros))
     }
 
     /// Returns what is known of a watched instance.
@@ -123,8 +125,8 @@ impl Detector {
         })
     }
 
-    /// Returns for how long an instance has answered, open, without being primary and without
-    /// progress, in microseconds.
+    /// Returns for how many microseconds an open instance has answered heartbeats without being
+    /// primary and without making progress.
     ///
     /// The time before `from` does not count; `from` is a time of [`Detector::awake`]. A mirror is
     /// idle in this sense whenever nothing is written.
@@ -150,7 +152,6 @@ impl Detector {
         &self.options
     }
 
-    /// Replaces the options.
     pub const fn set_options(&mut self, options: DetectOptions) {
         self.options = options;
     }
@@ -165,9 +166,9 @@ impl Detector {
     /// larger tolerance, two late rounds would add up to the silence that makes an instance
     /// suspect, and no mirror would stay up long enough to be promoted.
     fn detect_own_stall(&mut self) {
-        let late = self.next_due.map_or(0, |due| self.now.since(due));
-        if late > self.options.interval() / 5 {
-            self.suspended_micros = self.suspended_micros.saturating_add(late);
+        let delay = self.next_due.map_or(0, |due| self.now.since(due));
+        if delay > self.options.interval() / 5 {
+            self.suspended_micros = self.suspended_micros.saturating_add(delay);
             self.counters.own_stalls = self.counters.own_stalls.saturating_add(1);
         }
     }
@@ -183,26 +184,26 @@ impl Detector {
     fn with_monitor(
         &mut self,
         instance: InstanceId,
-        act: impl FnOnce(&mut InstanceMonitor, Micros),
+        update: impl FnOnce(&mut InstanceMonitor, Micros),
     ) {
         let now = self.awake();
         if let Some(monitor) = self.monitors.get_mut(&instance) {
-            act(monitor, now);
+            update(monitor, now);
         }
     }
 
     fn record_heartbeat(&mut self, from: InstanceId, heartbeat: &Heartbeat, out: &mut Vec<Action>) {
         let now = self.awake();
         let Some(monitor) = self.monitors.get_mut(&from) else { return };
-        let named = (heartbeat.cluster, heartbeat.shard, heartbeat.instance);
-        let heard = if named == (self.cluster, monitor.shard, from) {
+        let sender = (heartbeat.cluster, heartbeat.shard, heartbeat.instance);
+        let outcome = if sender == (self.cluster, monitor.shard, from) {
             monitor.record_heartbeat(heartbeat, now, &self.options)
         } else {
             HeartbeatOutcome::Mismatch
         };
 
         let counters = &mut self.counters;
-        match heard {
+        match outcome {
             HeartbeatOutcome::Accepted => {}
             HeartbeatOutcome::Restarted => counters.restarts = counters.restarts.saturating_add(1),
             HeartbeatOutcome::Late => counters.late = counters.late.saturating_add(1),
@@ -242,13 +243,12 @@ impl Detector {
             self.ping(instance, out);
         }
 
-        let slept = self.suspended_micros;
         for (instance, monitor) in &mut self.monitors {
             let health = monitor.evaluate(now, &options);
             if !health.is_same_state(&monitor.health) {
                 monitor.health_since = now;
                 let shard = monitor.shard;
-                let reported = health.shifted(slept);
+                let reported = health.shifted(self.suspended_micros);
                 out.push(Action::HealthChanged { instance: *instance, shard, health: reported });
             }
             monitor.health = health;

@@ -28,6 +28,7 @@ struct Suspicion {
 struct RecoveryProgress {
     /// The highest position that any process of this instance has reached.
     best: Option<Lsn>,
+    /// When `best` last advanced.
     moved: Micros,
 }
 
@@ -69,14 +70,14 @@ pub(super) enum HeartbeatOutcome {
 pub(super) struct InstanceMonitor {
     pub(super) shard: ShardId,
     watched_since: Micros,
-    /// The last request.
+    /// The number of the last request.
     last_counter: u64,
     last_ping: Option<Micros>,
     /// Requests after the last answered one whose answers would still count, with their send times.
     outstanding: VecDeque<(u64, Micros)>,
     pub(super) last_heard: Option<Micros>,
     pub(super) last_heartbeat: Option<Heartbeat>,
-    /// The process that was replaced or ended. Its heartbeats do not count.
+    /// The process that was replaced or has exited. Its heartbeats do not count.
     replaced_process: Option<u64>,
     refusals: u32,
     refused: Option<Suspicion>,
@@ -120,7 +121,8 @@ impl InstanceMonitor {
     pub(super) fn record_ping(&mut self, counter: u64, now: Micros, options: &DetectOptions) {
         self.last_counter = counter;
         self.last_ping = Some(now);
-        let is_old = |(_, at): &(u64, Micros)| now.since(*at) >= options.timeout();
+
+        let is_old = |(_, sent_at): &(u64, Micros)| now.since(*sent_at) >= options.timeout();
         while self.outstanding.len() >= MAX_OUTSTANDING
             || self.outstanding.front().is_some_and(is_old)
         {
@@ -143,40 +145,41 @@ impl InstanceMonitor {
 
         // An answer proves that the instance was alive when the request was sent, not later.
         // Otherwise a network that delays answers would keep a dead instance alive.
-        let asked = self.outstanding.iter().find(|(counter, _)| *counter == heartbeat.counter);
-        let Some(asked) = asked.map(|(_, at)| *at) else { return HeartbeatOutcome::Late };
+        let request = self.outstanding.iter().find(|(counter, _)| *counter == heartbeat.counter);
+        let Some(&(_, asked_at)) = request else { return HeartbeatOutcome::Late };
 
-        let before = self.last_heartbeat.map(|heartbeat| heartbeat.incarnation);
+        let previous = self.last_heartbeat.map(|heartbeat| heartbeat.incarnation);
         if self.replaced_process == Some(heartbeat.incarnation) {
             // If another process has answered since, two processes run under one identity.
-            let other = before.is_some_and(|before| Some(before) != self.replaced_process);
-            return if other { HeartbeatOutcome::Mismatch } else { HeartbeatOutcome::Late };
+            let is_duplicate =
+                previous.is_some_and(|previous| Some(previous) != self.replaced_process);
+            return if is_duplicate { HeartbeatOutcome::Mismatch } else { HeartbeatOutcome::Late };
         }
 
-        let restarted = before.is_some_and(|before| before != heartbeat.incarnation);
+        let restarted = previous.is_some_and(|previous| previous != heartbeat.incarnation);
         if restarted {
-            self.replaced_process = before;
+            self.replaced_process = previous;
             self.exited = None;
         }
 
         self.outstanding.retain(|(counter, _)| *counter > heartbeat.counter);
-        self.last_heard = Some(asked);
+        self.last_heard = Some(asked_at);
         self.last_heartbeat = Some(*heartbeat);
         self.mismatch_reported = false;
 
-        let answers = |suspicion: Option<Suspicion>| {
+        let unless_answered = |suspicion: Option<Suspicion>| {
             suspicion.filter(|suspicion| heartbeat.counter < suspicion.counter)
         };
-        self.connection_lost = answers(self.connection_lost);
-        self.exited = answers(self.exited);
-        self.refused = answers(self.refused);
+        self.connection_lost = unless_answered(self.connection_lost);
+        self.exited = unless_answered(self.exited);
+        self.refused = unless_answered(self.refused);
         if self.refused.is_none() {
             self.refusals = 0;
         }
 
         self.track_recovery(heartbeat, now);
-        self.track_idleness(heartbeat, asked);
-        self.track_thread_progress(heartbeat, asked, options);
+        self.track_idleness(heartbeat, asked_at);
+        self.track_thread_progress(heartbeat, asked_at, options);
         if restarted { HeartbeatOutcome::Restarted } else { HeartbeatOutcome::Accepted }
     }
 
@@ -195,7 +198,7 @@ impl InstanceMonitor {
     }
 
     /// The time is measured between answers, so silence does not count.
-    fn track_idleness(&mut self, heartbeat: &Heartbeat, asked: Micros) {
+    fn track_idleness(&mut self, heartbeat: &Heartbeat, asked_at: Micros) {
         if matches!(
             heartbeat.phase,
             InstancePhase::Recovering | InstancePhase::Primary | InstancePhase::Down
@@ -206,7 +209,7 @@ impl InstanceMonitor {
 
         let reported = (heartbeat.incarnation, heartbeat.phase, heartbeat.progress);
         if self.idle.is_none_or(|idle| idle.reported != reported) {
-            self.idle = Some(IdleSpan { reported, since: asked });
+            self.idle = Some(IdleSpan { reported, since: asked_at });
         }
     }
 
@@ -215,7 +218,7 @@ impl InstanceMonitor {
     fn track_thread_progress(
         &mut self,
         heartbeat: &Heartbeat,
-        asked: Micros,
+        asked_at: Micros,
         options: &DetectOptions,
     ) {
         if heartbeat.progress.is_none() || heartbeat.liveness_counter == 0 {
@@ -224,10 +227,14 @@ impl InstanceMonitor {
         }
 
         let reported = (heartbeat.incarnation, heartbeat.liveness_counter);
-        let before = self.stuck.filter(|turning| turning.reported == reported);
-        let near = before.filter(|turning| asked.since(turning.until) < options.stuck() / 2);
-        let since = near.map_or(asked, |turning| turning.since);
-        self.stuck = Some(StuckSpan { reported, since, until: asked });
+        let is_continued = |span: StuckSpan| {
+            span.reported == reported && asked_at.since(span.until) < options.stuck() / 2
+        };
+        let since = match self.stuck {
+            Some(span) if is_continued(span) => span.since,
+            _ => asked_at,
+        };
+        self.stuck = Some(StuckSpan { reported, since, until: asked_at });
     }
 
     /// Returns since when the instance answers, is open and not primary, and makes no progress; and
@@ -288,7 +295,7 @@ impl InstanceMonitor {
             return dead(FailureReason::Exited, since);
         }
 
-        let refused = self.refused.filter(|_| self.is_refused(options));
+        let refused = if self.is_refused(options) { self.refused } else { None };
         let Some(last_heard) = self.last_heard else {
             return match refused {
                 _ if now.since(self.watched_since) < options.first_heartbeat() => {
@@ -340,17 +347,25 @@ impl InstanceMonitor {
         }
 
         let slowest = heartbeat.probe_age_micros.max(heartbeat.oldest_write_micros);
-        if let Some(age) = slowest.filter(|age| *age >= options.disk_timeout()) {
+        if let Some(age) = slowest
+            && age >= options.disk_timeout()
+        {
             return dead(FailureReason::Disk, Micros(last_heard.0.saturating_sub(age)));
         }
 
-        let stuck = |turning: &StuckSpan| turning.until.since(turning.since) >= options.stuck();
-        if let Some(turning) = self.stuck.filter(stuck) {
-            return dead(FailureReason::Stuck, turning.since);
+        if let Some(span) = self.stuck
+            && span.until.since(span.since) >= options.stuck()
+        {
+            return dead(FailureReason::Stuck, span.since);
         }
 
-        let stalled = self.recovery.filter(|it| now.since(it.moved) >= options.stall())?;
-        dead(FailureReason::Stalled, stalled.moved)
+        if let Some(recovery) = self.recovery
+            && now.since(recovery.moved) >= options.stall()
+        {
+            return dead(FailureReason::Stalled, recovery.moved);
+        }
+
+        None
     }
 
     pub(super) fn recovered_to(&self) -> Option<Lsn> {
@@ -364,17 +379,20 @@ impl InstanceMonitor {
 
     /// Returns when the health may change without an event.
     pub(super) fn next_change(&self, now: Micros, options: &DetectOptions) -> Option<Micros> {
-        let silent = self.last_heard.map_or_else(
-            || [self.watched_since.plus(options.first_heartbeat()); 2],
-            |last_heard| {
-                [last_heard.plus(options.timeout() / 2), last_heard.plus(options.timeout())]
-            },
-        );
+        // Health changes when half of a time limit has passed, and again when all of it has.
+        let next_threshold = |since: Micros, limit: u64| {
+            [since.plus(limit / 2), since.plus(limit)].into_iter().find(|time| *time > now)
+        };
 
-        let stalled = self.recovery.map(|recovery| {
-            [recovery.moved.plus(options.stall() / 2), recovery.moved.plus(options.stall())]
-        });
-        let all = silent.into_iter().chain(stalled.into_iter().flatten());
-        all.filter(|at| *at > now).min()
+        let first_heartbeat_due = self.watched_since.plus(options.first_heartbeat());
+        let silent = match self.last_heard {
+            Some(last_heard) => next_threshold(last_heard, options.timeout()),
+            None if first_heartbeat_due > now => Some(first_heartbeat_due),
+            None => None,
+        };
+        let stalled =
+            self.recovery.and_then(|recovery| next_threshold(recovery.moved, options.stall()));
+
+        silent.into_iter().chain(stalled).min()
     }
 }

@@ -27,34 +27,33 @@ use crate::detect::{DetectOptions, FailureReason, Health};
 /// Returns what to do about a shard now.
 #[must_use]
 pub fn decide(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
-    if let Some(decided) = finish_switchover(view) {
-        return decided;
+    if let Some(decision) = finish_switchover(view) {
+        return decision;
     }
 
-    let primary = view.config.primary;
     // A primary that is not watched yet counts as one that was not heard yet.
-    let Some(seen) = view.replica(primary) else { return Decision::Nothing };
+    let Some(primary) = view.replica(view.config.primary) else { return Decision::Nothing };
 
-    match seen.health {
-        Health::Up if is_idle(view, seen, options) => {
-            let since = Micros(view.now.0.saturating_sub(seen.idle_micros));
+    match primary.health {
+        Health::Up if is_idle(view, primary, options) => {
+            let since = Micros(view.now.0.saturating_sub(primary.idle_micros));
             replace_primary(view, FailureReason::NotServing, since, options)
         }
-        Health::Up if seen.isolated_micros >= options.timeout().saturating_mul(2) => {
-            let since = Micros(view.now.0.saturating_sub(seen.isolated_micros));
+        Health::Up if primary.isolated_micros >= options.timeout().saturating_mul(2) => {
+            let since = Micros(view.now.0.saturating_sub(primary.isolated_micros));
             replace_primary(view, FailureReason::NotServing, since, options)
         }
         Health::Up => check_mirrors(view, options),
         Health::Suspect { .. } => Decision::Nothing,
-        Health::Recovering { .. } => Decision::WaitFor { replica: primary },
+        Health::Recovering { .. } => Decision::WaitFor { replica: primary.instance },
         Health::Dead { reason, since } => replace_primary(view, reason, since, options),
     }
 }
 
 /// Returns whether the primary answers, but does not start to serve. If the shard has no other
 /// replica, declaring it dead would not help.
-fn is_idle(view: &ShardView<'_>, seen: &ReplicaView, options: &DetectOptions) -> bool {
-    seen.idle_micros >= options.serve_within() && view.mirrors == Mirrors::Configured
+fn is_idle(view: &ShardView<'_>, primary: &ReplicaView, options: &DetectOptions) -> bool {
+    primary.idle_micros >= options.serve_within() && view.mirrors == Mirrors::Configured
 }
 
 /// After the primary has stepped down, the mirror of the switchover is promoted if it is still
@@ -77,11 +76,11 @@ fn replace_primary(
 ) -> Decision {
     let primary = view.config.primary;
     let silence = view.now.since(since);
-    let is_short = silence < options.timeout().saturating_mul(2);
+    let is_recent = silence < options.timeout().saturating_mul(2);
     if view.mirrors == Mirrors::Absent {
         // A cluster shutdown is more expensive than a short wait.
         return match reason {
-            FailureReason::Silent if is_short => Decision::WaitFor { replica: primary },
+            FailureReason::Silent if is_recent => Decision::WaitFor { replica: primary },
             _ => Decision::Shutdown { instance: primary, reason },
         };
     }
@@ -103,23 +102,26 @@ fn replace_primary(
         return Decision::WaitFor { replica: best.instance };
     }
 
-    // This mirror heard the primary after the coordinator last did, so the primary is still alive.
-    let hears = |replica: &&&ReplicaView| {
-        replica.primary_last_heard.is_some_and(|at| at.since(since) > margin)
-    };
+    // A mirror that heard the primary after the coordinator last did shows that the primary is
+    // still alive, and can pass on a request to step down.
+    let witness = candidates.iter().find(|replica| {
+        replica.primary_last_heard.is_some_and(|heard_at| heard_at.since(since) > margin)
+    });
     if reason == FailureReason::Silent
-        && is_short
-        && let Some(mirror) = candidates.iter().find(hears)
+        && is_recent
+        && let Some(mirror) = witness
     {
         return view.switchover_through(mirror.instance, options);
     }
 
+    // A promotion that was just proposed gets time to be recorded.
     if let Some(PrimaryChange::Promotion { to, since }) = view.pending_change
         && view.now.since(since) < options.timeout()
         && candidates.iter().any(|replica| replica.instance == to)
     {
         return Decision::Nothing;
     }
+
     view.promote(best.instance)
 }
 
@@ -138,20 +140,20 @@ fn no_candidate(view: &ShardView<'_>) -> Decision {
     }
 
     let replicas = view.config.replicas.iter().map(|replica| {
-        let seen = view.replica(replica.instance);
+        let observed = view.replica(replica.instance);
         ReplicaFault {
             instance: replica.instance,
             in_sync: replica.in_sync,
-            health: seen.map(|seen| seen.health),
-            durable: seen.and_then(|seen| seen.durable),
-            below_floor: seen.is_some_and(|seen| seen.below_floor),
+            health: observed.map(|observed| observed.health),
+            durable: observed.and_then(|observed| observed.durable),
+            below_floor: observed.is_some_and(|observed| observed.below_floor),
         }
     });
     Decision::DoubleFault { replicas: replicas.collect() }
 }
 
-/// The primary answers. It manages its mirrors itself, except for those that connect again and
-/// again.
+/// Decides about a shard whose primary is healthy. The primary manages its mirrors itself, except
+/// for those that connect again and again.
 fn check_mirrors(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     let flapping =
         view.others().find(|replica| replica.attempts > options.fts_replication_attempt_count);
@@ -162,7 +164,9 @@ fn check_mirrors(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     let grace = options.mirror_grace();
     let is_down = |replica: &&ReplicaView| match replica.health {
         Health::Dead { .. } => true,
-        Health::Up => replica.primary_last_heard.is_some_and(|at| view.now.since(at) >= grace),
+        Health::Up => {
+            replica.primary_last_heard.is_some_and(|heard_at| view.now.since(heard_at) >= grace)
+        }
         Health::Suspect { .. } | Health::Recovering { .. } => false,
     };
 
@@ -187,7 +191,7 @@ impl ShardView<'_> {
     /// Returns the replicas that can be promoted without data loss, best first: answering before
     /// overdue, then by durable LSN, then by id.
     fn candidates(&self) -> Vec<&ReplicaView> {
-        let can = |replica: &&ReplicaView| {
+        let is_eligible = |replica: &&ReplicaView| {
             let answers = match replica.health {
                 Health::Up => true,
                 Health::Suspect { .. } => replica.was_heard,
@@ -196,11 +200,11 @@ impl ShardView<'_> {
             answers && self.config.is_in_sync(replica.instance) && !replica.below_floor
         };
 
-        let mut found: Vec<&ReplicaView> = self.others().filter(can).collect();
-        found.sort_by_key(|replica| {
+        let mut candidates: Vec<&ReplicaView> = self.others().filter(is_eligible).collect();
+        candidates.sort_by_key(|replica| {
             (!replica.health.is_up(), Reverse(replica.durable), replica.instance)
         });
-        found
+        candidates
     }
 
     fn promote(&self, to: InstanceId) -> Decision {

@@ -14,7 +14,6 @@ pub struct ShardView<'a> {
     pub replicas: &'a [ReplicaView],
     /// A change of primary that was started, but is not recorded yet.
     pub pending_change: Option<PrimaryChange>,
-    /// Whether the cluster has mirrors.
     pub mirrors: Mirrors,
     /// Whether the catalog may lack a newer configuration.
     pub catalog_trust: CatalogTrust,
@@ -121,8 +120,8 @@ impl ReplicaView {
             primary_last_heard: observation.primary_last_heard,
             durable: observation
                 .last_heartbeat
-                .and_then(|beat| beat.progress)
-                .map(|figures| figures.durable),
+                .and_then(|heartbeat| heartbeat.progress)
+                .map(|progress| progress.durable),
             attempts: 0,
             below_floor: false,
             idle_micros: 0,

@@ -99,7 +99,7 @@ impl Coordinator {
     /// Returns the process of an instance that should run, once its agent knows the last order.
     fn wanted_process(&self, dbid: Dbid, row: &Instance) -> Option<&ProcessState> {
         let is_wanted = matches!(row.desired_state, DesiredState::New | DesiredState::Up);
-        let status = self.agents.status(dbid, row).filter(|seen| is_wanted && seen.run >= row.run);
-        status.map(|seen| &seen.process)
+        let status = self.agents.status(dbid, row)?;
+        if is_wanted && status.run >= row.run { Some(&status.process) } else { None }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! They have a time limit, so that none happens long after its administrator has given up.
 
+use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::Turn;
@@ -35,31 +36,7 @@ impl Coordinator {
             return Ok(());
         };
         if config.primary == to {
-            // The in-sync set does not change with the primary, so only reports from the new epoch
-            // show that the shard is redundant again. No other shard is touched before that.
-            let is_settled = match shard {
-                CATALOG => self.replicas_to_await(turn).is_empty() || is_late,
-                _ => self.reports.is_settled(shard, &config) && self.is_alive(row),
-            };
-
-            // The new primary goes on alone unless it has connected within the grace period. The
-            // old one has not failed for that, so it does not wait for an administrator.
-            let is_left_out = |it: &_| config.is_excluded(*it) && self.detection.is_up(*it);
-            let instance = config.replicas.iter().map(|it| it.instance).find(is_left_out);
-            let instance = instance.filter(|_| shard != CATALOG && config.copies() == 1);
-            let is_sound = |it| !self.may_have_lost_commits(turn.state, it);
-            if instance.is_some_and(|it| row_of(turn.state, it).is_ok_and(is_sound)) {
-                let old = Readmission { instance, ..Readmission::default() };
-                self.readmission_changes(turn.state, shard, &config, old, &mut turn.changes);
-            }
-
-            let text = format!("content {shard} has switched over, but is not in sync again");
-            match (is_settled, self.now.since(turn.since) >= 2 * STEP_MICROS) {
-                (true, _) => {}
-                (false, true) => return Err(text),
-                (false, false) => turn.wait(text),
-            }
-            return Ok(());
+            return self.await_redundancy(row, &config, turn);
         }
 
         let is_switching = self.primary_changes.pending(shard, config.epoch).is_some()
@@ -80,13 +57,67 @@ impl Coordinator {
             "the primary has not stepped down"
         };
 
-        let failure = format!("content {shard} could not switch over: {reason}");
-        match (is_switching || (is_eligible && !is_late), is_optional) {
-            (true, _) => turn.wait(format!("content {shard}: {reason}")),
-            (false, true) => turn.fail(failure),
-            (false, false) => return Err(failure),
+        if is_switching || (is_eligible && !is_late) {
+            turn.wait(format!("content {shard}: {reason}"));
+            return Ok(());
         }
+
+        let failure = format!("content {shard} could not switch over: {reason}");
+        if !is_optional {
+            return Err(failure);
+        }
+        turn.fail(failure);
         Ok(())
+    }
+
+    /// Waits until a shard is redundant again after a switchover, so that no other shard is
+    /// disturbed before that.
+    fn await_redundancy(
+        &self,
+        primary: &Instance,
+        config: &ShardConfig,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), String> {
+        let shard = primary.shard;
+        let elapsed = self.now.since(turn.since);
+        if shard != CATALOG && config.copies() == 1 {
+            self.readmit_old_primary(shard, config, turn);
+        }
+
+        // The in-sync set does not change with the primary, so only reports from the new epoch show
+        // that the shard is redundant again.
+        let is_settled = match shard {
+            CATALOG => self.replicas_to_await(turn).is_empty() || elapsed >= STEP_MICROS,
+            _ => self.reports.is_settled(shard, config) && self.is_alive(primary),
+        };
+        if is_settled {
+            return Ok(());
+        }
+
+        let text = format!("content {shard} has switched over, but is not in sync again");
+        if elapsed >= 2 * STEP_MICROS {
+            return Err(text);
+        }
+        turn.wait(text);
+        Ok(())
+    }
+
+    /// A new primary goes on alone if the old one does not connect within the grace period. The old
+    /// one has not failed, so it need not wait for an administrator.
+    fn readmit_old_primary(&self, shard: ShardId, config: &ShardConfig, turn: &mut Turn<'_>) {
+        let left_out = config
+            .replicas
+            .iter()
+            .find(|replica| replica.excluded && self.detection.is_up(replica.instance));
+
+        if let Some(replica) = left_out
+            && let Ok(row) = row_of(turn.state, replica.instance)
+            && !self.may_have_lost_commits(turn.state, row)
+        {
+            let readmission =
+                Readmission { instance: Some(row.instance), ..Readmission::default() };
+            self.readmission_changes(turn.state, shard, config, readmission, &mut turn.changes);
+        }
     }
 
     /// Activates this standby if an operation waits for that. The voters decide as for any other
@@ -94,24 +125,28 @@ impl Coordinator {
     pub(super) fn take_over_if_planned(&mut self, out: &mut Vec<Action>) {
         let own = self.catalog.identity().instance;
         let config = self.catalog.own_config();
-        let is_standby = config.is_some_and(|it| it.primary != own && it.is_in_sync(own));
+        let is_standby =
+            config.is_some_and(|config| config.primary != own && config.is_in_sync(own));
 
         // A standby that replays its log passes through steps that were completed long ago.
         let (applied, _) = self.catalog.revision();
         let is_current =
-            self.reports.progress(CATALOG, own).is_some_and(|it| it.durable <= applied);
-        let administrator = |state: &CatalogState| {
-            let is_own = |step: &Step| matches!(step, Step::Switchover { to, .. } if *to == own);
-            let waiting =
-                state.running_operations().find(|it| it.steps.front().is_some_and(is_own));
-            waiting.filter(|it| !it.is_stale(self.utc_micros())).map(|it| it.administrator.clone())
-        };
+            self.reports.progress(CATALOG, own).is_some_and(|progress| progress.durable <= applied);
+        if !is_standby || !is_current || self.now < self.operations.activate_at {
+            return;
+        }
 
-        if is_standby
-            && is_current
-            && self.operations.activate_at <= self.now
-            && let Some(administrator) = self.catalog.read(administrator)
-        {
+        let administrator = self.catalog.read(|state| {
+            let waiting = state.running_operations().find(|operation| {
+        matches!(operation.steps.front(), Some(Step::Switchover { to, .. }) if *to == own)
+        })?;
+            if waiting.is_stale(self.utc_micros()) {
+                return None;
+            }
+            Some(waiting.administrator.clone())
+        });
+
+        if let Some(administrator) = administrator {
             self.operations.activate_at = self.now.plus(ACTIVATION_MICROS);
             out.push(Action::Activate { administrator });
         }
@@ -120,8 +155,10 @@ impl Coordinator {
     pub(super) fn restart(&self, instance: InstanceId, pid: u32, turn: &mut Turn<'_>) {
         let Some((dbid, row)) = turn.state.row_of(instance) else { return };
         let config = self.catalog.config_in(turn.state, row.shard);
-        let is_redundant =
-            config.is_some_and(|it| it.primary != instance && self.detection.is_up(it.primary));
+        let is_redundant = config.is_some_and(|config| {
+            config.primary != instance && self.detection.is_up(config.primary)
+        });
+
         let obstacle = if self.agents.status(dbid, row).is_none() {
             "its agent does not answer"
         } else if self.pid_of(row) != Some(pid) {
@@ -142,13 +179,17 @@ impl Coordinator {
     }
 
     pub(super) fn ask_to_restart(&self, row: &Instance, pid: u32, turn: &mut Turn<'_>) {
+        if !turn.may_ask {
+            return;
+        }
+
         let request = AgentRequest::Restart {
             cluster: self.catalog.identity().cluster,
             coordinator_epoch: self.catalog.epoch_number(),
             dbid: self.catalog.dbid_of(row.instance),
             pid,
         };
-        turn.out.extend(turn.may_ask.then(|| Action::AskAgent { host: row.host.clone(), request }));
+        turn.out.push(Action::AskAgent { host: row.host.clone(), request });
     }
 
     pub(super) fn stop_host(&self, host: &str, turn: &mut Turn<'_>) -> Result<(), String> {
@@ -157,9 +198,11 @@ impl Coordinator {
             return Err(format!("the primary of content {shard} is on host {host} again"));
         }
 
-        let rows = turn.state.instances.iter();
-        let running = rows.filter(|(_, row)| row.host == host && row.desired_state.should_run());
-        turn.changes.extend(running.map(|(dbid, row)| self.order(*dbid, row, DesiredState::Down)));
+        for (dbid, row) in &turn.state.instances {
+            if row.host == host && row.desired_state.should_run() {
+                turn.changes.push(self.order(*dbid, row, DesiredState::Down));
+            }
+        }
         Ok(())
     }
 
@@ -170,13 +213,15 @@ impl Coordinator {
             let name = row.label(*dbid);
             if row.desired_state.should_run() {
                 return Err(format!("{name} was started again meanwhile"));
-            } else if self.is_in_sync(state, row) && self.other_copies(state, row) == 0
-                || self.is_primary(row)
-            {
+            }
+
+            let is_last_copy = self.is_in_sync(state, row) && self.other_copies(state, row) == 0;
+            if is_last_copy || self.is_primary(row) {
                 turn.changes.push(self.order(*dbid, row, DesiredState::Up));
                 return Err(format!("{name} keeps running, because its content needs it by now"));
-            } else if !self.agents.is_connected(host) && self.is_reachable(row.shard, row.instance)
-            {
+            }
+
+            if !self.agents.is_connected(host) && self.is_reachable(row.shard, row.instance) {
                 turn.waits.push(self.replica_wait(state, *dbid, row));
             } else if self.agents.may_have_process(*dbid, row, self.now) {
                 turn.wait(format!("{name}: it is still running"));
@@ -195,7 +240,10 @@ impl Coordinator {
                 && other.instance != row.instance
                 && other.desired_state.should_run()
                 && self.is_in_sync(state, other)
-                && self.detection.observation(other.instance).is_none_or(|it| !it.health.is_dead())
+                && self
+                    .detection
+                    .observation(other.instance)
+                    .is_none_or(|observation| !observation.health.is_dead())
         });
         others.count()
     }
@@ -208,6 +256,7 @@ impl Coordinator {
         host: &str,
     ) -> Result<Vec<ShardId>, String> {
         check_host(state, host)?;
+
         let mut primaries = Vec::new();
         for row in state.instances.values().filter(|row| row.host == host) {
             let shard = row.shard;
@@ -229,7 +278,9 @@ impl Coordinator {
                 ));
             }
 
-            primaries.extend((config.primary == row.instance).then_some(shard));
+            if config.primary == row.instance {
+                primaries.push(shard);
+            }
         }
 
         Ok(primaries)

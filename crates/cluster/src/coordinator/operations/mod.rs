@@ -49,6 +49,7 @@ pub(super) struct Operations {
     /// Whether a record of this epoch was applied, and with it all of the earlier coordinators.
     is_current: bool,
     attempts: BTreeMap<OperationId, Attempt>,
+    /// The revision of the catalog at which the steps were last evaluated.
     checked: Option<Revision>,
     next_check: Option<Micros>,
     pub(super) start_check: Option<StartCheck>,
@@ -59,17 +60,20 @@ pub(super) struct Operations {
 /// This coordinator's work on the present step of an operation.
 #[derive(Debug, Default)]
 struct Attempt {
+    /// The number of steps that were complete before this one.
     step: u32,
     since: Micros,
+    /// When requests to peers may be repeated.
     ask_at: Micros,
+    /// When changes that the catalog refused may be proposed again.
     propose_at: Micros,
     waits: Vec<Wait>,
 }
 
-/// One look at a step. The step is complete if it adds nothing to wait for.
+/// One evaluation of a step. The step is complete if it adds nothing to wait for.
 struct Turn<'a> {
     state: &'a CatalogState,
-    /// Without its present step.
+    /// The operation, with its present step taken out.
     operation: Operation,
     /// When this coordinator began the step.
     since: Micros,
@@ -106,7 +110,7 @@ impl Operations {
     }
 
     pub(super) fn deadline(&self) -> Option<Micros> {
-        self.next_check.filter(|_| self.batch.is_none())
+        if self.batch.is_some() { None } else { self.next_check }
     }
 
     pub(super) fn check_invariants(&self, batches: &ChangeBatches) {
@@ -126,9 +130,13 @@ impl Coordinator {
         let revision = Some(self.catalog.revision());
 
         // A command that has given up must not take effect later.
-        operations.commands.retain(|(from, _)| self.connections.peer(from.link).is_some());
-        let is_due = operations.next_check.is_some_and(|at| at <= self.now);
-        if operations.batch.is_some() || !(is_due || operations.checked != revision) {
+        operations
+            .commands
+            .retain(|(requester, _)| self.connections.peer(requester.link).is_some());
+
+        let is_due = operations.next_check.is_some_and(|next_check| next_check <= self.now)
+            || operations.checked != revision;
+        if operations.batch.is_some() || !is_due {
             return;
         }
 
@@ -138,7 +146,7 @@ impl Coordinator {
 
     fn advance_operations(&mut self, state: &CatalogState, out: &mut Vec<Action>) {
         let operations = &mut self.operations;
-        operations.attempts.retain(|id, _| state.running_operations().any(|it| it.id == *id));
+        operations.attempts.retain(|id, _| state.running_operations().any(|row| row.id == *id));
         let has_work = !operations.commands.is_empty() || state.running_operations().count() > 0;
         operations.next_check = has_work.then(|| self.now.plus(CHECK_MICROS));
 
@@ -166,11 +174,13 @@ impl Coordinator {
         let mut operation = row.clone();
         let Some(mut step) = operation.steps.pop_front() else { return };
 
-        let known = self.operations.attempts.remove(&id);
-        let mut attempt = known.filter(|it| it.step == row.completed_steps).unwrap_or_else(|| {
-            out.push(Action::Event(Event::OperationStep { id, step: self.describe(&step) }));
-            Attempt { step: row.completed_steps, since: now, ..Attempt::default() }
-        });
+        let mut attempt = match self.operations.attempts.remove(&id) {
+            Some(attempt) if attempt.step == row.completed_steps => attempt,
+            _ => {
+                out.push(Action::Event(Event::OperationStep { id, step: self.describe(&step) }));
+                Attempt { step: row.completed_steps, since: now, ..Attempt::default() }
+            }
+        };
         if now < attempt.propose_at {
             self.operations.attempts.insert(id, attempt);
             return;
@@ -229,7 +239,7 @@ impl Coordinator {
         }
     }
 
-    /// An error ends the operation.
+    /// Evaluates a step once. An error ends the whole operation.
     fn take_step(&mut self, step: &mut Step, turn: &mut Turn<'_>) -> Result<(), String> {
         let state = turn.state;
         match step {
@@ -301,8 +311,10 @@ impl Coordinator {
 
         // ORDER: the coordinator exits only after the outcome is recorded, or it would take the
         // stop up again when it is next started.
-        let has_stopped = |it: &Operation| {
-            Some(it.id) == id && it.kind == OperationKind::Stop && it.outcome.is_some()
+        let has_stopped = |operation: &Operation| {
+            Some(operation.id) == id
+                && operation.kind == OperationKind::Stop
+                && operation.outcome.is_some()
         };
         if self.catalog.read(|state| state.operations.iter().any(has_stopped)) {
             self.is_stopping_cluster = true;

@@ -28,24 +28,30 @@ impl Coordinator {
 
         if state.run_state == ClusterRunState::Creating {
             return Err("there is no cluster yet; `outrigger init` creates one".to_owned());
-        } else if needs_service && !state.run_state.is_running() {
+        }
+        if needs_service && !state.run_state.is_running() {
             return Err("the cluster is not up; `outrigger start` brings it up".to_owned());
         }
 
-        let rows = state.instances.values().filter(|it| it.desired_state != DesiredState::Removed);
+        let rows =
+            state.instances.values().filter(|row| row.desired_state != DesiredState::Removed);
         let plan = |kind, title: &str, steps| Ok(Plan { kind, title: title.to_owned(), steps });
         match task {
             Task::Recover(mode) => {
-                let out = rows.filter(|row| !self.is_in_sync(state, row) || !self.is_alive(row));
-                let recovered = out.map(|row| (row.instance, mode)).collect();
+                let unhealthy =
+                    rows.filter(|row| !self.is_in_sync(state, row) || !self.is_alive(row));
+                let recovered = unhealthy.map(|row| (row.instance, mode)).collect();
                 self.plan(state, ReplicaPlan { recovered, ..ReplicaPlan::default() }.into())
             }
             Task::ChangeReplicas(changes) => {
                 plan(Replicas, &title_of(state, &changes), self.replica_steps(state, *changes)?)
             }
             Task::Expand(spec) if spec.rows.is_empty() => {
-                let steps = expansion::remaining(state).map(|_| Step::AwaitRows);
-                plan(Expansion, "expand the cluster", Vec::from_iter(steps))
+                let steps = match expansion::remaining(state) {
+                    Some(_) => vec![Step::AwaitRows],
+                    None => Vec::new(),
+                };
+                plan(Expansion, "expand the cluster", steps)
             }
             Task::Expand(spec) => {
                 expansion::check_ready(state)?;
@@ -69,16 +75,19 @@ impl Coordinator {
                 plan(Maintenance, &title, steps)
             }
             Task::StopHost(host) => {
-                let primaries = self.primaries_to_move(state, &host)?.into_iter();
-                let steps = primaries.map(|shard| self.switchover_away(state, shard));
-                let mut steps = steps.collect::<Result<Vec<_>, _>>()?;
+                let mut steps = Vec::new();
+                for shard in self.primaries_to_move(state, &host)? {
+                    steps.push(self.switchover_away(state, shard)?);
+                }
                 steps.extend([Step::StopHost(host.clone()), Step::AwaitHostStopped(host.clone())]);
                 plan(Maintenance, &format!("stop host {host}"), steps)
             }
             Task::StartHost(host) => {
                 check_host(state, &host)?;
-                let here = rows.filter(|row| row.host == host);
-                if let Some(row) = here.clone().find(|row| self.may_have_lost_commits(state, row)) {
+                let on_host = rows.filter(|row| row.host == host);
+                if let Some(row) =
+                    on_host.clone().find(|row| self.may_have_lost_commits(state, row))
+                {
                     return Err(format!(
                         "{} may have commits that its primary lacks; copy its data directory if \
                          you need them, then run `outrigger recover`",
@@ -86,9 +95,9 @@ impl Coordinator {
                     ));
                 }
 
-                let recoveries = here.clone().map(|row| self.recovery_of(row));
+                let recoveries = on_host.clone().map(|row| self.recovery_of(row));
                 let mut steps = vec![Step::Recover(recoveries.collect()), Step::AwaitVotes];
-                steps.extend(self.preferred_roles(here));
+                steps.extend(self.preferred_roles(on_host));
                 plan(Maintenance, &format!("start host {host}"), steps)
             }
             Task::Start => {
@@ -108,7 +117,7 @@ impl Coordinator {
 
     fn replica_steps(&self, state: &CatalogState, plan: ReplicaPlan) -> Result<Vec<Step>, String> {
         let ReplicaPlan { removed, added, hung, recovered, max_rate_bytes, replaced } = plan;
-        for instance in removed.iter().chain(replaced.iter().map(|it| &it.old)) {
+        for instance in removed.iter().chain(replaced.iter().map(|replacement| &replacement.old)) {
             self.check_removable(row_of(state, *instance)?)?;
         }
 
@@ -136,11 +145,16 @@ impl Coordinator {
 
         for (instance, mode) in recovered {
             let row = row_of(state, instance)?;
-            let pid = self.pid_of(row).filter(|_| hung.contains(&instance) && !self.is_alive(row));
+            let is_hung = hung.contains(&instance) && !self.is_alive(row);
+            let stage = match self.pid_of(row) {
+                Some(pid) if is_hung => RecoveryStage::Hung { pid },
+                _ => RecoveryStage::Planned,
+            };
+
             recoveries.push(Recovery {
                 mode: if self.is_primary(row) { RecoverMode::Auto } else { mode },
                 max_rate_bytes,
-                stage: pid.map_or(RecoveryStage::Planned, |pid| RecoveryStage::Hung { pid }),
+                stage,
                 // A standby is never rebuilt in place, so nothing would end the wait for one whose
                 // data is unfit.
                 is_awaited: row.shard != CATALOG,
@@ -149,12 +163,19 @@ impl Coordinator {
         }
 
         for recovery in &mut recoveries {
-            let replacement = replaced.iter().find(|it| it.new == recovery.instance);
-            recovery.replaces = replacement.map(|it| it.old);
+            recovery.replaces = replaced
+                .iter()
+                .find(|replacement| replacement.new == recovery.instance)
+                .map(|replacement| replacement.old);
         }
 
-        let mut steps = Vec::from_iter((!removed.is_empty()).then_some(Step::Remove(removed)));
-        steps.extend((!added.rows.is_empty()).then_some(Step::AddReplicas(added)));
+        let mut steps = Vec::new();
+        if !removed.is_empty() {
+            steps.push(Step::Remove(removed));
+        }
+        if !added.rows.is_empty() {
+            steps.push(Step::AddReplicas(added));
+        }
         if !recoveries.is_empty() {
             steps.extend([Step::Recover(recoveries), Step::AwaitVotes]);
         }
@@ -164,8 +185,10 @@ impl Coordinator {
     /// Refuses changes that the catalog would refuse, because a step repeats its changes for ever.
     fn check_applicable(&self, state: &CatalogState, changes: &[Change]) -> Result<(), String> {
         let mut copy = state.clone();
-        let result = changes.iter().try_for_each(|it| copy.apply(0, it, self.catalog.rules()));
-        result.map_err(|error| error.to_string())
+        for change in changes {
+            copy.apply(0, change, self.catalog.rules()).map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
 
     /// Restarts mirrors before primaries, and the coordinator last.
@@ -180,15 +203,22 @@ impl Coordinator {
 
         let mut steps = Vec::new();
         for row in rows {
-            let away = (row.shard != CATALOG).then(|| self.switchover_away(state, row.shard));
-            let away = away.transpose()?.filter(|_| self.is_primary(row));
-            let back = Step::Switchover { to: row.instance, is_optional: false };
-            let back = away.is_some().then_some(back);
-            steps.extend(away);
-            steps.extend([self.restart_of(row)?, Step::Recover(vec![self.recovery_of(row)])]);
-            steps.extend(back);
-            if row.shard == CATALOG && self.is_primary(row) {
+            let is_primary = self.is_primary(row);
+            if row.shard != CATALOG {
+                // This also refuses to restart a mirror whose shard is not redundant.
+                let switchover = self.switchover_away(state, row.shard)?;
+                if is_primary {
+                    steps.push(switchover);
+                }
+            }
+
+            steps.push(self.restart_of(row)?);
+            steps.push(Step::Recover(vec![self.recovery_of(row)]));
+
+            if is_primary && row.shard == CATALOG {
                 steps.push(Step::AwaitStarted);
+            } else if is_primary {
+                steps.push(Step::Switchover { to: row.instance, is_optional: false });
             }
         }
 
@@ -208,11 +238,18 @@ impl Coordinator {
         }
 
         let config = self.catalog.config_in(state, shard).ok_or_else(|| no_shard(shard))?;
-        let runs = |at| state.row_of(at).is_some_and(|(_, row)| row.desired_state.should_run());
-        let mirror = config.in_sync_set().find(|at| *at != config.primary && runs(*at));
-        mirror.map(|to| Step::Switchover { to, is_optional: false }).ok_or_else(|| {
-            format!("content {shard} has no running mirror in sync; see `outrigger state -e`")
-        })
+        let should_run = |instance| {
+            state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
+        };
+        let mirror = config
+            .in_sync_set()
+            .find(|instance| *instance != config.primary && should_run(*instance));
+        let Some(to) = mirror else {
+            return Err(format!(
+                "content {shard} has no running mirror in sync; see `outrigger state -e`"
+            ));
+        };
+        Ok(Step::Switchover { to, is_optional: false })
     }
 
     /// Returns the switchovers to those of these replicas that should be primaries, and are not.
@@ -225,10 +262,11 @@ impl Coordinator {
 
     fn restart_of(&self, row: &Instance) -> Result<Step, String> {
         let instance = row.instance;
-        self.pid_of(row).map(|pid| Step::Restart { instance, pid }).ok_or_else(|| {
+        let Some(pid) = self.pid_of(row) else {
             let name = self.catalog.name_of(instance);
-            format!("no agent reports a process of {name}; see `outrigger state -e`")
-        })
+            return Err(format!("no agent reports a process of {name}; see `outrigger state -e`"));
+        };
+        Ok(Step::Restart { instance, pid })
     }
 
     fn recovery_of(&self, row: &Instance) -> Recovery {
@@ -245,7 +283,10 @@ impl Coordinator {
 }
 
 pub(super) fn check_host(state: &CatalogState, host: &str) -> Result<(), String> {
-    state.hosts.get(host).map(|_| ()).ok_or_else(|| format!("there is no host {host:?}"))
+    if !state.hosts.contains_key(host) {
+        return Err(format!("there is no host {host:?}"));
+    }
+    Ok(())
 }
 
 pub(super) fn row_of(state: &CatalogState, instance: InstanceId) -> Result<&Instance, String> {
@@ -254,14 +295,17 @@ pub(super) fn row_of(state: &CatalogState, instance: InstanceId) -> Result<&Inst
 }
 
 fn title_of(state: &CatalogState, plan: &ReplicaPlan) -> String {
-    let is_other = |instance: &InstanceId| plan.replaced.iter().all(|it| it.new != *instance);
-    let added = plan.added.rows.iter().filter(|(_, row)| is_other(&row.instance));
+    let replaces_none = |instance: &InstanceId| {
+        plan.replaced.iter().all(|replacement| replacement.new != *instance)
+    };
+    let added = plan.added.rows.iter().filter(|(_, row)| replaces_none(&row.instance));
     let parts = [
         ("remove", dbids(state, plan.removed.iter().copied())),
         ("add", added.map(|(dbid, _)| *dbid).collect()),
-        ("recover", dbids(state, plan.recovered.iter().map(|(id, _)| *id).filter(is_other))),
-        ("move", dbids(state, plan.replaced.iter().map(|it| it.old))),
+        ("recover", dbids(state, plan.recovered.iter().map(|(id, _)| *id).filter(replaces_none))),
+        ("move", dbids(state, plan.replaced.iter().map(|replacement| replacement.old))),
     ];
+
     let parts = parts.into_iter().filter(|(_, dbids)| !dbids.is_empty());
     parts.map(|(verb, dbids)| format!("{verb} {}", names(dbids))).collect::<Vec<_>>().join("; ")
 }
@@ -271,5 +315,6 @@ fn dbids(state: &CatalogState, instances: impl Iterator<Item = InstanceId>) -> V
 }
 
 fn names(dbids: Vec<Dbid>) -> String {
-    format!("dbid {}", dbids.into_iter().map(|it| it.to_string()).collect::<Vec<_>>().join(", "))
+    let numbers: Vec<_> = dbids.iter().map(Dbid::to_string).collect();
+    format!("dbid {}", numbers.join(", "))
 }

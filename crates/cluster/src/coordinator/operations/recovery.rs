@@ -20,17 +20,24 @@ impl Coordinator {
         }
 
         recoveries.retain_mut(|recovery| match self.recover_one(recovery, turn) {
-            Ok(wait) => wait.map(|wait| turn.waits.push(wait)).is_some(),
+            Ok(None) => false,
+            Ok(Some(wait)) => {
+                turn.waits.push(wait);
+                true
+            }
             Err(reason) => {
                 let name = self.catalog.name_of(recovery.instance);
                 turn.fail(format!("{name} is not recovered: {reason}"));
                 // A rolling restart must not carry a bad release to the next replica.
-                turn.operation.steps.retain(|it| matches!(it, Step::Remove(_) | Step::AwaitVotes));
+                turn.operation
+                    .steps
+                    .retain(|step| matches!(step, Step::Remove(_) | Step::AwaitVotes));
                 false
             }
         });
     }
 
+    /// Advances one recovery. Returns what it waits for, or `None` if the operation can move on.
     fn recover_one(
         &mut self,
         recovery: &mut Recovery,
@@ -38,9 +45,11 @@ impl Coordinator {
     ) -> Result<Option<Wait>, &'static str> {
         let state = turn.state;
         let instance = recovery.instance;
-        let found = state.row_of(instance);
-        let found = found.filter(|(_, row)| row.desired_state != DesiredState::Removed);
-        let (dbid, row) = found.ok_or("it was removed")?;
+        let (dbid, row) = match state.row_of(instance) {
+            Some((dbid, row)) if row.desired_state != DesiredState::Removed => (dbid, row),
+            _ => return Err("it was removed"),
+        };
+
         let in_sync = self.is_in_sync(state, row);
         let config = self.catalog.config_in(state, row.shard);
         let is_excluded = config.is_some_and(|config| config.is_excluded(instance));
@@ -48,25 +57,27 @@ impl Coordinator {
         let rebuilds = recovery.mode != RecoverMode::Auto && row.shard != CATALOG;
         let runs = self.pid_of(row).is_some() || self.is_reachable(row.shard, instance);
         let must_stop = rebuilds && is_excluded && runs;
-        let swaps = |it: &_| matches!(it, Change::SwapConfig { shard, .. } if *shard == row.shard);
+        let has_pending_swap = turn.changes.iter().any(
+            |change| matches!(change, Change::SwapConfig { shard, .. } if *shard == row.shard),
+        );
+        let has_new_loss = self.loss_epoch(row) != recovery.loss_epoch;
 
         match recovery.stage {
             // A second swap of the same version would fail the whole batch, every time.
-            _ if turn.changes.iter().any(swaps) => {}
+            _ if has_pending_swap => {}
             RecoveryStage::Hung { pid } if self.pid_of(row) == Some(pid) => {
                 self.ask_to_restart(row, pid, turn);
                 let text = format!("{}: its old process has not exited yet", row.label(dbid));
                 return Ok(Some(Wait { text, ..Wait::default() }));
             }
-            _ if (!in_sync || recovery.replaces.is_some())
-                && self.loss_epoch(row) != recovery.loss_epoch =>
-            {
+            _ if has_new_loss && (!in_sync || recovery.replaces.is_some()) => {
                 return Err("data loss was accepted since, so its content is left alone");
             }
             // ORDER: a process that still ran when it was readmitted would join with its old data.
             RecoveryStage::Hung { .. } | RecoveryStage::Planned if must_stop => {
-                let stop = self.order(dbid, row, DesiredState::Down);
-                turn.changes.extend(row.desired_state.should_run().then_some(stop));
+                if row.desired_state.should_run() {
+                    turn.changes.push(self.order(dbid, row, DesiredState::Down));
+                }
             }
             RecoveryStage::Hung { .. } | RecoveryStage::Planned => {
                 self.readmit(recovery, dbid, row, turn);
@@ -79,7 +90,9 @@ impl Coordinator {
             // Its primary may still be asking to remove it for its earlier absence. A new version
             // of the configuration makes that request fail, and the primary decides again.
             RecoveryStage::Started if row.shard != CATALOG && self.is_verified(row.shard) => {
-                if let Some(config) = config.filter(|_| self.has_joined(row, turn)) {
+                if let Some(config) = config
+                    && self.has_joined(row, turn)
+                {
                     turn.changes.push(set_replicas(row.shard, config, config.replicas.clone()));
                     recovery.stage = RecoveryStage::Readmitted;
                 }
@@ -96,7 +109,10 @@ impl Coordinator {
             },
         }
 
-        Ok(recovery.is_awaited.then(|| self.replica_wait(state, dbid, row)))
+        if !recovery.is_awaited {
+            return Ok(None);
+        }
+        Ok(Some(self.replica_wait(state, dbid, row)))
     }
 
     fn readmit(
@@ -109,8 +125,8 @@ impl Coordinator {
         let in_sync = self.is_in_sync(turn.state, row);
         let is_first = recovery.stage != RecoveryStage::Started;
 
-        // S8: an unverified shard cannot readmit it. It is started all the same, because its report
-        // verifies the shard.
+        // S8: an unverified shard cannot readmit a replica. The replica is started all the same,
+        // because its report verifies the shard.
         let can_readmit = row.shard == CATALOG || self.is_verified(row.shard);
         recovery.stage = if can_readmit && !in_sync {
             RecoveryStage::Readmitted
@@ -119,14 +135,16 @@ impl Coordinator {
         };
 
         if row.shard == CATALOG {
-            // If its directory is empty, as on a replaced machine, it is created again.
+            // A standby whose directory is empty, as on a replaced machine, is created again.
             let wanted = if in_sync { DesiredState::Up } else { DesiredState::New };
-            turn.changes.extend((!self.is_alive(row)).then(|| self.order(dbid, row, wanted)));
+            if !self.is_alive(row) {
+                turn.changes.push(self.order(dbid, row, wanted));
+            }
         } else if let Some(config) = self.catalog.config(row.shard)
             && (is_first || can_readmit)
         {
-            // A replica that has every commit now must not be rebuilt unasked much later. Only a
-            // floor keeps one in sync that has lost its files.
+            // A replica that has every commit now must not be rebuilt unasked much later. The
+            // exception is one that has lost its files, and stays in sync only for `min_in_sync`.
             if in_sync && (config.required_copies() < 2 || !self.detection.is_up(config.primary)) {
                 recovery.mode = RecoverMode::Auto;
             }
@@ -154,10 +172,11 @@ impl Coordinator {
             return turn.fail(reason);
         }
 
-        // The plan has warned of the earlier ones.
-        let objection = self.objection(turn.state, dbid);
-        if let Some(new) = objection.filter(|it| it.since_micros > turn.operation.submitted_at) {
-            return turn.fail(format!("dbid {dbid} is not removed: {}", new.text));
+        // The administrator saw older caveats in the plan, and chose to go on.
+        if let Some(caveat) = self.objection(turn.state, dbid)
+            && caveat.since_micros > turn.operation.submitted_at
+        {
+            return turn.fail(format!("dbid {dbid} is not removed: {}", caveat.text));
         }
 
         if row.desired_state != DesiredState::Removed {
@@ -166,7 +185,7 @@ impl Coordinator {
         turn.operation.steps.push_front(Step::Remove(vec![row.instance]));
     }
 
-    /// Has replicas removed, and waits until their places are free for the next operation.
+    /// Orders the removal of replicas, and waits until the next operation can use their places.
     pub(super) fn remove(
         &self,
         replicas: &[InstanceId],
@@ -207,9 +226,11 @@ impl Coordinator {
     /// Returns whether the present process of a replica takes part in commits. The configuration
     /// alone may still speak of a process that has just exited.
     pub(super) fn has_joined(&self, row: &Instance, turn: &Turn<'_>) -> bool {
-        let is_heard = self.detection.observation(row.instance).is_some_and(|seen| {
-            let has_stream = seen.last_heartbeat.is_some_and(|it| it.stream_age_micros.is_some());
-            seen.last_heard >= Some(turn.since) && (has_stream || self.is_primary(row))
+        let is_heard = self.detection.observation(row.instance).is_some_and(|observation| {
+            let has_stream = observation
+                .last_heartbeat
+                .is_some_and(|heartbeat| heartbeat.stream_age_micros.is_some());
+            observation.last_heard >= Some(turn.since) && (has_stream || self.is_primary(row))
         });
         self.is_in_sync(turn.state, row) && self.is_alive(row) && (row.shard == CATALOG || is_heard)
     }
@@ -217,17 +238,22 @@ impl Coordinator {
     /// Returns why a replica cannot be trusted, even if it counts as in sync.
     fn objection(&self, state: &CatalogState, dbid: Dbid) -> Option<Caveat> {
         let mut caveats = self.caveats.list(state).into_iter();
-        caveats.find(|it| it.dbid == dbid && it.kind != CaveatKind::NotCompared)
+        caveats.find(|caveat| caveat.dbid == dbid && caveat.kind != CaveatKind::NotCompared)
     }
 
     /// Describes how far a replica is on its way into the in-sync set.
     pub(super) fn replica_wait(&self, state: &CatalogState, dbid: Dbid, row: &Instance) -> Wait {
-        let durable = |at| self.reports.progress(row.shard, at).unwrap_or_default().durable;
-        let replayed = self.detection.observation(row.instance).and_then(|it| it.recovered_to);
+        let durable =
+            |instance| self.reports.progress(row.shard, instance).unwrap_or_default().durable;
+        let replayed = self
+            .detection
+            .observation(row.instance)
+            .and_then(|observation| observation.recovered_to);
         let position = durable(row.instance).0.wrapping_add(replayed.unwrap_or_default().0);
         let mut wait = Wait { position, ..Wait::default() };
+
         let status = self.agents.status(dbid, row);
-        let text = match (status.map(|it| &it.process), self.objection(state, dbid)) {
+        let text = match (status.map(|status| &status.process), self.objection(state, dbid)) {
             (Some(&ProcessState::Rebuilding { done_bytes: done, total_bytes: total }), _) => {
                 wait = Wait { done, total, position: done, ..wait };
                 format!("{}/{} kB copied", done / 1024, total / 1024)
@@ -238,7 +264,8 @@ impl Coordinator {
             }
             _ if self.is_alive(row) => {
                 let config = self.catalog.config_in(state, row.shard);
-                let lag = config.map_or(0, |it| durable(it.primary).since(durable(row.instance)));
+                let lag =
+                    config.map_or(0, |config| durable(config.primary).since(durable(row.instance)));
                 format!("it runs, and is {} kB behind", lag / 1024)
             }
             _ if !self.agents.is_connected(&row.host) => {
@@ -249,28 +276,34 @@ impl Coordinator {
                 wait.is_blocked = *cause != ExitCause::SourceUnavailable;
                 text.clone()
             }
-            _ => match status.and_then(|it| it.last_exit.as_ref()) {
+            _ => match status.and_then(|status| status.last_exit.as_ref()) {
                 Some(exit) => format!("it does not serve yet; the process before: {exit}"),
                 None => "it does not serve yet".to_owned(),
             },
         };
+
         Wait { text: format!("{}: {text}", row.label(dbid)), ..wait }
     }
 
     pub(super) fn may_have_lost_commits(&self, state: &CatalogState, row: &Instance) -> bool {
-        let floor = state.shards.get(&row.shard).map(|it| it.register.durable_floor(row.instance));
+        let floor =
+            state.shards.get(&row.shard).map(|entry| entry.register.durable_floor(row.instance));
         let predates_loss = floor.map(|floor| floor.epoch) < self.loss_epoch(row);
         let objection = self.objection(state, self.catalog.dbid_of(row.instance));
         !self.is_in_sync(state, row) && (predates_loss || objection.is_some())
     }
 
     pub(super) fn loss_epoch(&self, row: &Instance) -> Option<u64> {
-        let config = self.catalog.config(row.shard).filter(|_| row.shard != CATALOG)?;
-        Some(config.accepted_loss?.epoch)
+        if row.shard == CATALOG {
+            return None;
+        }
+        Some(self.catalog.config(row.shard)?.accepted_loss?.epoch)
     }
 
     pub(super) fn is_in_sync(&self, state: &CatalogState, row: &Instance) -> bool {
-        self.catalog.config_in(state, row.shard).is_some_and(|it| it.is_in_sync(row.instance))
+        self.catalog
+            .config_in(state, row.shard)
+            .is_some_and(|config| config.is_in_sync(row.instance))
     }
 
     pub(super) fn is_primary(&self, row: &Instance) -> bool {

@@ -21,7 +21,7 @@ impl StartCheck {
         self.0.insert(host.to_owned(), Some(unusable));
     }
 
-    /// Has the agent of a host asked again, because its connection has changed.
+    /// Forgets the answer of an agent whose connection has changed, so that it is asked again.
     pub(in crate::coordinator) fn forget(&mut self, host: &str) {
         self.0.remove(host);
     }
@@ -46,8 +46,13 @@ impl StartCheck {
                 out.push(Action::AskAgent { host: host.clone(), request });
                 None
             });
-            silent = silent.or(answer.is_none().then_some(host));
-            unusable.extend(answer.iter().flatten().map(|(dbid, why)| (*dbid, why.clone().into())));
+            let Some(failures) = answer else {
+                silent.get_or_insert(host);
+                continue;
+            };
+            for (dbid, reason) in failures {
+                unusable.insert(*dbid, reason.clone().into());
+            }
         }
 
         if let Some(host) = silent {
@@ -58,10 +63,14 @@ impl StartCheck {
             return Err(denial);
         }
 
-        // An instance that was never completed is created again.
-        let up = |wanted: DesiredState| if wanted.should_run() { wanted } else { DesiredState::Up };
-        let rows = state.instances.iter().filter(|(_, row)| is_started(state, row));
-        Ok(rows.map(|(dbid, row)| reissue(*dbid, row, up(row.desired_state))).collect())
+        let mut changes = Vec::new();
+        for (dbid, row) in state.instances.iter().filter(|(_, row)| is_started(state, row)) {
+            // An instance that was never completed keeps its order, so that it is created again.
+            let wanted =
+                if row.desired_state.should_run() { row.desired_state } else { DesiredState::Up };
+            changes.push(reissue(*dbid, row, wanted));
+        }
+        Ok(changes)
     }
 }
 
@@ -69,9 +78,9 @@ impl StartCheck {
 fn is_started(state: &CatalogState, row: &Instance) -> bool {
     let shard = state.shards.get(&row.shard);
     let config = shard.and_then(|shard| shard.register.config());
-    let whole = config.is_some_and(|config| config.is_in_sync(row.instance));
-    row.shard.0 >= 0
-        && (row.desired_state.should_run() || (whole && row.desired_state != DesiredState::Removed))
+    let is_in_sync = config.is_some_and(|config| config.is_in_sync(row.instance));
+    let is_needed = is_in_sync && row.desired_state != DesiredState::Removed;
+    row.shard.0 >= 0 && (row.desired_state.should_run() || is_needed)
 }
 
 /// Returns the instances of a host whose agent does not answer.
@@ -90,32 +99,33 @@ fn unavailable_shards(state: &CatalogState, unusable: &BTreeMap<Dbid, Denial>) -
         let Some(config) = shard.register.config() else { continue };
         let rows: Vec<_> =
             config.in_sync_set().filter_map(|instance| state.row_of(instance)).collect();
-        let startable = |row: &(Dbid, &Instance)| {
-            row.1.desired_state != DesiredState::Removed && !unusable.contains_key(&row.0)
-        };
-        if rows.is_empty() || rows.iter().any(startable) {
+        let can_start = rows.iter().any(|(dbid, row)| {
+            row.desired_state != DesiredState::Removed && !unusable.contains_key(dbid)
+        });
+        if rows.is_empty() || can_start {
             continue;
         }
 
-        let reasons: Vec<_> = rows
-            .iter()
-            .map(|(dbid, _)| {
-                let denial = unusable.get(dbid);
-                if let Some(Denial { reason: DenialReason::NotReady, .. }) = denial {
-                    reason = DenialReason::NotReady;
-                }
-                format!("dbid {dbid}: {}", denial.map_or("", |denial| denial.text.as_str()))
-            })
-            .collect();
+        let mut reasons = Vec::new();
+        for (dbid, _) in &rows {
+            let denial = unusable.get(dbid);
+            if let Some(Denial { reason: DenialReason::NotReady, .. }) = denial {
+                reason = DenialReason::NotReady;
+            }
+            let text = denial.map_or("", |denial| denial.text.as_str());
+            reasons.push(format!("dbid {dbid}: {text}"));
+        }
         lines.push(format!("content {id}: {}", reasons.join("; ")));
     }
 
-    (!lines.is_empty()).then(|| {
-        let text = format!(
-            "there are not enough valid instances to start the cluster: {}; bring back one \
-             replica of each content, then start again",
-            lines.join(", ")
-        );
-        Denial { reason, text }
-    })
+    if lines.is_empty() {
+        return None;
+    }
+
+    let text = format!(
+        "there are not enough valid instances to start the cluster: {}; bring back one replica of \
+         each content, then start again",
+        lines.join(", ")
+    );
+    Some(Denial { reason, text })
 }

@@ -92,7 +92,10 @@ impl Coordinator {
                     old.id, old.title
                 ));
             }
-            rows.extend(displacement(old, &new).map(|outcome| old.clone().finished(outcome)));
+
+            if let Some(outcome) = displacement(old, &new) {
+                rows.push(old.clone().finished(outcome));
+            }
         }
 
         let running = state.running_operations().count().saturating_sub(rows.len());
@@ -126,8 +129,9 @@ impl Coordinator {
             );
         }
 
-        let created = operation.recoveries().filter(|it| it.stage == RecoveryStage::New);
-        for (dbid, row) in created.filter_map(|it| state.row_of(it.instance)) {
+        let created =
+            operation.recoveries().filter(|recovery| recovery.stage == RecoveryStage::New);
+        for (dbid, row) in created.filter_map(|recovery| state.row_of(recovery.instance)) {
             if !self.is_in_sync(state, row) {
                 changes.push(self.order(dbid, row, DesiredState::Removed));
             }
@@ -157,19 +161,23 @@ fn displacement(old: &Operation, new: &Operation) -> Option<Outcome> {
         (Start, Stop) | (Stop, Start) => Some(Outcome::Cancelled),
         (Maintenance, _) if stops_cluster => Some(Outcome::Cancelled),
         // Otherwise a recovery that is requested every minute would pile up while a host is down.
-        (Replicas, Replicas) => {
-            let only_recovers = |step: &Step| matches!(step, Step::Recover(_) | Step::AwaitVotes);
-            let mut remaining = old.recoveries().peekable();
-            let is_covered = remaining.peek().is_some()
-                && remaining.all(|old| {
-                    old.stage != RecoveryStage::New
-                        && new
-                            .recoveries()
-                            .any(|new| (new.instance, new.replaces) == (old.instance, old.replaces))
-                });
-            (is_covered && old.steps.iter().all(only_recovers))
-                .then_some(Outcome::ContinuedAs(new.id))
-        }
+        (Replicas, Replicas) if is_covered_by(old, new) => Some(Outcome::ContinuedAs(new.id)),
         _ => None,
     }
+}
+
+/// Returns whether all that remains of `old` is to recover replicas that `new` recovers too.
+fn is_covered_by(old: &Operation, new: &Operation) -> bool {
+    let only_recovers =
+        old.steps.iter().all(|step| matches!(step, Step::Recover(_) | Step::AwaitVotes));
+    if !only_recovers || old.recoveries().next().is_none() {
+        return false;
+    }
+
+    old.recoveries().all(|remaining| {
+        let is_repeated = new.recoveries().any(|recovery| {
+            recovery.instance == remaining.instance && recovery.replaces == remaining.replaces
+        });
+        is_repeated && remaining.stage != RecoveryStage::New
+    })
 }
