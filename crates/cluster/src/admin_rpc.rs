@@ -81,11 +81,12 @@ async fn connect(
     timeout(max_wait, cluster.connect(&target)).await.map_err(|_| late(max_wait))?
 }
 
-/// Returns `user@host` for this process. The environment is not asked, because it may be empty.
+/// Returns `user@host` for this process. It does not rely on the environment, which may be empty.
 fn local_user() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let users = read("/etc/passwd");
     let id = rustix::process::getuid().as_raw().to_string();
+
     let entry = users.lines().find(|line| line.split(':').nth(2) == Some(&id));
     let user = entry.and_then(|line| line.split(':').next()).unwrap_or(&id);
     format!("{user}@{}", read("/proc/sys/kernel/hostname").trim())

@@ -72,8 +72,9 @@ pub async fn read_voters(
             }
         }
     };
-    let asked: JoinSet<_> = agents.into_iter().map(read).collect();
-    asked.join_all().await.into_iter().flatten().collect()
+
+    let requests: JoinSet<_> = agents.into_iter().map(read).collect();
+    requests.join_all().await.into_iter().flatten().collect()
 }
 
 /// Sends one request to an agent, and waits at most `max_wait` for the response.

@@ -10,7 +10,7 @@
 //! | `rebuild` | `--config FILE`, `--mode differential` or `full`, `--from ADDRESSES`, `--repair`, `--max-rate BYTES`, `--progress json` |
 //! | `restore-content` | `--config FILE` |
 //!
-//! With `--die-with PID` the process exits with that one. SIGTERM ends it cleanly. A rebuild prints
+//! With `--die-with PID` the process exits with that one. SIGTERM stops it cleanly. A rebuild prints
 //! its progress as lines of JSON, and a process that fails prints its error as the last line.
 //! [`ClusterInstance::run_if_started_by_agent`] does all of that.
 
@@ -102,7 +102,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         }
 
         let arguments: Vec<_> =
-            std::env::args_os().map(|one| one.to_string_lossy().into_owned()).collect();
+            std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
         let command = Arguments::parse(&arguments)?;
         Some(match command.run(serve) {
             Ok(Stop::Terminated) => ExitCode::SUCCESS,
@@ -200,13 +200,17 @@ impl Arguments {
     /// Returns `None` if the arguments contain no command of an agent.
     fn parse(arguments: &[String]) -> Option<Self> {
         // The program's own arguments may contain these words, too.
-        let command = arguments.windows(2).rposition(|pair| {
-            matches!(pair, [command, option] if ["instance", "rebuild", restore::COMMAND].contains(&&**command) && option == "--config")
+        let position = arguments.windows(2).rposition(|pair| {
+            matches!(pair[0].as_str(), "instance" | "rebuild" | restore::COMMAND)
+                && pair[1] == "--config"
         })?;
-        let rebuilds = arguments.get(command)? == "rebuild";
-        let restores = arguments.get(command)? == restore::COMMAND;
-        let mut parsed = Self { rebuilds, restores, ..Self::default() };
-        let mut rest = arguments.iter().skip(command + 1);
+        let mut rest = arguments[position..].iter();
+        let command = rest.next()?;
+        let mut parsed = Self {
+            rebuilds: command == "rebuild",
+            restores: command == restore::COMMAND,
+            ..Self::default()
+        };
 
         while let Some(option) = rest.next() {
             match option.as_str() {
@@ -217,7 +221,10 @@ impl Arguments {
                 "--from" => parsed.from = rest.next()?.split(',').map(str::to_owned).collect(),
                 "--max-rate" => parsed.max_rate = rest.next()?.parse().ok(),
                 "--die-with" => parsed.die_with = rest.next()?.parse().ok(),
-                _ => drop(rest.next()),
+                // Any other option is skipped together with its value.
+                _ => {
+                    rest.next();
+                }
             }
         }
 
@@ -228,14 +235,17 @@ impl Arguments {
         self,
         serve: impl FnOnce(ClusterInstance<S>) -> io::Result<()> + Send + 'static,
     ) -> Result<Stop, Error> {
-        self.die_with.map_or(Ok(()), signals::die_with)?;
+        if let Some(parent) = self.die_with {
+            signals::die_with(parent)?;
+        }
+
         if self.restores {
-            return restore::run(
+            restore::run(
                 &self.config,
                 &|directory| Ok(Arc::new(S::open_store(directory, &Arc::default())?)),
                 None,
-            )
-            .map(|()| Stop::Terminated);
+            )?;
+            return Ok(Stop::Terminated);
         }
 
         let config = InstanceConfig::read(&self.config)?;
@@ -286,7 +296,7 @@ struct ProgressLine {
     total_bytes: u64,
 }
 
-/// Prints a line for the agent. If it has gone, nobody misses the line.
+/// Prints a line for the agent. Errors are ignored, because they mean that the agent is gone.
 fn print_json(value: &impl Serialize) {
     let line = serde_json::to_string(value).unwrap_or_default();
     drop(writeln!(io::stdout().lock(), "{line}"));

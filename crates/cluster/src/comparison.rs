@@ -21,12 +21,10 @@ pub async fn compare(
     targets: [&RpcTarget; 2],
     time_limit: Duration,
 ) -> Result<ComparisonReport, Error> {
-    let [one, other] = targets;
-    let (one_line, other_line) = tokio::join!(client.connect(one), client.connect(other));
-    let lines = [
-        one_line.map_err(|broken| comparison_error(one, broken))?,
-        other_line.map_err(|broken| comparison_error(other, broken))?,
-    ];
+    let [left, right] = targets;
+    let (to_left, to_right) = tokio::join!(client.connect(left), client.connect(right));
+    let to_left = to_left.map_err(|error| comparison_error(left, error))?;
+    let to_right = to_right.map_err(|error| comparison_error(right, error))?;
 
     let mut last_progress = Instant::now();
     loop {
@@ -37,25 +35,23 @@ pub async fn compare(
             }
             NextAction::Wait(_) => {
                 let cause = format!("it made no progress within {} ms", time_limit.as_millis());
-                return Err(comparison_error(other, RpcError(cause)));
+                return Err(comparison_error(right, RpcError(cause)));
             }
-            NextAction::Send(asks) => {
-                let waits = asks
-                    .iter()
-                    .flatten()
-                    .any(|ask| matches!(ask, TransferRequest::TakeSnapshot(_)));
-                let [a, b] = &asks;
-                let (a, b) = tokio::join!(
-                    ask(&lines[0], a.as_ref(), time_limit),
-                    ask(&lines[1], b.as_ref(), time_limit)
+            NextAction::Send(requests) => {
+                let (from_left, from_right) = tokio::join!(
+                    ask(&to_left, requests[0].as_ref(), time_limit),
+                    ask(&to_right, requests[1].as_ref(), time_limit)
                 );
-                let answers = [
-                    a.map_err(|broken| comparison_error(one, broken))?,
-                    b.map_err(|broken| comparison_error(other, broken))?,
+                let responses = [
+                    from_left.map_err(|error| comparison_error(left, error))?,
+                    from_right.map_err(|error| comparison_error(right, error))?,
                 ];
-                let taken = comparison.handle_responses(answers);
-                taken.map_err(Error::refused)?;
-                if !waits {
+                comparison.handle_responses(responses).map_err(Error::refused)?;
+
+                let awaits_snapshot = requests
+                    .iter()
+                    .any(|request| matches!(request, Some(TransferRequest::TakeSnapshot(_))));
+                if !awaits_snapshot {
                     last_progress = Instant::now();
                 }
             }
@@ -64,13 +60,15 @@ pub async fn compare(
 }
 
 async fn ask(
-    line: &RpcConnection,
-    ask: Option<&TransferRequest>,
+    connection: &RpcConnection,
+    request: Option<&TransferRequest>,
     time_limit: Duration,
 ) -> Result<Option<TransferResponse>, RpcError> {
-    let Some(ask) = ask else { return Ok(None) };
-    let late = |_| RpcError(format!("no answer within {} ms", time_limit.as_millis()));
-    timeout(time_limit, line.call(ask)).await.map_err(late)?.map(Some)
+    let Some(request) = request else { return Ok(None) };
+    match timeout(time_limit, connection.call(request)).await {
+        Ok(response) => response.map(Some),
+        Err(_) => Err(RpcError(format!("no answer within {} ms", time_limit.as_millis()))),
+    }
 }
 
 fn comparison_error(target: &RpcTarget, RpcError(cause): RpcError) -> Error {

@@ -80,7 +80,6 @@ pub struct ReplicaProgress {
 /// A replica that reconnects to its primary again and again without making progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlappingReplica {
-    /// The replica's instance.
     pub replica: InstanceId,
     /// Number of streams to it that started and ended since the last progress; above 0.
     pub attempts: u32,
@@ -89,16 +88,13 @@ pub struct FlappingReplica {
 /// Answer of an instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Heartbeat {
-    /// Cluster of the instance.
     pub cluster: ClusterId,
-    /// Shard of the instance.
     pub shard: ShardId,
     pub instance: InstanceId,
     /// Counter of the [`HeartbeatRequest`] that this answers.
     pub counter: u64,
     /// Random number, new at each start of the process.
     pub incarnation: u64,
-    /// Activity of the instance.
     pub phase: InstancePhase,
     /// Progress of its replica; `None` before it is open.
     pub progress: Option<ReplicaProgress>,
@@ -232,7 +228,7 @@ impl Heartbeat {
             put_optional(out, self.oldest_write_micros);
             put_optional(out, self.stream_age_micros);
             put_optional(out, self.probe_age_micros);
-            put_optional(out, self.recovering_at.map(|at| at.0));
+            put_optional(out, self.recovering_at.map(|lsn| lsn.0));
 
             let flapping =
                 self.flapping.unwrap_or(FlappingReplica { replica: InstanceId(0), attempts: 0 });
@@ -273,8 +269,7 @@ impl Heartbeat {
 
         if !has_progress && progress != ReplicaProgress::default() {
             return Err(HeartbeatError::Malformed {
-                what: "it has progress values although it says \
-                                                     that it has none",
+                what: "it has progress values although it says that it has none",
             });
         }
 
@@ -325,9 +320,7 @@ fn encode_datagram(kind: u8, fields: impl FnOnce(&mut BytesMut)) -> [u8; DATAGRA
     out.put_u32_le(crc32fast::hash(&out));
 
     let mut datagram = [0; DATAGRAM_BYTES];
-    for (to, from) in datagram.iter_mut().zip(&out) {
-        *to = *from;
-    }
+    datagram.copy_from_slice(&out);
     datagram
 }
 
@@ -351,8 +344,7 @@ fn decode_datagram(kind: u8, datagram: &[u8]) -> Result<FieldReader<'_>, Heartbe
     }
     if reader.u8()? != kind {
         return Err(HeartbeatError::Malformed {
-            what: "it is a request instead of an answer, or the \
-                                                 reverse",
+            what: "it is a request instead of an answer, or the reverse",
         });
     }
 

@@ -102,10 +102,13 @@ pub async fn find_neighbours(
             let request = MachineRequest::Describe { resolve: None };
             let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
             // An agent that belongs to no cluster has no incarnation.
-            let incarnation = Some(report.incarnation).filter(|it| *it != 0)?;
-            Some(Neighbour { address, incarnation })
+            if report.incarnation == 0 {
+                return None;
+            }
+            Some(Neighbour { address, incarnation: report.incarnation })
         }
     };
-    let asked: JoinSet<_> = addresses.into_iter().map(probe).collect();
-    asked.join_all().await.into_iter().flatten().collect()
+
+    let probes: JoinSet<_> = addresses.into_iter().map(probe).collect();
+    probes.join_all().await.into_iter().flatten().collect()
 }

@@ -109,10 +109,10 @@ impl SettingValue for AutoRejoin {
         match text {
             "manual" => Ok(Self::Manual),
             "immediate" => Ok(Self::After(Duration::ZERO)),
-            _ => (text.strip_prefix("after ").and_then(|time| Duration::parse(time).ok()))
-                .filter(|time| *time <= DAY)
-                .map(Self::After)
-                .ok_or_else(|| format!("{text:?} is not {}, up to a day", Self::UNIT)),
+            _ => match text.strip_prefix("after ").map(Duration::parse) {
+                Some(Ok(delay)) if delay <= DAY => Ok(Self::After(delay)),
+                _ => Err(format!("{text:?} is not {}, up to a day", Self::UNIT)),
+            },
         }
     }
 
@@ -225,6 +225,7 @@ pub(crate) fn mark(state: &CatalogState, name: &str) -> u64 {
 pub(crate) fn is_process_setting(shard: ShardId, name: &str) -> bool {
     static OF_INSTANCES: LazyLock<Vec<Setting>> =
         LazyLock::new(|| [ReplicaSettings::table(), StoreSettings::table()].concat());
+
     if shard == CATALOG {
         return ["coordinator_failover", "coordinator_takeover"].contains(&name);
     }

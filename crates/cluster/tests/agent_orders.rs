@@ -62,10 +62,7 @@ impl Host {
 
     fn with(disk: AgentState) -> Self {
         let agent = Agent::new(disk.clone());
-        let unsaved = Vec::new();
-        let asked = Vec::new();
-        let responses = Vec::new();
-        Self { agent, disk, unsaved, asked, responses, op: 0 }
+        Self { agent, disk, unsaved: Vec::new(), asked: Vec::new(), responses: Vec::new(), op: 0 }
     }
 
     fn claimed() -> Self {

@@ -50,7 +50,9 @@ pub(super) fn describe_settings(encoded: &[u8]) -> String {
     }
 
     match outrigger_net::rpc::decode::<Written>(encoded) {
-        Ok(it) => format!("archive to {}, keeping {}", it.location.url, it.options.retention()),
+        Ok(Written { location, options }) => {
+            format!("archive to {}, keeping {}", location.url, options.retention())
+        }
         Err(_) => "change the settings of the archive, and write none".to_owned(),
     }
 }

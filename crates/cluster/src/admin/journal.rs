@@ -94,7 +94,7 @@ impl Journal {
             self.incidents.insert(subject, incident);
         }
 
-        self.deaths.retain(|_, at| utc_micros.saturating_sub(*at) < DEATH_MICROS);
+        self.deaths.retain(|_, died_at| utc_micros.saturating_sub(*died_at) < DEATH_MICROS);
         let before = previous.as_ref().map(Index::new);
         self.find_causes(&state, &now, before.as_ref());
         if let Some(before) = &before {
@@ -105,10 +105,12 @@ impl Journal {
 
         for event in &mut self.pending {
             // A primary that is stopped after its switchover has not failed.
-            let is_change = matches!(event.kind, EventKind::Replaced(_));
-            let cause = self.causes.get(&event.notice.dbid);
-            let cause = cause.filter(|(source, _)| !is_change || *source != Source::Order);
-            event.cause = event.cause.take().max(cause.cloned());
+            let is_replacement = matches!(event.kind, EventKind::Replaced(_));
+            let cause = match self.causes.get(&event.notice.dbid) {
+                Some((Source::Order, _)) if is_replacement => None,
+                cause => cause.cloned(),
+            };
+            event.cause = event.cause.take().max(cause);
         }
 
         self.previous = Some(state);
@@ -158,17 +160,18 @@ impl Journal {
                 continue;
             }
 
-            // What keeps a readmitted replica out is another matter than what put it out.
-            let is_excluded = |index: &Index<'_>| index.replica(id).is_some_and(|at| at.excluded);
+            // Once a replica is readmitted, the cause of its exclusion no longer explains its state.
+            let is_excluded =
+                |index: &Index<'_>| index.replica(id).is_some_and(|replica| replica.excluded);
             if before.is_some_and(is_excluded) && !is_excluded(now) {
                 self.causes.remove(&dbid);
             }
 
             let host = self.incidents.get(&Subject::Host(instance.row.host.clone()));
-            if let Some(cause) = cause(instance, host)
-                && self.causes.get(&dbid).is_none_or(|known| known.0 <= cause.0)
+            if let Some((source, text)) = cause(instance, host)
+                && self.causes.get(&dbid).is_none_or(|(known_source, _)| *known_source <= source)
             {
-                self.causes.insert(dbid, cause);
+                self.causes.insert(dbid, (source, text));
             }
         }
     }
@@ -183,26 +186,30 @@ impl Journal {
         let Some(old) = before.shards.get(&shard.shard) else { return };
         let mut add = |id: InstanceId, kind| {
             let Some(instance) = now.instances.get(&id) else { return };
-            let rows = shard.replicas.iter().filter_map(|at| now.instances.get(&at.instance));
-            let hosts = rows.map(|at| at.row.host.clone()).collect();
+            let rows =
+                shard.replicas.iter().filter_map(|replica| now.instances.get(&replica.instance));
+            let hosts = rows.map(|replica| replica.row.host.clone()).collect();
             let notice = Notice { dbid: instance.dbid, hosts, text: instance.label() };
-            let shard = shard.shard;
-            let has_failed = matches!(kind, EventKind::Replaced(_))
-                && self.deaths.remove(&id).is_some()
-                && instance.row.desired_state.should_run();
 
-            let was_disconnected = matches!(kind, EventKind::Replaced(_))
-                && before.replica(id).is_some_and(|at| !at.is_reachable)
-                && instance.row.desired_state.should_run();
-            let text = has_failed.then_some("it counted as dead for a moment");
-            let text =
-                text.or(was_disconnected.then_some("it had no connection to the coordinator"));
-            let cause = text.map(|text| (Source::PastSymptom, text.to_owned()));
-            self.pending.push(PendingEvent { due_micros, shard, kind, notice, cause });
+            let mut symptom = None;
+            if matches!(kind, EventKind::Replaced(_)) {
+                let was_dead = self.deaths.remove(&id).is_some();
+                let was_disconnected =
+                    before.replica(id).is_some_and(|replica| !replica.is_reachable);
+                let should_run = instance.row.desired_state.should_run();
+                if should_run && was_dead {
+                    symptom = Some("it counted as dead for a moment");
+                } else if should_run && was_disconnected {
+                    symptom = Some("it had no connection to the coordinator");
+                }
+            }
+
+            let cause = symptom.map(|text| (Source::PastSymptom, text.to_owned()));
+            self.pending.push(PendingEvent { due_micros, shard: shard.shard, kind, notice, cause });
         };
 
-        if let Some(new) =
-            now.instances.get(&shard.primary).filter(|_| old.primary != shard.primary)
+        if old.primary != shard.primary
+            && let Some(new) = now.instances.get(&shard.primary)
         {
             add(old.primary, EventKind::Replaced(new.label()));
         }
@@ -217,8 +224,8 @@ impl Journal {
 
         for replica in &shard.replicas {
             let id = replica.instance;
-            let wanted = before.instances.get(&id).map(|at| at.row.desired_state);
-            match (before.replica(id).map(|at| at.in_sync), replica.in_sync) {
+            let wanted = before.instances.get(&id).map(|earlier| earlier.row.desired_state);
+            match (before.replica(id).map(|earlier| earlier.in_sync), replica.in_sync) {
                 (Some(true), false) => add(id, EventKind::Left),
                 (Some(false), true) if wanted != Some(DesiredState::New) => {
                     add(id, EventKind::Joined);
@@ -243,7 +250,9 @@ impl Journal {
             (EventKind::Joined, _) => format!("{subject} is back in the in-sync set"),
             (EventKind::DoubleFault, cause) => {
                 // While a cluster starts, its shards look like this for a moment.
-                self.incidents.get(&Subject::Shard(shard))?;
+                if !self.incidents.contains_key(&Subject::Shard(shard)) {
+                    return None;
+                }
                 let cause = cause.as_deref().unwrap_or("it does not serve");
                 format!("no mirror can replace the primary {subject}: {cause}")
             }
@@ -267,7 +276,7 @@ fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
 
     // The agent of a new host connects only after its first instances have their rows.
     let is_new = matches!(instance.row.desired_state, DesiredState::New | DesiredState::Rebuild(_));
-    let host = host.filter(|_| !is_new);
+
     match (&instance.process, instance.row.desired_state) {
         (_, DesiredState::Down) => Some((Source::Order, "an administrator stopped it".to_owned())),
         (_, DesiredState::Removed) => Some((Source::Order, "it is being removed".to_owned())),
@@ -277,39 +286,51 @@ fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
             Some((Source::Order, "an administrator stopped it".to_owned()))
         }
         // A new coordinator has not reached any agent yet.
-        _ if host.is_some_and(|host| is_dead || !host.is_inherited) => {
+        _ if !is_new && host.is_some_and(|host| is_dead || !host.is_inherited) => {
             Some((Source::Host, format!("host {} stopped answering", instance.row.host)))
         }
         _ if is_dead && instance.is_silent => Some((Source::Silence, instance.health_text.clone())),
-        _ => is_dead.then(|| (Source::Symptom, instance.health_text.clone())),
+        _ if is_dead => Some((Source::Symptom, instance.health_text.clone())),
+        _ => None,
     }
 }
 
 /// Returns everything that is not as it should be.
 fn subjects(state: &ClusterState, index: &Index<'_>) -> Vec<Subject> {
-    let hosts = state.hosts.iter().filter(|host| !host.agent_connected);
-    let mut found: Vec<_> = hosts.map(|host| Subject::Host(host.host.name.clone())).collect();
-    let votes = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
-    found.extend(votes.map(|vote| Subject::Vote(vote.host.clone())));
-    found.extend((!state.run_state.is_running()).then_some(Subject::Cluster));
+    let mut found = Vec::new();
+    for host in state.hosts.iter().filter(|host| !host.agent_connected) {
+        found.push(Subject::Host(host.host.name.clone()));
+    }
+    for vote in state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting) {
+        found.push(Subject::Vote(vote.host.clone()));
+    }
+    if !state.run_state.is_running() {
+        found.push(Subject::Cluster);
+    }
 
     for instance in &state.instances {
         let replica = index.replica(instance.row.instance);
-        let is_well = replica.is_some_and(|at| at.in_sync && at.is_reachable)
+        let is_healthy = replica.is_some_and(|replica| replica.in_sync && replica.is_reachable)
             && instance.condition == InstanceCondition::Other
             && !matches!(instance.process, Some(ProcessState::Exited { .. }));
-        found.extend((!is_well).then_some(Subject::Instance(instance.dbid)));
-        found.extend(
-            instance.unreachable_addresses.first().map(|_| Subject::Network(instance.dbid)),
-        );
+        if !is_healthy {
+            found.push(Subject::Instance(instance.dbid));
+        }
+        if !instance.unreachable_addresses.is_empty() {
+            found.push(Subject::Network(instance.dbid));
+        }
     }
 
     for shard in &state.shards {
-        let role = index.instances.get(&shard.primary).map(|at| at.row.preferred_role);
-        found.extend((role == Some(Role::Mirror)).then_some(Subject::Roles(shard.shard)));
-        let is_steady = shard.condition == ShardCondition::Steady;
-        found.extend((!is_steady).then_some(Subject::Shard(shard.shard)));
+        let role = index.instances.get(&shard.primary).map(|primary| primary.row.preferred_role);
+        if role == Some(Role::Mirror) {
+            found.push(Subject::Roles(shard.shard));
+        }
+        if shard.condition != ShardCondition::Steady {
+            found.push(Subject::Shard(shard.shard));
+        }
     }
+
     found
 }
 
@@ -322,8 +343,12 @@ struct Index<'a> {
 impl<'a> Index<'a> {
     fn new(state: &'a ClusterState) -> Self {
         Self {
-            shards: state.shards.iter().map(|at| (at.shard, at)).collect(),
-            instances: state.instances.iter().map(|at| (at.row.instance, at)).collect(),
+            shards: state.shards.iter().map(|shard| (shard.shard, shard)).collect(),
+            instances: state
+                .instances
+                .iter()
+                .map(|instance| (instance.row.instance, instance))
+                .collect(),
         }
     }
 

@@ -86,11 +86,7 @@ pub enum Request {
         limit: u32,
     },
     /// Change a setting.
-    Set {
-        /// Its name.
-        key: String,
-        value: u64,
-    },
+    Set { key: String, value: u64 },
     /// Activate a standby as coordinator (S8). Only the standby handles this.
     Activate {
         /// Activate it even if it cannot be shown to be in sync.
@@ -127,12 +123,12 @@ pub enum Request {
 /// Whether a promotion may lose data.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub enum LossPolicy {
-    /// It may not.
+    /// No commit may be lost.
     #[default]
     None,
-    /// It may, after the old primary has confirmed that it stepped down.
+    /// Commits may be lost, once the old primary has confirmed that it stepped down.
     Accepted,
-    /// It may. An administrator guarantees that the old primary accepts no more writes.
+    /// Commits may be lost. An administrator guarantees that the old primary accepts no writes.
     AcceptedAndFenced,
 }
 
@@ -151,7 +147,6 @@ pub enum Answer {
         version: ConfigVersion,
     },
     State(ClusterState),
-    /// The background of that state.
     Diagnostics(Diagnostics),
     Location(ShardLocation),
     /// A part of the objects that were read; empty after a change.

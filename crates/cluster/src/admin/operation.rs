@@ -97,9 +97,11 @@ impl OperationState {
     #[must_use]
     pub fn percent(&self) -> u64 {
         let sum = |part: fn(&Wait) -> u64| self.waits.iter().map(part).fold(0, u64::saturating_add);
-        let percent = |done: u64, total: u64| done.saturating_mul(100).checked_div(total);
-        percent(sum(|wait| wait.done), sum(|wait| wait.total))
-            .or_else(|| percent(self.completed_steps.into(), self.total_steps.into()))
-            .map_or(0, |percent| percent.min(100))
+        let (done, total) = match sum(|wait| wait.total) {
+            0 => (self.completed_steps.into(), self.total_steps.into()),
+            total => (sum(|wait| wait.done), total),
+        };
+
+        done.saturating_mul(100).checked_div(total).unwrap_or(0).min(100)
     }
 }

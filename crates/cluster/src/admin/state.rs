@@ -43,7 +43,6 @@ pub struct ClusterState {
 pub struct HostState {
     /// Its row in the catalog.
     pub host: Host,
-    /// Whether its agent is connected.
     pub agent_connected: bool,
     /// Why its agent refuses the orders of this coordinator, if it does.
     pub refusal: Option<String>,
@@ -60,9 +59,8 @@ pub struct InstanceState {
     pub segment_status: Option<SegmentStatus>,
     /// The state of its process; `None` if its agent has not reported yet.
     pub process: Option<ProcessState>,
-    /// Its condition, for programs.
     pub condition: InstanceCondition,
-    /// Its condition.
+    /// The condition in words, with its cause if that is known.
     pub health_text: String,
     /// Whether it counts as dead only because no heartbeat arrives.
     pub is_silent: bool,
@@ -91,9 +89,8 @@ pub struct ShardState {
     pub epoch: Epoch,
     pub primary: InstanceId,
     pub replicas: Vec<ReplicaState>,
-    /// Its condition, for programs.
     pub condition: ShardCondition,
-    /// Its condition; `ok` if nothing is wrong.
+    /// The condition in words; `ok` if nothing is wrong.
     pub note: String,
 }
 

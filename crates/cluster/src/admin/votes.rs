@@ -11,7 +11,6 @@ use super::ClusterState;
 pub struct VoteState {
     /// Its host; the address of its agent if the catalog has no such host.
     pub host: String,
-    /// Whether it votes.
     pub status: VoteStatus,
 }
 
@@ -43,10 +42,14 @@ impl VoteCount {
 
 impl FromIterator<VoteStatus> for VoteCount {
     fn from_iter<T: IntoIterator<Item = VoteStatus>>(votes: T) -> Self {
-        votes.into_iter().fold(Self { voting: 0, voters: 0 }, |count, status| Self {
-            voting: count.voting + usize::from(status == VoteStatus::Voting),
-            voters: count.voters + 1,
-        })
+        let mut count = Self { voting: 0, voters: 0 };
+        for status in votes {
+            count.voters += 1;
+            if status == VoteStatus::Voting {
+                count.voting += 1;
+            }
+        }
+        count
     }
 }
 

@@ -1,4 +1,4 @@
-//! The end of a host's certificate, as its agent reports it.
+//! The expiry of a host's certificate, as its agent reports it.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The last second of the year 9999. Later times have no date.
 const MAX_UTC_SECONDS: u64 = 253_402_300_799;
 
-/// The end of the certificate that limits a host's identity.
+/// When the first of the certificates on which a host's identity depends expires.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CertificateEnd {
     /// The time, in seconds UTC.
@@ -20,8 +20,11 @@ pub struct CertificateEnd {
 
 /// Reads a time that can be shown as a date.
 pub(crate) fn utc_seconds<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    let seconds = Some(u64::deserialize(from)?).filter(|seconds| *seconds <= MAX_UTC_SECONDS);
-    seconds.ok_or_else(|| serde::de::Error::custom("a time after the year 9999"))
+    let seconds = u64::deserialize(from)?;
+    if seconds > MAX_UTC_SECONDS {
+        return Err(serde::de::Error::custom("a time after the year 9999"));
+    }
+    Ok(seconds)
 }
 
 impl From<Expiry> for CertificateEnd {

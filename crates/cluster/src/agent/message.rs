@@ -57,11 +57,8 @@ pub enum AgentRequest {
         pid: u32,
     },
     /// Write an event that concerns this host into the agent's log.
-    LogEvent {
-        /// The line.
-        text: String,
-    },
-    /// Return when the host's certificate ends.
+    LogEvent { text: String },
+    /// Return when the host's certificate expires.
     Certificate,
     /// Check the data directories of stopped instances, as far as a quick look allows.
     CheckDataDirs,
@@ -140,13 +137,12 @@ pub struct InstanceSpec {
 /// The state of an instance's process, as its agent sees it.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub enum ProcessState {
-    /// It does not run.
     #[default]
     Stopped,
-    /// It is being started.
     Starting,
-    /// It runs.
-    Running { pid: u32 },
+    Running {
+        pid: u32,
+    },
     /// Its data is being rebuilt.
     Rebuilding {
         /// The number of bytes copied.
@@ -158,9 +154,8 @@ pub enum ProcessState {
     Rebuilt,
     /// It exited by itself.
     Exited {
-        /// The cause, for programs.
         cause: ExitCause,
-        /// The cause.
+        /// The message for administrators.
         text: String,
     },
     /// It does not run, and its data was removed.
@@ -175,7 +170,7 @@ pub enum ExitCause {
     Completed,
     /// It exited while no agent could see its exit code.
     Unobserved,
-    /// A signal or an administrator ended it, or its host went down. Also an error whose cause
+    /// A signal or an administrator killed it, or its host went down. Also an error whose cause
     /// lies outside of the data, such as a taken port.
     Interrupted,
     /// It was a rebuild, and no replica served it a base backup.
@@ -248,11 +243,8 @@ pub struct LastUpload {
 pub enum DataDirState {
     /// It does not exist, or is empty.
     Empty,
-    /// Its content is no complete replica.
-    Unreadable {
-        /// The reason, as text.
-        reason: String,
-    },
+    /// It does not contain a complete replica.
+    Unreadable { reason: String },
     /// It contains a replica.
     Replica(Box<ControlState>),
 }
@@ -263,7 +255,6 @@ pub struct InstanceInventory {
     pub dbid: Dbid,
     pub spec: InstanceSpec,
     pub process: ProcessState,
-    /// Its data directory.
     pub data: DataDirState,
 }
 
@@ -279,7 +270,7 @@ pub enum AgentResponse {
         /// request.
         number: u64,
     },
-    /// The end of the host's certificate; `None` without TLS.
+    /// When the host's certificate expires; `None` without TLS.
     Certificate(Option<CertificateEnd>),
     /// The state of the voter.
     Voted {

@@ -12,8 +12,8 @@
 //! - A specification is durable before it is carried out.
 //! - The agent never runs two processes in one data directory.
 //!
-//! The driver in the server handles processes and files. [`outrigger_replica::config::voters`] has
-//! the voter of the host.
+//! [`crate::daemon`] handles processes and files. [`outrigger_replica::config::voters`] has the
+//! voter of the host.
 
 pub(crate) mod certificate;
 mod message;
@@ -80,9 +80,8 @@ pub enum Input {
     /// A process exited, or could not be started.
     Exited {
         dbid: Dbid,
-        /// The cause, for programs.
         cause: ExitCause,
-        /// The cause.
+        /// The message for administrators.
         text: String,
     },
     /// The pause after [`Action::StartAgain`] is over.
@@ -160,6 +159,10 @@ pub enum Action {
     },
 }
 
+fn deny(op: u64, denial: impl Into<Denial>, out: &mut Vec<Action>) {
+    out.push(Action::Respond { op, response: AgentResponse::Denied(denial.into()) });
+}
+
 /// Returns whether an instance has the directory of one that was removed.
 fn reuses_directory(new: &InstanceSpec, old: &InstanceSpec) -> bool {
     old.desired_state == DesiredState::Removed
@@ -182,6 +185,21 @@ struct LocalProcess {
     last_exit: Option<String>,
 }
 
+/// A response that is sent once the save with this number is durable.
+#[derive(Debug)]
+struct PendingResponse {
+    save: u64,
+    op: u64,
+    response: AgentResponse,
+}
+
+/// A request that waits for the status to change.
+#[derive(Debug)]
+struct Watcher {
+    op: u64,
+    known_generation: u64,
+}
+
 /// The agent of a host. See the module documentation.
 #[derive(Debug, Default)]
 pub struct Agent {
@@ -191,10 +209,8 @@ pub struct Agent {
     generation: u64,
     last_save: u64,
     last_durable_save: u64,
-    /// Responses that wait for a save: (save, request, response).
-    pending_responses: Vec<(u64, u64, AgentResponse)>,
-    /// Requests that wait for a change of the status: (request, known generation).
-    watchers: Vec<(u64, u64)>,
+    pending_responses: Vec<PendingResponse>,
+    watchers: Vec<Watcher>,
 }
 
 impl Agent {
@@ -245,8 +261,8 @@ impl Agent {
     }
 
     /// Handles one event and appends the actions that follow.
-    pub fn step(&mut self, event: Input, out: &mut Vec<Action>) {
-        match event {
+    pub fn step(&mut self, input: Input, out: &mut Vec<Action>) {
+        match input {
             Input::Request { op, request } => self.handle_request(op, request, out),
             Input::Saved { number } => self.last_durable_save = self.last_durable_save.max(number),
             Input::Started { dbid, pid } => self.set_process(dbid, ProcessState::Running { pid }),
@@ -256,10 +272,10 @@ impl Agent {
                 }
             }
             Input::StartAgain { dbid } => {
-                let has_exited = |local: &&mut LocalProcess| {
-                    !local.busy && matches!(local.process, ProcessState::Exited { .. })
-                };
-                if let Some(local) = self.processes.get_mut(&dbid).filter(has_exited) {
+                if let Some(local) = self.processes.get_mut(&dbid)
+                    && !local.busy
+                    && matches!(local.process, ProcessState::Exited { .. })
+                {
                     local.starts_again = true;
                 }
             }
@@ -282,21 +298,17 @@ impl Agent {
     fn handle_request(&mut self, op: u64, request: AgentRequest, out: &mut Vec<Action>) {
         match request {
             AgentRequest::Claim { cluster, host } => {
-                let mine = self.state.cluster;
-                if mine == ClusterId::default() {
+                let own = self.state.cluster;
+                if own == ClusterId::default() {
                     self.state.cluster = cluster;
                     self.state.host = host;
-                } else if mine != cluster || self.state.host != host {
+                } else if own != cluster || self.state.host != host {
                     let text = format!(
-                        "this agent belongs to cluster {mine} as host {:?}; give the new cluster \
+                        "this agent belongs to cluster {own} as host {:?}; give the new cluster \
                          an agent with its own directory",
                         self.state.host
                     );
-
-                    return out.push(Action::Respond {
-                        op,
-                        response: AgentResponse::Denied(text.into()),
-                    });
+                    return deny(op, text, out);
                 }
 
                 self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out);
@@ -308,9 +320,8 @@ impl Agent {
                 specs,
                 catalog_backup: body,
             } => {
-                if let Err(denied) = self.fence(cluster, coordinator_epoch) {
-                    return out
-                        .push(Action::Respond { op, response: AgentResponse::Denied(denied) });
+                if let Err(denial) = self.fence(cluster, coordinator_epoch) {
+                    return deny(op, denial, out);
                 }
 
                 let before = self.state.clone();
@@ -334,31 +345,13 @@ impl Agent {
                     self.respond_when_saved(op, AgentResponse::Accepted { number }, out);
                 }
             }
-            AgentRequest::SetRunning { dbid, up } => match self.state.specs.get(&dbid) {
-                Some(spec) if spec.shard.0 < 0 => {
-                    let up_already = spec.desired_state.should_run() && self.is_running(dbid);
-                    // A later standby may have the directory and the port of a removed one.
-                    if up != up_already
-                        && spec.desired_state != DesiredState::Removed
-                        && let Some(spec) = self.state.specs.get_mut(&dbid)
-                    {
-                        spec.desired_state = if up { DesiredState::Up } else { DesiredState::Down };
-                        spec.run = spec.run.saturating_add(1);
-                    }
-                    self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out);
-                }
-                Some(_) => {
-                    let text = "only the coordinator starts and stops instances of data".to_owned();
-                    out.push(Action::Respond { op, response: AgentResponse::Denied(text.into()) });
-                }
-                None => {
-                    let text = format!("instance {dbid} is not on this host");
-                    out.push(Action::Respond { op, response: AgentResponse::Denied(text.into()) });
-                }
-            },
+            AgentRequest::SetRunning { dbid, up } => self.set_running(op, dbid, up, out),
             AgentRequest::Restart { cluster, coordinator_epoch, dbid, pid } => {
-                let fenced = self.fence(cluster, coordinator_epoch);
-                if let Some(local) = self.processes.get_mut(&dbid).filter(|_| fenced.is_ok())
+                if let Err(denial) = self.fence(cluster, coordinator_epoch) {
+                    return deny(op, denial, out);
+                }
+
+                if let Some(local) = self.processes.get_mut(&dbid)
                     && local.process == (ProcessState::Running { pid })
                     && !local.stopping
                 {
@@ -367,9 +360,7 @@ impl Agent {
                     out.push(Action::Stop { dbid });
                 }
 
-                let accepted = |()| AgentResponse::Accepted { number: 0 };
-                let response = fenced.map_or_else(AgentResponse::Denied, accepted);
-                out.push(Action::Respond { op, response });
+                out.push(Action::Respond { op, response: AgentResponse::Accepted { number: 0 } });
             }
             AgentRequest::Inspect => {
                 let specs = self.state.specs.iter();
@@ -381,16 +372,15 @@ impl Agent {
                     Ok(()) => {
                         self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out)
                     }
-                    Err(denied) => {
-                        out.push(Action::Respond { op, response: AgentResponse::Denied(denied) })
-                    }
+                    Err(denial) => deny(op, denial, out),
                 }
             }
-            AgentRequest::Watch { known_generation } => self.watchers.push((op, known_generation)),
+            AgentRequest::Watch { known_generation } => {
+                self.watchers.push(Watcher { op, known_generation });
+            }
             AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter => {
                 // The driver handles these requests itself, since it has the voter's file.
-                let text = "this agent has no voter".to_owned();
-                out.push(Action::Respond { op, response: AgentResponse::Denied(text.into()) });
+                deny(op, "this agent has no voter", out);
             }
             AgentRequest::LogEvent { .. }
             | AgentRequest::Certificate
@@ -398,8 +388,7 @@ impl Agent {
             | AgentRequest::CheckNewDirs { .. }
             | AgentRequest::SurveyNetwork { .. } => {
                 // The driver handles these requests itself, too.
-                let response = AgentResponse::Denied("this agent has no access to its host".into());
-                out.push(Action::Respond { op, response });
+                deny(op, "this agent has no access to its host", out);
             }
             AgentRequest::CheckDataDirs => {
                 let data = self.state.specs.iter().filter(|(dbid, spec)| {
@@ -411,6 +400,26 @@ impl Agent {
                 out.push(Action::CheckDataDirs { op, specs });
             }
         }
+    }
+
+    /// Starts or stops a coordinator or standby for an administrator.
+    fn set_running(&mut self, op: u64, dbid: Dbid, up: bool, out: &mut Vec<Action>) {
+        let is_running = self.is_running(dbid);
+        let Some(spec) = self.state.specs.get_mut(&dbid) else {
+            return deny(op, format!("instance {dbid} is not on this host"), out);
+        };
+        if spec.shard.0 >= 0 {
+            return deny(op, "only the coordinator starts and stops instances of data", out);
+        }
+
+        // A removed standby stays removed, because a later one may have its directory and port.
+        let is_up = spec.desired_state.should_run() && is_running;
+        if up != is_up && spec.desired_state != DesiredState::Removed {
+            spec.desired_state = if up { DesiredState::Up } else { DesiredState::Down };
+            spec.run = spec.run.saturating_add(1);
+        }
+
+        self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out);
     }
 
     /// Stores a specification unless it is outdated. A stop of the cluster keeps the run number, so
@@ -468,10 +477,12 @@ impl Agent {
     }
 
     fn inventory(&self, data: Vec<(Dbid, DataDirState)>) -> AgentResponse {
-        let holding = |(dbid, data)| {
+        let inventory_of = |(dbid, data)| {
             let spec = self.state.specs.get(&dbid)?.clone();
-            let process =
-                self.processes.get(&dbid).map_or(ProcessState::Stopped, |at| at.process.clone());
+            let process = self
+                .processes
+                .get(&dbid)
+                .map_or(ProcessState::Stopped, |local| local.process.clone());
             Some(InstanceInventory { dbid, spec, process, data })
         };
 
@@ -480,19 +491,19 @@ impl Agent {
             host: self.state.host.clone(),
             coordinator_epoch: self.state.coordinator_epoch,
             catalog_backup: self.state.catalog_backup.clone(),
-            instances: data.into_iter().filter_map(holding).collect(),
+            instances: data.into_iter().filter_map(inventory_of).collect(),
         }
     }
 
     /// S0: refuses other clusters, and coordinators of a lower epoch.
     fn fence(&self, cluster: ClusterId, coordinator_epoch: u64) -> Result<(), Denial> {
-        let mine = self.state.cluster;
-        if mine == ClusterId::default() {
+        let own = self.state.cluster;
+        if own == ClusterId::default() {
             let text = "this agent belongs to no cluster yet; `outrigger init` claims it";
             return Err(Denial { reason: DenialReason::Unclaimed, text: text.to_owned() });
         }
-        if cluster != mine {
-            return Err(format!("this agent belongs to cluster {mine}, not {cluster}").into());
+        if cluster != own {
+            return Err(format!("this agent belongs to cluster {own}, not {cluster}").into());
         }
 
         let known_epoch = self.state.coordinator_epoch;
@@ -524,7 +535,7 @@ impl Agent {
     fn respond_when_saved(&mut self, op: u64, response: AgentResponse, out: &mut Vec<Action>) {
         self.last_save = self.last_save.saturating_add(1);
         out.push(Action::Save { number: self.last_save, state: self.state.clone() });
-        self.pending_responses.push((self.last_save, op, response));
+        self.pending_responses.push(PendingResponse { save: self.last_save, op, response });
     }
 
     /// Returns whether the instance must be started again.
@@ -539,7 +550,7 @@ impl Agent {
         let rebuilt = rebuilding
             && cause.is_success()
             && matches!(local.process, ProcessState::Rebuilding { .. });
-        local.last_exit = (!was_stopping && !rebuilt).then(|| text.clone());
+        local.last_exit = if was_stopping || rebuilt { None } else { Some(text.clone()) };
         local.starts_again = std::mem::take(&mut local.restarts);
 
         let process = match (was_stopping, rebuilt) {
@@ -566,14 +577,13 @@ impl Agent {
     /// Sends the responses whose save is durable, carries out specifications, and notifies
     /// watchers.
     fn settle(&mut self, out: &mut Vec<Action>) {
-        let last_durable_save = self.last_durable_save;
-        let (ready, pending) = std::mem::take(&mut self.pending_responses)
-            .into_iter()
-            .partition(|pending| pending.0 <= last_durable_save);
-        self.pending_responses = pending;
-
-        let ready: Vec<(u64, u64, AgentResponse)> = ready;
-        out.extend(ready.into_iter().map(|(_, op, response)| Action::Respond { op, response }));
+        for pending in std::mem::take(&mut self.pending_responses) {
+            if pending.save <= self.last_durable_save {
+                out.push(Action::Respond { op: pending.op, response: pending.response });
+            } else {
+                self.pending_responses.push(pending);
+            }
+        }
 
         // ORDER: a specification is durable before it is carried out.
         if self.last_durable_save == self.last_save {
@@ -582,6 +592,7 @@ impl Agent {
         self.notify_watchers(out);
     }
 
+    /// Starts, stops or removes each instance that is not in its desired state.
     fn reconcile(&mut self, out: &mut Vec<Action>) {
         let mut begun = Vec::new();
         for (dbid, spec) in &self.state.specs {
@@ -594,14 +605,15 @@ impl Agent {
                 local.process,
                 ProcessState::Running { .. } | ProcessState::Rebuilding { .. }
             );
-            let fresh = self.state.done.get(dbid).is_none_or(|done| *done < spec.run);
+            let is_new_order = self.state.done.get(dbid).is_none_or(|done| *done < spec.run);
             let starts_again = std::mem::take(&mut local.starts_again);
+
             let action = match spec.desired_state {
                 DesiredState::Down if running && !local.stopping => {
                     Some(Action::Stop { dbid: *dbid })
                 }
                 DesiredState::Rebuild(_) | DesiredState::Removed
-                    if running && fresh && !local.stopping =>
+                    if running && is_new_order && !local.stopping =>
                 {
                     Some(Action::Stop { dbid: *dbid })
                 }
@@ -609,13 +621,15 @@ impl Agent {
                     let spec = InstanceSpec { desired_state: DesiredState::Up, ..spec.clone() };
                     Some(Action::Start { dbid: *dbid, spec })
                 }
-                DesiredState::New | DesiredState::Up if !running && (fresh || starts_again) => {
+                DesiredState::New | DesiredState::Up
+                    if !running && (is_new_order || starts_again) =>
+                {
                     Some(Action::Start { dbid: *dbid, spec: spec.clone() })
                 }
-                DesiredState::Rebuild(_) if !running && fresh => {
+                DesiredState::Rebuild(_) if !running && is_new_order => {
                     Some(Action::Start { dbid: *dbid, spec: spec.clone() })
                 }
-                DesiredState::Removed if !running && fresh => {
+                DesiredState::Removed if !running && is_new_order => {
                     Some(Action::Remove { dbid: *dbid, spec: spec.clone() })
                 }
                 _ => None,
@@ -632,7 +646,7 @@ impl Agent {
                     begun.push((*dbid, spec.run));
                     out.push(action);
                 }
-                None if fresh && !local.stopping => begun.push((*dbid, spec.run)),
+                None if is_new_order && !local.stopping => begun.push((*dbid, spec.run)),
                 None => {}
             }
         }
@@ -654,27 +668,27 @@ impl Agent {
 
     /// Responds to the watchers that do not know the current generation.
     fn notify_watchers(&mut self, out: &mut Vec<Action>) {
-        let generation = self.generation;
-        let (due, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut self.watchers)
-            .into_iter()
-            .partition(|(_, seen)| *seen != generation);
-        self.watchers = waiting;
-        out.extend(due.into_iter().map(|(op, _)| Action::Respond { op, response: self.status() }));
+        for watcher in std::mem::take(&mut self.watchers) {
+            if watcher.known_generation == self.generation {
+                self.watchers.push(watcher);
+            } else {
+                out.push(Action::Respond { op: watcher.op, response: self.status() });
+            }
+        }
     }
 
     /// Responds to all watchers, whether the status changed or not. The driver calls this when they
     /// have waited long enough.
     pub fn notify_all_watchers(&mut self, out: &mut Vec<Action>) {
-        let waiting = std::mem::take(&mut self.watchers);
-        out.extend(
-            waiting.into_iter().map(|(op, _)| Action::Respond { op, response: self.status() }),
-        );
+        for watcher in std::mem::take(&mut self.watchers) {
+            out.push(Action::Respond { op: watcher.op, response: self.status() });
+        }
     }
 
     /// Returns the status of all instances.
     #[must_use]
     pub fn status(&self) -> AgentResponse {
-        let seen = |(dbid, spec): (&Dbid, &InstanceSpec)| InstanceStatus {
+        let status_of = |(dbid, spec): (&Dbid, &InstanceSpec)| InstanceStatus {
             dbid: *dbid,
             shard: spec.shard,
             instance: spec.instance,
@@ -691,7 +705,7 @@ impl Agent {
             cluster: self.state.cluster,
             host: self.state.host.clone(),
             coordinator_epoch: self.state.coordinator_epoch,
-            instances: self.state.specs.iter().map(seen).collect(),
+            instances: self.state.specs.iter().map(status_of).collect(),
         }
     }
 }

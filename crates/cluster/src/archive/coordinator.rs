@@ -53,7 +53,7 @@ struct Term {
     submit: Submit,
     catalog: Arc<Catalog>,
     cluster: ClusterId,
-    /// With the epochs of a restore's source, as moves of rows count them.
+    /// The coordinator's epoch, as [`ClusterArchive::move_epoch`] counts it.
     epoch: u64,
     encoded: Bytes,
     settings: ArchiveSettings,
@@ -85,23 +85,31 @@ impl ClusterArchive {
         cluster: ClusterId,
         epoch: Option<u64>,
     ) {
-        let (encoded, epoch) = catalog.read(|it| {
+        let (encoded, epoch) = catalog.read(|state| {
             // The catalog of a copy has the archive of its original until it records its own id.
-            let epoch = epoch.filter(|_| it.cluster == Some(cluster));
-            (it.archive_settings.clone(), epoch.map(|epoch| Self::move_epoch(it, epoch)))
+            let epoch = match epoch {
+                Some(epoch) if state.cluster == Some(cluster) => {
+                    Some(Self::move_epoch(state, epoch))
+                }
+                _ => None,
+            };
+            (state.archive_settings.clone(), epoch)
         });
 
         if let Some((term, task)) =
             self.running.take_if(|(term, _)| Some(term.epoch) != epoch || term.encoded != encoded)
         {
             task.abort();
-            term.reader.get().inspect(|it| it.interrupt());
+            if let Some(reader) = term.reader.get() {
+                reader.interrupt();
+            }
         }
 
-        let Some(epoch) = epoch.filter(|_| self.running.is_none() && !encoded.is_empty()) else {
+        if self.running.is_some() || encoded.is_empty() {
             return;
-        };
-        let Some(settings) = rpc::decode::<ArchiveSettings>(&encoded).ok() else { return };
+        }
+        let Some(epoch) = epoch else { return };
+        let Ok(settings) = rpc::decode::<ArchiveSettings>(&encoded) else { return };
 
         let report = Mutex::new(ArchiveReport {
             settings: settings.clone(),
@@ -136,9 +144,13 @@ impl ClusterArchive {
         if state.partition_map.is_none() {
             return settings::mark(state, RESTORED_SHARDS) == 0;
         }
-        let term = self.term().filter(|term| term.encoded == state.archive_settings);
-        state.archive_settings.is_empty()
-            || term.is_some_and(|term| *term.recorded_shards.lock() == Some(state.shards.len()))
+        if state.archive_settings.is_empty() {
+            return true;
+        }
+
+        let Some(term) = self.term() else { return false };
+        term.encoded == state.archive_settings
+            && *term.recorded_shards.lock() == Some(state.shards.len())
     }
 
     /// Returns whether further moves of rows should wait. They may change the map in every survey.
@@ -150,18 +162,20 @@ impl ClusterArchive {
         self.term().is_some_and(|term| term.settings.follow.is_some())
     }
 
-    /// Returns a look at the source of a second site, in the archive at this location.
+    /// Reads from the archive at `location` how active the source of this second site is.
     pub(crate) fn read_source(
         &self,
         location: Location,
     ) -> Option<impl Future<Output = Result<SourceActivity, ArchiveError>> + use<>> {
         let Term { settings, catalog, .. } = &**self.term()?;
         let follow = settings.follow.clone()?;
-        let shards = catalog.read(|it| it.shards.len());
+        let shards = catalog.read(|state| state.shards.len());
+
         Some(detached(move || {
             let source = Inventory::read(&Archive::open(&location)?)?;
             let mut activity = follow.source.activity(&source)?;
-            activity.obstacle = follow.next_source(shards, &source).err().map(|it| it.to_string());
+            activity.obstacle =
+                follow.next_source(shards, &source).err().map(|error| error.to_string());
             Ok(activity)
         }))
     }
@@ -171,16 +185,16 @@ impl ClusterArchive {
         self.term().and_then(|term| rpc::encode(&term.report()).ok()).unwrap_or_default()
     }
 
-    /// Returns the work on a command's request, if the cluster has an archive.
+    /// Serves the request of a command. Returns `None` if the cluster has no archive.
     pub(crate) fn serve(
         &self,
         request: ArchiveRequest,
     ) -> Option<impl Future<Output = Result<Bytes, ArchiveError>> + use<>> {
         let term = Arc::clone(self.term().filter(|term| term.settings.location.is_some())?);
         Some(async move {
-            let own = Arc::clone(&term);
+            let shared = Arc::clone(&term);
             let is_change = matches!(request, ArchiveRequest::Change(_));
-            let answer = detached(move || own.relay.serve(&own.reader()?, request)).await?;
+            let answer = detached(move || shared.relay.serve(&shared.reader()?, request)).await?;
             if is_change {
                 term.verifier.recheck().await;
             }
@@ -188,7 +202,7 @@ impl ClusterArchive {
         })
     }
 
-    /// Returns the creation of a restore point, if the cluster has an archive. It yields the time.
+    /// Creates a restore point and yields its time. Returns `None` if the cluster has no archive.
     pub(crate) fn create_point(
         &self,
         name: String,
@@ -198,13 +212,14 @@ impl ClusterArchive {
         Some(async move {
             Target::check_name(&name)?;
             term.verifier.recheck().await;
+
             let cause =
                 "a content has no primary, or no snapshot in the archive; see `outrigger state -e`";
             let point = timeout(POINT_TIMEOUT, term.cut(name))
                 .await
                 .map_err(|_| ArchiveError::NotRestorable(cause.to_owned()))?;
-            let cluster = term.cluster;
 
+            let cluster = term.cluster;
             let time = point.cut.began;
             detached(move || {
                 Archive::open(&location)?.create_point(cluster, &point, POINT_TIMEOUT)
@@ -233,7 +248,11 @@ impl Term {
 
     fn reader(&self) -> Result<Archive, ArchiveError> {
         let location = self.settings.location.as_ref().ok_or(ArchiveError::NoArchive)?;
-        let archive = self.reader.get().cloned().map_or_else(|| Archive::open(location), Ok)?;
+        if let Some(archive) = self.reader.get() {
+            return Ok(archive.clone());
+        }
+
+        let archive = Archive::open(location)?;
         Ok(self.reader.get_or_init(|| archive).clone())
     }
 
@@ -256,14 +275,16 @@ impl Term {
 
     async fn keep_surveying(&self, surveys: watch::Sender<Survey>) {
         let mut surveyor = Surveyor::new(&self.client);
-        let first = (0..START_ROUNDS).map(|_| START_INTERVAL);
-        for pause in
-            first.chain(std::iter::repeat(SURVEY_INTERVAL.min(self.settings.options.interval / 2)))
-        {
+        let interval = SURVEY_INTERVAL.min(self.settings.options.interval / 2);
+        let first_pauses = (0..START_ROUNDS).map(|_| START_INTERVAL);
+
+        for pause in first_pauses.chain(std::iter::repeat(interval)) {
             let is_claimed = self.recorded_shards.lock().is_some();
             let mut settings = self.settings.clone();
-            let own = self.catalog.read(layout);
-            if let Some(follow) = settings.follow.as_mut().filter(|it| it.is_in_transit(&own)) {
+            let own_layout = self.catalog.read(layout);
+            if let Some(follow) = &mut settings.follow
+                && follow.is_in_transit(&own_layout)
+            {
                 follow.mode = FollowMode::Follow;
             }
 
@@ -285,8 +306,8 @@ impl Term {
                 let location = follow.location.clone();
                 let source = detached(move || Inventory::read(&Archive::open(&location)?)).await;
                 let may_move = *self.recorded_shards.lock() == Some(shards.len());
-                change = source.and_then(|it| {
-                    follow.next_change(&self.settings, &layout, &shards, may_move, &it)
+                change = source.and_then(|inventory| {
+                    follow.next_change(&self.settings, &layout, &shards, may_move, &inventory)
                 });
             }
 
@@ -301,9 +322,9 @@ impl Term {
 
     async fn keep_recording(&self, mut latest: watch::Receiver<Survey>) {
         let mut handle: Option<Archive> = None;
+        // When the open period was recorded, and the fingerprint of its layout.
+        let mut open_period: Option<(Instant, u64)> = None;
 
-        // When the open period of which map was recorded.
-        let mut open: Option<(Instant, u64)> = None;
         while latest.changed().await.is_ok() {
             let Survey { layout, cut, is_settled, has_archive, shards } =
                 latest.borrow_and_update().clone();
@@ -311,25 +332,30 @@ impl Term {
 
             let cluster = self.cluster;
             let epoch = self.epoch;
-            let map = layout.fingerprint();
+            let fingerprint = layout.fingerprint();
             let is_current = is_settled
-                && open.is_some_and(|(at, of)| of == map && at.elapsed() < REFRESH_INTERVAL);
+                && open_period.is_some_and(|(recorded_at, recorded)| {
+                    recorded == fingerprint && recorded_at.elapsed() < REFRESH_INTERVAL
+                });
 
             // A second site follows a new shard from an archived position before its first row.
             let is_cut = |shard| cut.as_ref().is_some_and(|cut| cut.positions.contains_key(shard));
-            let ready = shards.iter().filter(|it| {
+            let ready = shards.iter().filter(|report| {
                 self.settings.location.is_none()
-                    || layout.shards.contains(&it.shard)
-                    || (it.archive.restorable_until.is_some() && is_cut(&it.shard))
+                    || layout.shards.contains(&report.shard)
+                    || (report.archive.restorable_until.is_some() && is_cut(&report.shard))
             });
-
             let ready = ready.count();
-            if let Some(location) = self.settings.location.clone().filter(|_| !is_current) {
+
+            if !is_current && let Some(location) = self.settings.location.clone() {
                 let until =
                     cut.as_ref().map(|cut| if is_settled { Time(u64::MAX) } else { cut.began });
                 let known = handle.take();
                 let record = move || {
-                    let archive = known.map_or_else(|| Archive::open(&location), Ok)?;
+                    let archive = match known {
+                        Some(archive) => archive,
+                        None => Archive::open(&location)?,
+                    };
                     if has_archive {
                         archive.check_owner(cluster).map_err(|error| match error {
                             ArchiveError::NoArchive => ArchiveError::Vanished,
@@ -337,16 +363,15 @@ impl Term {
                         })?;
                     }
 
-                    archive
-                        .record_layout(cluster, epoch, &layout, is_settled, cut.as_ref())
-                        .map(|()| archive)
+                    archive.record_layout(cluster, epoch, &layout, is_settled, cut.as_ref())?;
+                    Ok(archive)
                 };
 
                 let result = detached(record).await;
                 let mut report = self.report.lock();
                 Failure::record(&mut report.failure, "archiving the layout", result.as_ref().err());
-                open = (result.is_ok() && is_settled && until.is_some())
-                    .then(|| (Instant::now(), map));
+                let is_open = result.is_ok() && is_settled && until.is_some();
+                open_period = if is_open { Some((Instant::now(), fingerprint)) } else { None };
 
                 let Ok(archive) = result else { continue };
                 handle = Some(archive);

@@ -31,7 +31,7 @@ pub(crate) struct Saved {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(super) coordinator_epoch: u64,
-    /// `None`: they stay, and the primary uploads its log at once.
+    /// With `None`, the settings stay as they are, and the primary uploads its log at once.
     pub(super) settings: Option<ArchiveSettings>,
     /// Whether the archive knows the present layout. No instance begins to write to it before.
     pub(super) is_claimed: bool,
@@ -39,7 +39,7 @@ pub(crate) struct Order {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
-    /// After all commits before the order arrived. Only from a primary.
+    /// A position after all commits that preceded the order. Only a primary reports one.
     pub(super) position: Option<Position>,
     pub(super) report: ShardReport,
     /// Whether the instance writes to the URL of the order, so that an archive must exist there.
@@ -64,8 +64,9 @@ struct State {
     settings: ArchiveSettings,
     is_unsaved: bool,
     follower: Option<Follower>,
-    /// Why they did not start.
+    /// Why the follower did not start.
     follow_failure: Option<Failure>,
+    /// Why the archiver did not start.
     archive_failure: Option<Failure>,
 }
 
@@ -120,6 +121,7 @@ impl InstanceArchive {
             closed = self.host.close();
             on_closed();
         });
+
         let last_upload = Some(LastUpload { epoch, status });
         if let Err(error) = super::save(&self.path, &Saved { settings, last_upload }) {
             tracing::warn!(%error, "the result of the last upload is not saved; check the disk");
@@ -141,15 +143,18 @@ impl InstanceArchive {
 
     fn obey(&self, order: Order) -> Option<Outcome> {
         let mut state = self.state.lock();
-        let state = state.as_mut().filter(|it| it.coordinator_epoch <= order.coordinator_epoch)?;
+        let state = state.as_mut()?;
+        if order.coordinator_epoch < state.coordinator_epoch {
+            return None;
+        }
         state.coordinator_epoch = order.coordinator_epoch;
 
-        let mut report = ShardReport::default();
         let Some(wanted) = order.settings else {
-            let archiver = self.host.archiver();
-            archiver
-                .filter(|_| self.host.replica().status().serving_epoch.is_some())
-                .inspect(|it| it.flush());
+            if let Some(archiver) = self.host.archiver()
+                && self.host.replica().status().serving_epoch.is_some()
+            {
+                archiver.flush();
+            }
             return Some(Outcome::default());
         };
 
@@ -158,30 +163,33 @@ impl InstanceArchive {
         self.set_settings(state, ArchiveSettings { location, ..wanted.clone() });
         self.start_missing(state);
 
+        let mut report = ShardReport::default();
         if state.settings.location == wanted.location {
-            report.archive.failure.clone_from(&state.archive_failure);
-            report.archive = self.host.archiver().map_or(report.archive, |it| it.status());
+            match self.host.archiver() {
+                Some(archiver) => report.archive = archiver.status(),
+                None => report.archive.failure.clone_from(&state.archive_failure),
+            }
+        }
+        match &state.follower {
+            Some(follower) => report.follow = follower.status(),
+            None => report.follow.failure.clone_from(&state.follow_failure),
         }
 
-        report.follow.failure.clone_from(&state.follow_failure);
-        report.follow = state.follower.as_ref().map_or(report.follow, Follower::status);
-        let has_archive = state
-            .settings
-            .location
-            .as_ref()
-            .zip(wanted.location)
-            .is_some_and(|(own, it)| own.url == it.url);
+        let has_archive = match (&state.settings.location, &wanted.location) {
+            (Some(current), Some(wanted)) => current.url == wanted.url,
+            _ => false,
+        };
         Some(Outcome { position: None, report, has_archive })
     }
 
-    /// Stops what has other settings, and saves the new ones.
+    /// Saves new settings, and stops the archiver and the follower if theirs have changed.
     fn set_settings(&self, state: &mut State, new: ArchiveSettings) {
         if state.settings.follow != new.follow {
             state.follower = None;
             state.follow_failure = None;
         }
 
-        if (&state.settings.location, &state.settings.options) != (&new.location, &new.options) {
+        if state.settings.location != new.location || state.settings.options != new.options {
             self.host.stop_archiver();
             state.archive_failure = None;
             if new.location.is_none() {
@@ -192,15 +200,14 @@ impl InstanceArchive {
         if state.settings != new || state.is_unsaved {
             let saved =
                 super::save(&self.path, &Saved { settings: new.clone(), last_upload: None });
-            state.is_unsaved = saved
-                .inspect_err(|error| {
-                    tracing::warn!(
-                        %error,
-                        "the settings of the archive are not saved yet; check the free space of \
-                         the data directory"
-                    )
-                })
-                .is_err();
+            if let Err(error) = &saved {
+                tracing::warn!(
+                    %error,
+                    "the settings of the archive are not saved yet; check the free space of the \
+                     data directory"
+                );
+            }
+            state.is_unsaved = saved.is_err();
             state.settings = new;
         }
     }
@@ -210,13 +217,20 @@ impl InstanceArchive {
         let ArchiveSettings { location, options, follow, .. } = state.settings.clone();
         if let (Some(location), None) = (location, self.host.archiver()) {
             let archiver = Archive::open(&location)
-                .and_then(|it| self.host.start_archiver(it, options, false));
+                .and_then(|archive| self.host.start_archiver(archive, options, false));
             started(archiver, &mut state.archive_failure);
         }
 
         if let (Some(FollowSettings { location, source, mode }), None) = (follow, &state.follower) {
-            let follower = Archive::open(&location).and_then(|it| {
-                Follower::start(self.host.replica(), store, required(self.marks)?, it, source, mode)
+            let follower = Archive::open(&location).and_then(|archive| {
+                Follower::start(
+                    self.host.replica(),
+                    store,
+                    required(self.marks)?,
+                    archive,
+                    source,
+                    mode,
+                )
             });
             state.follower = started(follower, &mut state.follow_failure);
         }

@@ -19,11 +19,11 @@ pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> V
     };
 
     let shards: BTreeSet<_> =
-        catalog.instances.values().map(|it| it.shard).filter(|it| it.0 >= 0).collect();
+        catalog.instances.values().map(|row| row.shard).filter(|shard| shard.0 >= 0).collect();
     let mut lines = Vec::new();
     for shard in &shards {
-        let replicas = instances.iter().filter_map(|it| match &it.data {
-            DataDirState::Replica(control) if it.spec.shard == *shard => Some(&**control),
+        let replicas = instances.iter().filter_map(|instance| match &instance.data {
+            DataDirState::Replica(control) if instance.spec.shard == *shard => Some(&**control),
             _ => None,
         });
         let lack = match last_status(&replicas.collect::<Vec<_>>()) {
@@ -39,18 +39,26 @@ pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> V
         lines.push(format!("the archive of content {shard} {lack}"));
     }
 
-    let map = catalog.partition_map.as_ref().filter(|_| follow.is_none());
-    if map.is_some_and(|map| map.moves.is_some() || map.shards != shards) {
+    if follow.is_none()
+        && let Some(map) = &catalog.partition_map
+        && (map.moves.is_some() || map.shards != shards)
+    {
         lines.push("during an expansion, the archive cannot restore the last seconds".to_owned());
     }
     lines
 }
 
-/// Returns the report of a shard's last primary. A silent replica in sync may have succeeded it.
+/// Returns the report of a shard's last primary, if it is certain which replica that was.
 fn last_status<'a>(replicas: &[&'a ControlState]) -> Option<&'a ArchiveStatus> {
-    let newest = replicas.iter().max_by_key(|it| (it.epoch.number, it.version))?;
-    let answers = |instance| replicas.iter().any(|it| it.identity.instance == instance);
-    let last =
-        replicas.iter().flat_map(|it| &it.last_upload).find(|it| it.epoch == newest.epoch)?;
-    newest.config.as_ref()?.in_sync_set().all(answers).then_some(&last.status)
+    let newest = replicas.iter().max_by_key(|replica| (replica.epoch.number, replica.version))?;
+
+    // An in-sync replica that does not answer may have been promoted since.
+    let answers = |instance| replicas.iter().any(|replica| replica.identity.instance == instance);
+    if !newest.config.as_ref()?.in_sync_set().all(answers) {
+        return None;
+    }
+
+    let mut uploads = replicas.iter().flat_map(|replica| &replica.last_upload);
+    let last = uploads.find(|upload| upload.epoch == newest.epoch)?;
+    Some(&last.status)
 }

@@ -2,8 +2,8 @@
 //!
 //! The catalog holds the settings. The coordinator passes them to every instance, and gets its
 //! status in return, so they change without a restart. An instance keeps them in a file, and
-//! archives also while no coordinator runs. The files have a checksum,
-//! because one changed digit could shorten the retention.
+//! keeps archiving while no coordinator runs. The files have a checksum, because one changed digit
+//! could shorten the retention.
 
 mod coordinator;
 mod instance;
@@ -36,7 +36,8 @@ const FILE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", versi
 
 /// Reads a file that [`save`] wrote. Returns `None` if it is missing or corrupt.
 pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    let Ok((_, body)) = FILE_FORMAT.decode(&std::fs::read(path).ok()?.into()) else {
+    let bytes = std::fs::read(path).ok()?;
+    let Ok((_, body)) = FILE_FORMAT.decode(&bytes.into()) else {
         tracing::warn!(path = %path.display(), "the file is corrupt; going on without it");
         return None;
     };
@@ -45,10 +46,12 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// Replaces a file atomically and durably.
 pub(crate) fn save(path: &Path, value: &impl Serialize) -> Result<(), Error> {
+    let failed = |cause| Error::file("cannot be written", path, cause);
+    let body = rpc::encode(value).unwrap_or_default();
+
     let new = path.with_extension("new");
-    private::write(&new, FILE_FORMAT.encode(0, &rpc::encode(value).unwrap_or_default()))
-        .and_then(|()| plain::replace(&new, path).map_err(std::io::Error::other))
-        .map_err(|cause| Error::file("cannot be written", path, cause))
+    private::write(&new, FILE_FORMAT.encode(0, &body)).map_err(failed)?;
+    plain::replace(&new, path).map_err(|error| failed(std::io::Error::other(error)))
 }
 
 #[cfg(test)]

@@ -25,16 +25,20 @@ const PART_BYTES: usize = 512 << 10;
 const MAX_OPEN_READS: usize = 8;
 
 impl ArchiveChange {
-    /// Makes the change.
     pub fn apply(&self, archive: &Archive) -> Result<()> {
         match self {
-            Self::DeletePoint(name) => archive.delete_point(name).map(drop),
-            Self::RequestSnapshots => Inventory::read(archive)?
-                .shards()
-                .try_for_each(|it| archive.request_snapshot(it.shard)),
-            Self::Suspect(lost) => archive.suspect(lost),
-            Self::AcceptLosses => archive.accept_losses(),
+            Self::DeletePoint(name) => {
+                archive.delete_point(name)?;
+            }
+            Self::RequestSnapshots => {
+                for manifest in Inventory::read(archive)?.shards() {
+                    archive.request_snapshot(manifest.shard)?;
+                }
+            }
+            Self::Suspect(lost) => archive.suspect(lost)?,
+            Self::AcceptLosses => archive.accept_losses()?,
         }
+        Ok(())
     }
 }
 
@@ -45,15 +49,18 @@ pub(super) struct RelayServer(Mutex<VecDeque<(u128, Bytes)>>);
 impl RelayServer {
     pub(super) fn serve(&self, archive: &Archive, request: ArchiveRequest) -> Result<Bytes> {
         let (id, mut rest) = match request {
-            ArchiveRequest::Change(change) => return change.apply(archive).map(|()| Bytes::new()),
+            ArchiveRequest::Change(change) => {
+                change.apply(archive)?;
+                return Ok(Bytes::new());
+            }
             ArchiveRequest::Read { id, names } => {
                 let names: Vec<_> = names.iter().map(|(name, limit)| (&**name, *limit)).collect();
                 (id, rpc::encode(&archive.read_decrypted(&names)?).map_err(failed)?)
             }
             ArchiveRequest::Continue { id } => {
                 let mut open = self.0.lock();
-                let found = open.iter().position(|it| it.0 == id).and_then(|at| open.remove(at));
-                found.ok_or_else(|| {
+                let index = open.iter().position(|(open_id, _)| *open_id == id);
+                index.and_then(|index| open.remove(index)).ok_or_else(|| {
                     failed("the coordinator has dropped a read; repeat the command")
                 })?
             }
@@ -61,7 +68,9 @@ impl RelayServer {
 
         let part = rest.split_to(rest.len().min(PART_BYTES));
         let mut open = self.0.lock();
-        open.extend((part.len() == PART_BYTES).then_some((id, rest)));
+        if part.len() == PART_BYTES {
+            open.push_back((id, rest));
+        }
         if open.len() > MAX_OPEN_READS {
             open.pop_front();
         }
@@ -69,7 +78,7 @@ impl RelayServer {
     }
 }
 
-/// A command's end. Its calls block.
+/// The side of the relay that runs in a command. Its calls block.
 #[derive(Debug)]
 pub struct Relay {
     pub client: RpcClient,
@@ -119,12 +128,18 @@ const READ_ONLY: &str = "the coordinator only reads objects by their names";
 
 impl Objects for Relay {
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
-        Ok(self.fetch(&[(name, u64::MAX)])?.pop().flatten().map(|it| (it, Version::default())))
+        let object = self.fetch(&[(name, u64::MAX)])?.pop().flatten();
+        Ok(object.map(|bytes| (bytes, Version::default())))
     }
 
     fn read_many(&self, names: &[(&str, u64)]) -> Vec<Result<Option<Bytes>>> {
-        let mut all = self.fetch(names).map(Vec::into_iter);
-        names.iter().map(|_| Ok(all.as_mut().map_err(|it| it.clone())?.next().flatten())).collect()
+        match self.fetch(names) {
+            Ok(mut objects) => {
+                objects.resize(names.len(), None);
+                objects.into_iter().map(Ok).collect()
+            }
+            Err(error) => vec![Err(error); names.len()],
+        }
     }
 
     fn write(&self, _: &str, _: Bytes, _: Condition) -> Result<bool> {

@@ -22,9 +22,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The restore that an administrator has asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RestoreRequest {
-    /// The archive.
+    /// The archive to restore from.
     pub from: Location,
-    /// The state.
+    /// The moment or restore point to return to.
     pub to: Target,
     /// Whether an earlier state is accepted, if the archive lacks this one or is corrupt.
     pub accepts_nearest: bool,
@@ -64,7 +64,7 @@ impl Call for RestoreCall {
 /// The progress of one instance.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct Progress {
-    /// Of [`ShardPlan::bytes`].
+    /// How many of [`ShardPlan::bytes`] are restored.
     pub done_bytes: u64,
     /// `None` while it runs. An error is a message.
     pub outcome: Option<Result<(), String>>,
@@ -122,6 +122,7 @@ pub async fn ask_agent(
 pub fn run(task: &Path, open: OpenStore<'_>, marks: Option<MarkCodec>) -> Result<(), Error> {
     let unreadable = || Error::file("cannot be read", task, std::io::ErrorKind::InvalidData.into());
     let Task { from, plan, data_dir, follower } = super::load(task).ok_or_else(unreadable)?;
+
     let mut first_records = Vec::new();
     if let Some((cluster, time)) = follower {
         let marks = super::instance::required(marks)?;

@@ -1,4 +1,4 @@
-//! The way of a second site through an expansion of its source, and to its promotion.
+//! How a second site follows an expansion of its source, and how it is promoted.
 //!
 //! The followers repeat the source's moves of rows like any other log, each at its own pace. So
 //! between two layouts a row may have left one shard and not reached the other. The catalog records
@@ -32,9 +32,12 @@ impl FollowSettings {
 
     /// Returns whether [`Self::next_change`] is worth the requests for an inventory.
     pub(super) fn is_change_due(&self, own: &Layout, shards: &[ShardReport]) -> bool {
+        if self.is_in_transit(own) {
+            return true;
+        }
+
         match self.mode {
-            _ if self.is_in_transit(own) => true,
-            FollowMode::Follow => shards.iter().any(|it| it.follow.is_layout_over),
+            FollowMode::Follow => shards.iter().any(|report| report.follow.is_layout_over),
             mode => mode == FollowMode::PreparePromotion,
         }
     }
@@ -46,13 +49,15 @@ impl FollowSettings {
         source: &Inventory,
     ) -> Result<Option<FollowSource>, ArchiveError> {
         let Some(expanded) = self.source.expanded(source)? else { return Ok(None) };
-        match expanded.layout_in(source)?.shards.len() {
-            needed if needed > shards => Err(ArchiveError::NotRestorable(format!(
+        let needed = expanded.layout_in(source)?.shards.len();
+        if needed > shards {
+            return Err(ArchiveError::NotRestorable(format!(
                 "the source was expanded to {needed} contents; give this site as many with \
                  `outrigger expand`, and it follows on"
-            ))),
-            _ => Ok(Some(expanded)),
+            )));
         }
+
+        Ok(Some(expanded))
     }
 
     /// Returns the next change of the catalog, which has these `settings` and the layout `own`.
@@ -68,32 +73,37 @@ impl FollowSettings {
         let Some(expected) = own.map.as_ref().map(|map| map.version) else { return Ok(None) };
         if self.is_in_transit(own) {
             let layout = self.source.layout_in(source)?;
-            let arrived = shards.iter().filter(|it| it.follow.has_layout).map(|it| &it.shard);
-            let map = PartitionMap::of_layout(layout).filter(|_| arrived.eq(&layout.shards));
-            return Ok(map.map(|map| {
-                // A rebuilt catalog has given its map a version of its own.
-                let version = map.version.max(expected.saturating_add(1));
-                Change::SetPartitionMap { expected, map: PartitionMap { version, ..map }.into() }
-            }));
+            let arrived =
+                shards.iter().filter(|report| report.follow.has_layout).map(|report| &report.shard);
+            if arrived.ne(&layout.shards) {
+                return Ok(None);
+            }
+            let Some(mut map) = PartitionMap::of_layout(layout) else { return Ok(None) };
+
+            // A rebuilt catalog has given its map a version of its own.
+            map.version = map.version.max(expected.saturating_add(1));
+            return Ok(Some(Change::SetPartitionMap { expected, map: map.into() }));
         }
 
         let mut next = self.clone();
-        let is_last = self.mode == FollowMode::PreparePromotion;
+        let is_promoting = self.mode == FollowMode::PreparePromotion;
         if let Some(expanded) = self.next_source(shards.len(), source)? {
             let layout = expanded.layout_in(source)?;
             // A site in transit depends on the archive, so it crosses an expansion in one go.
             let is_settled = layout.map.as_ref().is_some_and(|map| map.moves.is_none());
-            if may_move && (is_settled || is_last) {
+            if may_move && (is_settled || is_promoting) {
                 next.source = expanded;
             }
-        } else if is_last {
+        } else if is_promoting {
             next.mode = FollowMode::Promote;
         }
 
-        Ok((next != *self).then(|| {
-            let value = ArchiveSettings { follow: Some(next), ..settings.clone() }.encode();
-            Change::SetArchiveSettings { expected: settings.encode(), value }
-        }))
+        if next == *self {
+            return Ok(None);
+        }
+
+        let value = ArchiveSettings { follow: Some(next), ..settings.clone() }.encode();
+        Ok(Some(Change::SetArchiveSettings { expected: settings.encode(), value }))
     }
 }
 

@@ -19,7 +19,7 @@ pub struct ArchiveSettings {
     pub location: Option<Location>,
     /// The options of its archivers.
     pub options: ArchiveOptions,
-    /// Only at a second site.
+    /// The archive that a second site follows; `None` in any other cluster.
     pub follow: Option<FollowSettings>,
     /// Whether the retention was ever lowered, so that an earlier archive of the cluster may hold
     /// more history than it permits.
@@ -61,7 +61,6 @@ impl ArchiveSettings {
 /// The status of one shard, from all its replicas that answer.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct ShardReport {
-    /// The shard.
     pub shard: i32,
     /// Its own archive.
     pub archive: ArchiveStatus,
@@ -93,7 +92,6 @@ pub struct VerificationReport {
 /// The status of a cluster's archive. The coordinator renews it once a second.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct ArchiveReport {
-    /// As the catalog has them.
     pub settings: ArchiveSettings,
     /// Since when this coordinator has these settings.
     pub since: Time,
@@ -131,13 +129,14 @@ impl ArchiveReport {
     /// Returns the moment up to which all shards have uploaded their commits.
     #[must_use]
     pub fn uploaded_until(&self) -> Option<Time> {
-        self.shards.iter().map(|it| it.archive.restorable_until).min()?.min(self.layout_until)
+        let slowest = self.shards.iter().map(|shard| shard.archive.restorable_until).min()?;
+        slowest.min(self.layout_until)
     }
 
     /// Returns the moment up to which a second site has all commits of its source.
     #[must_use]
     pub fn followed_until(&self) -> Option<Time> {
-        self.shards.iter().map(|it| it.follow.complete_until).min()?
+        self.shards.iter().map(|shard| shard.follow.complete_until).min()?
     }
 
     /// Returns the age of a moment, or for how long there has been none.
@@ -150,7 +149,7 @@ impl ArchiveReport {
     #[must_use]
     pub fn archive_failure(&self) -> Option<&Failure> {
         Failure::most_relevant(
-            self.shards.iter().flat_map(|it| &it.archive.failure).chain(&self.failure),
+            self.shards.iter().flat_map(|shard| &shard.archive.failure).chain(&self.failure),
         )
     }
 
@@ -158,7 +157,7 @@ impl ArchiveReport {
     #[must_use]
     pub fn follow_failure(&self) -> Option<&Failure> {
         Failure::most_relevant(
-            self.shards.iter().flat_map(|it| &it.follow.failure).chain(&self.source_failure),
+            self.shards.iter().flat_map(|shard| &shard.follow.failure).chain(&self.source_failure),
         )
     }
 }

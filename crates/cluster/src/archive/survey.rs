@@ -15,7 +15,7 @@ use super::settings::{ArchiveSettings, ShardReport};
 use crate::catalog::{Catalog, CatalogState};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Errors in one report, so that it fits into a message.
+/// The most errors that one report spells out, so that it fits into a message.
 const MAX_FAILURES: usize = 64;
 
 /// The result of a round.
@@ -41,11 +41,13 @@ impl Surveyor {
     pub(super) fn new(client: &RpcClient) -> Self {
         Self { client: client.clone(), connections: BTreeMap::new() }
     }
+
     pub(super) async fn ask(&mut self, catalog: &Catalog, order: &Order) -> Survey {
         let mut known = std::mem::take(&mut self.connections);
-        let mut asked = JoinSet::new();
+        let mut requests = JoinSet::new();
         let began = Time::now();
         let mut shards = BTreeMap::new();
+
         let layout = catalog.read(|state| {
             for (shard, entry) in &state.shards {
                 shards.insert(shard.0, Vec::new());
@@ -58,7 +60,7 @@ impl Surveyor {
                         role: Role::Operator,
                     };
 
-                    let open = known.remove(&replica.instance).filter(|it| !it.is_closed());
+                    let open = known.remove(&replica.instance).filter(|cached| !cached.is_closed());
                     let client = self.client.clone();
                     let order = order.clone();
                     let request = timeout(REQUEST_TIMEOUT, async move {
@@ -69,9 +71,10 @@ impl Surveyor {
                         Some((target, connection.call(&order).await.ok()?, connection))
                     });
 
-                    // A replica that is out gets its orders, but a lost host may delay no round.
+                    // Replicas that are out of sync get their orders too, but nothing waits for
+                    // them, so that a lost host delays no round.
                     if replica.in_sync {
-                        asked.spawn(async move { request.await.ok()? });
+                        requests.spawn(async move { request.await.ok()? });
                     } else {
                         tokio::spawn(request);
                     }
@@ -85,13 +88,15 @@ impl Surveyor {
         let mut failures = 0;
         let mut any_archive = None;
         for (target, Outcome { position, mut report, has_archive }, connection) in
-            asked.join_all().await.into_iter().flatten()
+            requests.join_all().await.into_iter().flatten()
         {
             let shard = target.shard.0;
             let address = target.addresses.first().map_or("", String::as_str);
             self.connections.insert(target.instance, connection);
             any_archive = any_archive.max(Some(has_archive));
-            positions.extend(position.map(|it| (shard, it)));
+            if let Some(position) = position {
+                positions.insert(shard, position);
+            }
 
             for failure in report.archive.failure.iter_mut().chain(&mut report.follow.failure) {
                 failures += 1;
@@ -101,13 +106,13 @@ impl Surveyor {
             shards.entry(shard).or_default().push(report);
         }
 
+        let follow = catalog.read(ArchiveSettings::of).follow;
+        let is_in_transit = follow.is_some_and(|follow| follow.is_in_transit(&layout));
+
         // ORDER: the map is read before and after all positions.
         let is_cut = layout.map.is_some()
             && layout.shards.iter().all(|shard| positions.contains_key(shard))
-            && !catalog
-                .read(ArchiveSettings::of)
-                .follow
-                .is_some_and(|it| it.is_in_transit(&layout))
+            && !is_in_transit
             && layout == catalog.read(self::layout);
 
         Survey {
@@ -127,7 +132,7 @@ pub(super) fn layout(state: &CatalogState) -> Layout {
         shards: map.iter().flat_map(|map| &map.shards).map(|shard| shard.0).collect(),
         map: map.map(|map| RowMap {
             version: map.version,
-            moves: map.moves.map(|it| (it.moved, it.planned)),
+            moves: map.moves.map(|moves| (moves.moved, moves.planned)),
             value: map.value.to_vec(),
         }),
         is_key_value: state.hosts.values().all(|host| host.program.is_empty()),
@@ -136,14 +141,16 @@ pub(super) fn layout(state: &CatalogState) -> Layout {
 
 /// Combines the reports of a shard's replicas. Each has read the manifest at another time.
 fn merge(shard: i32, reports: &[ShardReport]) -> ShardReport {
-    let archives = || reports.iter().map(|it| &it.archive);
-    let newest = archives().max_by_key(|it| (it.restorable_until, std::cmp::Reverse(it.lag_bytes)));
+    let archives = || reports.iter().map(|report| &report.archive);
+    let newest = archives()
+        .max_by_key(|status| (status.restorable_until, std::cmp::Reverse(status.lag_bytes)));
     let mut archive = newest.cloned().unwrap_or_default();
-    archive.failure = Failure::most_relevant(archives().flat_map(|it| &it.failure)).cloned();
+    archive.failure =
+        Failure::most_relevant(archives().flat_map(|status| &status.failure)).cloned();
 
     let follow = reports
         .iter()
-        .map(|it| &it.follow)
-        .max_by_key(|it| (it.complete_until, it.failure.is_some()));
+        .map(|report| &report.follow)
+        .max_by_key(|status| (status.complete_until, status.failure.is_some()));
     ShardReport { shard, archive, follow: follow.cloned().unwrap_or_default() }
 }

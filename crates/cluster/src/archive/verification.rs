@@ -34,7 +34,8 @@ pub(super) struct Verifier {
 
 impl Verifier {
     pub(super) fn report(&self) -> VerificationReport {
-        let (report, read_failure) = (self.report.lock().clone(), self.read_failure.lock());
+        let report = self.report.lock().clone();
+        let read_failure = self.read_failure.lock();
         let failure = Failure::most_relevant(report.failure.iter().chain(&*read_failure)).cloned();
         VerificationReport { failure, ..report }
     }
@@ -59,9 +60,14 @@ impl Verifier {
             let now = Time::now();
             let check = move || archive.check_owner(cluster).and_then(|()| archive.check_health());
             let result = detached(check).await;
+
             self.report.lock().record(&result, now);
             self.checked.send_replace(Some(began));
-            let pause = result.map_or(RETRY_PAUSE, |it| pause(&it, interval, began.elapsed()));
+
+            let pause = match result {
+                Ok(health) => pause(&health, interval, began.elapsed()),
+                Err(_) => RETRY_PAUSE,
+            };
             drop(timeout(pause, self.wake.notified()).await);
         }
     }
@@ -110,13 +116,15 @@ impl VerificationReport {
     fn record(&mut self, result: &Result<Health, ArchiveError>, began: Time) {
         Failure::record(&mut self.failure, "verifying the archive", result.as_ref().err());
         let Ok(health) = result else { return };
+
         Failure::record(&mut self.loss, "finding every object", health.losses.first());
-        self.loss.take_if(|it| it.is_over);
+        self.loss.take_if(|loss| loss.is_over);
         self.lost_objects = health.losses.len() as u64;
         self.is_broken = health.is_broken;
         self.read_at = health.read_at;
-        self.restorable_from = health.restorable.first().map(|it| *it.start());
-        self.sound_until = health.restorable.last().map(|it| *it.end());
+        self.restorable_from = health.restorable.first().map(|range| *range.start());
+        self.sound_until = health.restorable.last().map(|range| *range.end());
+
         if health.losses.is_empty() && !health.restorable.is_empty() {
             self.verified_at = Some(began);
         }

@@ -113,17 +113,24 @@ const fn segments() -> bool {
 impl ClusterConfig {
     /// Returns the settings for the catalog: those of the file, and those that describe the layout.
     pub fn settings(&self) -> Vec<(String, u64)> {
-        let number = |setting: &Setting| match self.written_settings.get(setting.name) {
-            Some(value) => setting.parse(&text_of(value)).ok(),
-            None => settings::LAYOUT.contains(&setting.name).then_some(setting.default),
-        };
-        settings::table().iter().filter_map(|it| Some((it.name.to_owned(), number(it)?))).collect()
+        let mut numbers = Vec::new();
+        for setting in settings::table() {
+            let number = match self.written_settings.get(setting.name) {
+                Some(value) => setting.parse(&text_of(value)).ok(),
+                None if settings::LAYOUT.contains(&setting.name) => Some(setting.default),
+                None => None,
+            };
+            if let Some(number) = number {
+                numbers.push((setting.name.to_owned(), number));
+            }
+        }
+        numbers
     }
 
     fn check_settings(&self) -> Result<(), InvalidValue> {
         for (name, value) in &self.written_settings {
-            let setting = Setting::find(settings::table(), name);
-            setting.and_then(|it| it.parse(&text_of(value))).map_err(|cause| (name, cause))?;
+            let setting = Setting::find(settings::table(), name).map_err(|cause| (name, cause))?;
+            setting.parse(&text_of(value)).map_err(|cause| (name, cause))?;
         }
 
         let ClusterSettings { coordinator_failover, coordinator_takeover, .. } =
@@ -142,7 +149,7 @@ impl ClusterConfig {
         Some(Location { url: self.archive.clone()?, key_file: self.archive_key_file.clone() })
     }
 
-    /// Returns the options for writing it.
+    /// Returns the options for writing that archive.
     pub fn archive_options(&self) -> ArchiveOptions {
         archive::options(self.archive_interval, self.archive_keep, self.archive_keep_snapshots)
     }
@@ -153,13 +160,18 @@ impl ClusterConfig {
     }
 
     fn check_archives(&self) -> Result<(), InvalidValue> {
-        let of = |key: &'static str| move |error: ArchiveError| (key, error.to_string());
-        self.archive().iter().try_for_each(Location::check).map_err(of("archive"))?;
-        self.follow().iter().try_for_each(Location::check).map_err(of("follow"))?;
+        let blame = |key: &'static str| move |error: ArchiveError| (key, error.to_string());
+        if let Some(location) = self.archive() {
+            location.check().map_err(blame("archive"))?;
+        }
+        if let Some(location) = self.follow() {
+            location.check().map_err(blame("follow"))?;
+        }
+
         archive::options(self.archive_interval, archive::keep(), 1)
             .check()
-            .map_err(of("archive_interval"))?;
-        self.archive_options().check().map_err(of("archive_keep"))?;
+            .map_err(blame("archive_interval"))?;
+        self.archive_options().check().map_err(blame("archive_keep"))?;
 
         if self.follow.is_some() && !self.program.is_empty() {
             return Err(
@@ -171,11 +183,15 @@ impl ClusterConfig {
 
     /// Returns the addresses of the coordinator, and then those of the standby if there is one.
     pub fn catalog_addresses(&self) -> impl Iterator<Item = Vec<String>> {
-        let names =
-            [&self.coordinator.host].into_iter().chain(self.standby.iter().map(|it| &it.host));
+        let names = [&self.coordinator.host]
+            .into_iter()
+            .chain(self.standby.iter().map(|standby| &standby.host));
         let hosts = names.filter_map(|name| self.hosts.iter().find(|host| host.name == *name));
         hosts.map(|host| {
-            host.addresses.iter().map(|at| join_address(at, self.coordinator.port)).collect()
+            host.addresses
+                .iter()
+                .map(|address| join_address(address, self.coordinator.port))
+                .collect()
         })
     }
 
@@ -213,33 +229,34 @@ impl ClusterConfig {
 
     fn check_hosts(&self) -> Result<(), InvalidValue> {
         let mut agents = BTreeMap::new();
-        for (at, host) in self.hosts.iter().enumerate() {
-            let wrong = |key: &str, cause| InvalidValue::from((format!("host[{at}].{key}"), cause));
-            check_addresses("agent", &host.agent).map_err(|(key, cause)| wrong(key, cause))?;
+        for (index, host) in self.hosts.iter().enumerate() {
+            let invalid =
+                |key: &str, cause| InvalidValue::from((format!("host[{index}].{key}"), cause));
+            check_addresses("agent", &host.agent).map_err(|(key, cause)| invalid(key, cause))?;
             if host.agent.len() > MAX_ADDRESSES {
                 let cause = format!("{} addresses; use {MAX_ADDRESSES} at most", host.agent.len());
-                return Err(wrong("agent", cause));
+                return Err(invalid("agent", cause));
             }
 
             for agent in &host.agent {
                 if let Some(other) = agents.insert(agent, &host.name) {
                     let cause = format!("{agent} is already the agent of host {other}");
-                    return Err(wrong("agent", cause));
+                    return Err(invalid("agent", cause));
                 }
             }
 
-            if host.agent.windows(2).any(|two| port_of(&two[0]) != port_of(&two[1])) {
+            if host.agent.windows(2).any(|pair| port_of(&pair[0]) != port_of(&pair[1])) {
                 let cause = "all addresses of an agent must have the same port".to_owned();
-                return Err(wrong("agent", cause));
+                return Err(invalid("agent", cause));
             }
 
             for address in &host.addresses {
-                check_name(address).map_err(|cause| wrong("addresses", cause))?;
+                check_name(address).map_err(|cause| invalid("addresses", cause))?;
             }
 
             for (key, label) in [("rack", &host.rack), ("storage", &host.storage)] {
                 if label.as_ref().is_some_and(String::is_empty) {
-                    return Err(wrong(
+                    return Err(invalid(
                         key,
                         "is empty; give it a name, or remove the key".to_owned(),
                     ));
@@ -249,13 +266,10 @@ impl ClusterConfig {
 
         let known = |name: &str| self.hosts.iter().any(|host| host.name == name);
         let unknown = |key: &str, name: &str| {
-            InvalidValue::from((
-                key,
-                format!(
-                    "{name:?} is not the name of a [[host]]; add the host, or correct the \
-                         name"
-                ),
-            ))
+            let cause = format!(
+                "{name:?} is not the name of a [[host]]; add the host, or correct the name"
+            );
+            InvalidValue::from((key, cause))
         };
         if !known(&self.coordinator.host) {
             return Err(unknown("coordinator.host", &self.coordinator.host));
@@ -281,29 +295,25 @@ impl ClusterConfig {
         };
 
         // If two hosts have the same name, the later one is reported.
-        let at = self.hosts.iter().rposition(|host| host.name == *name)?;
-        Some((format!("host[{at}].{key}"), refusal.to_string()).into())
+        let index = self.hosts.iter().rposition(|host| host.name == *name)?;
+        Some((format!("host[{index}].{key}"), refusal.to_string()).into())
     }
 
     fn check_data_dirs(&self) -> Result<(), InvalidValue> {
         let slots = usize::from(self.segments_per_host);
-        let count = |key: &'static str, found: usize| {
-            let cause = format!(
-                "{found} directories; give one for all, or {slots}, one for each \
-                                 primary"
-            );
-
+        let check_count = |key: &'static str, found: usize| {
             if found == 1 || found == slots {
-                Ok(())
-            } else {
-                Err(InvalidValue::from((key, cause)))
+                return Ok(());
             }
+            let cause =
+                format!("{found} directories; give one for all, or {slots}, one for each primary");
+            Err(InvalidValue::from((key, cause)))
         };
-        count("data_dirs", self.data_dirs.len())?;
+        check_count("data_dirs", self.data_dirs.len())?;
 
         match self.mirror_data_dirs.len() {
             0 if self.layout_request().mirroring == Mirroring::None => Ok(()),
-            found => count("mirror_data_dirs", found),
+            found => check_count("mirror_data_dirs", found),
         }
     }
 }
@@ -318,7 +328,7 @@ fn port_of(address: &str) -> Option<u16> {
 
 /// Accepts an IP address or host name without a port.
 fn check_name(address: &str) -> Result<(), String> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || ".-_".contains(character);
     let is_name = !address.is_empty() && address.chars().all(is_plain);
     if is_name || address.parse::<IpAddr>().is_ok() {
         Ok(())
@@ -345,7 +355,9 @@ impl ConfigFile for ClusterConfig {
             let cause = format!("{} is not a power of two from 1 MiB to 1 GiB", self.segment_bytes);
             return Err(("segment_bytes", cause).into());
         }
-        if let Some(path) = self.program.first().filter(|it| Path::new(it).is_relative()) {
+        if let Some(path) = self.program.first()
+            && Path::new(path).is_relative()
+        {
             return Err(("program", format!("{path:?} is not an absolute path")).into());
         }
         if self.program.len() > 1 {
@@ -358,10 +370,12 @@ impl ConfigFile for ClusterConfig {
         self.check_data_dirs()?;
         self.check_hosts()?;
 
-        match plan(&self.layout_request()) {
-            Err(refusal) => self.blamed_key(&refusal).map_or(Ok(()), Err),
-            Ok(_) => Ok(()),
+        if let Err(refusal) = plan(&self.layout_request())
+            && let Some(invalid) = self.blamed_key(&refusal)
+        {
+            return Err(invalid);
         }
+        Ok(())
     }
 }
 
@@ -372,8 +386,7 @@ fn layout_keys() -> Vec<Key> {
             "segments_per_host",
             "number",
             "",
-            "primaries on each host; each host gets as many \
-                                            mirrors",
+            "primaries on each host; each host gets as many mirrors",
         ),
         key("coordinator.host", "host's name", "", "the host of the coordinator"),
         key(

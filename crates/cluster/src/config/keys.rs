@@ -69,27 +69,27 @@ pub(super) fn find_keys(text: &str, known: &[Key]) -> Result<Vec<FoundKey>, toml
 
 fn collect(
     table: &DeTable<'_>,
-    names: &str,
-    places: &str,
+    name_prefix: &str,
+    path_prefix: &str,
     text: &str,
     known: &[Key],
     all: &mut Vec<FoundKey>,
 ) {
     for (key, value) in table {
-        let name = format!("{names}{}", key.get_ref());
-        let place = format!("{places}{}", key.get_ref());
+        let name = format!("{name_prefix}{}", key.get_ref());
+        let path = format!("{path_prefix}{}", key.get_ref());
         let line = line_of(text, key.span().start);
         let below = format!("{name}.");
 
         if known.iter().any(|key| key.name.starts_with(&below)) {
             match value.get_ref() {
                 DeValue::Table(table) => {
-                    collect(table, &below, &format!("{place}."), text, known, all);
+                    collect(table, &below, &format!("{path}."), text, known, all);
                 }
                 DeValue::Array(entries) => {
-                    for (at, entry) in entries.iter().enumerate() {
+                    for (index, entry) in entries.iter().enumerate() {
                         if let DeValue::Table(table) = entry.get_ref() {
-                            collect(table, &below, &format!("{place}[{at}]."), text, known, all);
+                            collect(table, &below, &format!("{path}[{index}]."), text, known, all);
                         }
                     }
                 }
@@ -97,19 +97,19 @@ fn collect(
             }
         }
 
-        all.push(FoundKey { name, path: place, line, value: value.span() });
+        all.push(FoundKey { name, path, line, value: value.span() });
     }
 }
 
-/// Returns the innermost key whose value contains the byte at `at`.
-pub(super) fn innermost_at(found: &[FoundKey], at: usize) -> Option<&FoundKey> {
-    let holding = found.iter().filter(|found| found.value.contains(&at));
-    holding.min_by_key(|found| found.value.len())
+/// Returns the innermost key whose value contains the byte at `offset`.
+pub(super) fn innermost_at(found: &[FoundKey], offset: usize) -> Option<&FoundKey> {
+    let enclosing = found.iter().filter(|found| found.value.contains(&offset));
+    enclosing.min_by_key(|found| found.value.len())
 }
 
-/// Returns the line of the byte at `at`, counted from 1.
-pub(super) fn line_of(text: &str, at: usize) -> usize {
-    text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1
+/// Returns the line of the byte at `offset`, counted from 1.
+pub(super) fn line_of(text: &str, offset: usize) -> usize {
+    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
 /// Fails on the first unknown key.

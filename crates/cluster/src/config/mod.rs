@@ -19,7 +19,6 @@ use outrigger_node::Error;
 use serde::de::DeserializeOwned;
 
 pub use agent::AgentConfig;
-
 pub use cluster::ClusterConfig;
 pub use instance::InstanceConfig;
 pub use keys::{Key, key_help};
@@ -77,22 +76,22 @@ fn line_of(text: &str, error: &toml::de::Error) -> usize {
 }
 
 fn parse<C: ConfigFile>(path: &Path, text: &str) -> Result<C, Error> {
-    let wrong = |line, cause| Error::config(path, line, cause);
+    let error_at = |line, cause| Error::config(path, line, cause);
     let known = C::keys();
     let found = keys::find_keys(text, &known)
-        .map_err(|error| wrong(line_of(text, &error), error.message().to_owned()))?;
-    keys::reject_unknown(&found, &known).map_err(|(line, cause)| wrong(line, cause))?;
+        .map_err(|error| error_at(line_of(text, &error), error.message().to_owned()))?;
+    keys::reject_unknown(&found, &known).map_err(|(line, cause)| error_at(line, cause))?;
 
     let config: C = toml::from_str(text).map_err(|error| {
-        let holding = error.span().and_then(|span| keys::innermost_at(&found, span.start));
-        let key = holding.map_or_else(String::new, |key| format!("{}: ", key.name));
-        wrong(line_of(text, &error), format!("{key}{}", error.message()))
+        let enclosing = error.span().and_then(|span| keys::innermost_at(&found, span.start));
+        let key = enclosing.map_or_else(String::new, |key| format!("{}: ", key.name));
+        error_at(line_of(text, &error), format!("{key}{}", error.message()))
     })?;
 
     config.check().map_err(|InvalidValue { key, cause }| {
         let place = found.iter().find(|found| found.path == key);
         let (line, name) = place.map_or((0, &key), |found| (found.line, &found.name));
-        wrong(line, format!("{name}: {cause}"))
+        error_at(line, format!("{name}: {cause}"))
     })?;
     Ok(config)
 }

@@ -25,17 +25,17 @@ pub(super) fn check_addresses(
     addresses.iter().try_for_each(|address| check_address(key, address))
 }
 
-/// Accepts a value between `least` and `most`.
+/// Accepts a value between `min` and `max`.
 pub(super) fn check_range(
     key: &'static str,
     found: u64,
-    least: u64,
-    most: u64,
+    min: u64,
+    max: u64,
 ) -> Result<(), (&'static str, String)> {
-    if (least..=most).contains(&found) {
+    if (min..=max).contains(&found) {
         Ok(())
     } else {
-        Err((key, format!("{found} is not between {least} and {most}")))
+        Err((key, format!("{found} is not between {min} and {max}")))
     }
 }
 
@@ -49,8 +49,8 @@ enum OneOrMore {
 impl From<OneOrMore> for Vec<String> {
     fn from(found: OneOrMore) -> Self {
         match found {
-            OneOrMore::One(one) => vec![one],
-            OneOrMore::More(more) => more,
+            OneOrMore::One(value) => vec![value],
+            OneOrMore::More(values) => values,
         }
     }
 }

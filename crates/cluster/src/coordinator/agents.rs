@@ -351,11 +351,14 @@ mod tests {
     #[test]
     fn an_instance_that_was_never_started_has_not_ended() {
         let ends = |run| {
-            let dbid = Dbid(2);
-            let instance = InstanceId(2);
-            let process = ProcessState::Stopped;
-            let status =
-                InstanceStatus { dbid, shard: CATALOG, instance, run, process, last_exit: None };
+            let status = InstanceStatus {
+                dbid: Dbid(2),
+                shard: CATALOG,
+                instance: InstanceId(2),
+                run,
+                process: ProcessState::Stopped,
+                last_exit: None,
+            };
             Agents::default().set_statuses("sdw1", vec![status]).len()
         };
         assert_eq!((ends(0), ends(1)), (0, 1));

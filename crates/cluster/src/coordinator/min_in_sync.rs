@@ -29,9 +29,13 @@ pub(super) fn changes(state: &CatalogState, setting: u64) -> Result<Vec<Change>,
             return Err(format!("content {shard} has no mirror in sync; recover it first"));
         }
 
-        let proposer = Initiator::Operator;
-        let reports = Vec::new();
-        changes.push(Change::SwapConfig { shard, seen, new, proposer, reports });
+        changes.push(Change::SwapConfig {
+            shard,
+            seen,
+            new,
+            proposer: Initiator::Operator,
+            reports: Vec::new(),
+        });
     }
 
     Ok(changes)

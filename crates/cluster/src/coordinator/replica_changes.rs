@@ -61,9 +61,13 @@ impl Coordinator {
             }
 
             configs.insert(shard, new.clone());
-            let proposer = Initiator::Operator;
-            let reports = Vec::new();
-            changes.push(Change::SwapConfig { shard, seen, new, proposer, reports });
+            changes.push(Change::SwapConfig {
+                shard,
+                seen,
+                new,
+                proposer: Initiator::Operator,
+                reports: Vec::new(),
+            });
         }
 
         for (key, value) in &spec.settings {

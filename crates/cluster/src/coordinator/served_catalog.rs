@@ -167,9 +167,14 @@ impl ServedCatalog {
         self.read(|state| {
             let row = state.shards.get(&shard)?;
             let config = row.register.config()?.clone();
-            let log = row.log;
-            let segment_bytes = row.segment_bytes;
-            Some(ShardLocation { cluster, shard, log, segment_bytes, coordinator_epoch, config })
+            Some(ShardLocation {
+                cluster,
+                shard,
+                log: row.log,
+                segment_bytes: row.segment_bytes,
+                coordinator_epoch,
+                config,
+            })
         })
     }
 

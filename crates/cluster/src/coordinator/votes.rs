@@ -109,9 +109,10 @@ impl Coordinator {
             let placement = self.vote_placement(state);
             for Place { host, voter, .. } in &placement.places {
                 if self.agents.is_connected(&host.name) && (polls_all || voter.is_none()) {
-                    let host = host.name.clone();
-                    let request = AgentRequest::ReadVoter;
-                    out.push(Action::AskAgent { host, request });
+                    out.push(Action::AskAgent {
+                        host: host.name.clone(),
+                        request: AgentRequest::ReadVoter,
+                    });
                 }
             }
 

@@ -56,9 +56,18 @@ struct State {
     truncation: Option<(Epoch, Message)>,
 }
 
+impl State {
+    /// Returns the connection if the coordinator has accepted it.
+    fn open_connection(&self) -> Option<&CoordinatorConnection> {
+        self.connection.as_ref().filter(|connection| connection.is_open)
+    }
+}
+
 struct CoordinatorConnection {
     outbox: Outbox,
-    hello: (Envelope, Message),
+    /// The envelope of `hello`, from which those of later messages are derived.
+    envelope: Envelope,
+    hello: Message,
     is_open: bool,
 }
 
@@ -91,10 +100,10 @@ impl CoordinatorClient {
         coordinators: Vec<String>,
         tls: Option<&Tls>,
     ) -> Dialer {
-        let me = Arc::downgrade(self);
+        let client = Arc::downgrade(self);
         let on_event = Arc::new(move |event| {
-            if let Some(me) = Weak::upgrade(&me) {
-                me.on_event(event);
+            if let Some(client) = Weak::upgrade(&client) {
+                client.on_event(event);
             }
         });
 
@@ -112,7 +121,7 @@ impl CoordinatorClient {
 
     /// Returns whether a coordinator has accepted this instance.
     pub(crate) fn is_connected(&self) -> bool {
-        self.state.lock().connection.as_ref().is_some_and(|connection| connection.is_open)
+        self.state.lock().open_connection().is_some()
     }
 
     fn on_event(&self, event: PeerEvent) {
@@ -120,10 +129,10 @@ impl CoordinatorClient {
             PeerEvent::Connected { outbox, .. } => self.send_hello(outbox),
             PeerEvent::Frame { frame, .. } => self.on_message(&frame.envelope, frame.message),
             PeerEvent::Closed { error, .. } => {
-                let reason = error.map_or_else(
-                    || "it closed the connection".to_owned(),
-                    |error| error.to_string(),
-                );
+                let reason = match error {
+                    Some(error) => error.to_string(),
+                    None => "it closed the connection".to_owned(),
+                };
                 tracing::info!(why = %reason, "lost the connection to the coordinator; \
                                                reconnecting");
                 self.state.lock().connection = None;
@@ -156,9 +165,8 @@ impl CoordinatorClient {
             history: History::default(),
         };
 
-        let connection =
-            CoordinatorConnection { outbox, hello: (envelope, hello.clone()), is_open: false };
-        send(&connection, &envelope, &hello);
+        let connection = CoordinatorConnection { outbox, envelope, hello, is_open: false };
+        send(&connection, &envelope, &connection.hello);
         state.connection = Some(connection);
     }
 
@@ -175,8 +183,9 @@ impl CoordinatorClient {
             Message::Request { op, service: Service::Heartbeat, body }
                 if self.is_for_this_connection(envelope) =>
             {
-                let beat = self.heartbeats.get().and_then(|answers| answers(&body));
-                if let Some(body) = beat {
+                if let Some(answer) = self.heartbeats.get()
+                    && let Some(body) = answer(&body)
+                {
                     let response = |_| Message::Response { op, body };
                     self.send(&mut self.state.lock(), Epoch::NONE, response);
                 }
@@ -213,14 +222,16 @@ impl CoordinatorClient {
 
     /// Returns the replica's configuration sink, if the message belongs to the current connection.
     fn config_sink(&self, envelope: &Envelope) -> Option<ConfigSink> {
-        let sink = self.state.lock().config_sink.clone();
-        sink.filter(|_| self.is_for_this_connection(envelope))
+        if !self.is_for_this_connection(envelope) {
+            return None;
+        }
+        self.state.lock().config_sink.clone()
     }
 
     fn on_welcome(&self, envelope: &Envelope, welcome: &Message) {
         let state = &mut *self.state.lock();
         let Some(connection) = &mut state.connection else { return };
-        let me = LocalIdentity {
+        let local = LocalIdentity {
             cluster: self.identity.cluster,
             shard: self.identity.shard,
             instance: self.identity.instance,
@@ -228,8 +239,8 @@ impl CoordinatorClient {
             capabilities: Capabilities::CURRENT,
         };
 
-        let (sent, hello) = &connection.hello;
-        if let Err((reason, text)) = check_welcome(&me, sent, hello, envelope, welcome) {
+        let CoordinatorConnection { envelope: sent, hello, .. } = &*connection;
+        if let Err((reason, text)) = check_welcome(&local, sent, hello, envelope, welcome) {
             tracing::warn!(?reason, %text, "the coordinator's answer does not match this \
                                             instance; disconnecting");
             connection.outbox.close();
@@ -238,7 +249,7 @@ impl CoordinatorClient {
 
         connection.is_open = true;
         connection.outbox.open(Limits::REQUESTS);
-        let sent = Envelope { epoch: Epoch::NONE, ..*sent };
+        let sent = Envelope { epoch: Epoch::NONE, ..connection.envelope };
         if let Ok(keepalive) = encode(&sent, &Message::Keepalive) {
             connection.outbox.set_keepalive(keepalive);
         }
@@ -262,10 +273,8 @@ impl CoordinatorClient {
             state.held_version = state.held_version.max(config.version);
             state.coordinator_epoch = state.coordinator_epoch.max(envelope.coordinator_epoch);
 
-            if state
-                .truncation
-                .as_ref()
-                .is_some_and(|(epoch, _)| epoch.number < config.epoch.number)
+            if let Some((epoch, _)) = &state.truncation
+                && epoch.number < config.epoch.number
             {
                 state.truncation = None;
             }
@@ -279,8 +288,9 @@ impl CoordinatorClient {
     /// Returns whether a message is for this shard and belongs to the current connection.
     fn is_for_this_connection(&self, envelope: &Envelope) -> bool {
         let state = self.state.lock();
-        let session = state.connection.as_ref().map(|connection| connection.hello.0.session);
-        (envelope.cluster, envelope.shard) == (self.identity.cluster, self.identity.shard)
+        let session = state.connection.as_ref().map(|connection| connection.envelope.session);
+        envelope.cluster == self.identity.cluster
+            && envelope.shard == self.identity.shard
             && session == Some(envelope.session)
     }
 
@@ -293,28 +303,28 @@ impl CoordinatorClient {
     /// Sends a report. It proves that this replica follows a coordinator (S8), so it carries the
     /// coordinator epoch that was accepted durably, not the latest one received.
     fn send_report(&self, state: &State, epoch: Epoch, report: Message) {
-        let Some(connection) = state.connection.as_ref().filter(|connection| connection.is_open)
-        else {
-            return;
-        };
+        let Some(connection) = state.open_connection() else { return };
 
-        let version = state.version;
-        let coordinator_epoch = state.durable_coordinator_epoch;
-        let envelope = Envelope { epoch, version, coordinator_epoch, ..connection.hello.0 };
+        let envelope = Envelope {
+            epoch,
+            version: state.version,
+            coordinator_epoch: state.durable_coordinator_epoch,
+            ..connection.envelope
+        };
         send(connection, &envelope, &report);
     }
 
     fn send(&self, state: &mut State, epoch: Epoch, message: impl FnOnce(u64) -> Message) {
         state.last_op += 1;
         let op = state.last_op;
-        let Some(connection) = state.connection.as_ref().filter(|connection| connection.is_open)
-        else {
-            return;
-        };
+        let Some(connection) = state.open_connection() else { return };
 
-        let version = state.version;
-        let coordinator_epoch = state.coordinator_epoch;
-        let envelope = Envelope { epoch, version, coordinator_epoch, ..connection.hello.0 };
+        let envelope = Envelope {
+            epoch,
+            version: state.version,
+            coordinator_epoch: state.coordinator_epoch,
+            ..connection.envelope
+        };
         send(connection, &envelope, &message(op));
     }
 }
@@ -322,11 +332,11 @@ impl CoordinatorClient {
 const fn switchover_request(
     envelope: &Envelope,
     to: InstanceId,
-    at_most_millis: u64,
+    max_pause_millis: u64,
 ) -> SwitchoverRequest {
     SwitchoverRequest {
         to,
-        max_pause_millis: at_most_millis,
+        max_pause_millis,
         epoch: envelope.epoch,
         version: envelope.version,
         coordinator_epoch: envelope.coordinator_epoch,

@@ -42,6 +42,7 @@ impl ExitReport {
             }
             _ => Cause::Failed,
         };
+
         let lines: Vec<_> = error.to_string().lines().map(|line| line.trim().to_owned()).collect();
         Self { cause, error: truncated(&lines.join("; "), MAX_ROW_TEXT_BYTES).to_owned() }
     }
@@ -74,5 +75,5 @@ pub fn is_child_of_agent() -> bool {
 /// Returns the report if the process was asked for one. It belongs on standard output.
 #[must_use]
 pub fn requested(error: &Error) -> Option<ExitReport> {
-    std::env::var_os(REQUESTED).map(|_| ExitReport::of(error))
+    if is_child_of_agent() { Some(ExitReport::of(error)) } else { None }
 }

@@ -65,10 +65,15 @@ impl ReplayWindow {
             return true;
         }
 
-        let bit = u32::try_from(self.highest - number).ok().and_then(|n| 1_u16.checked_shl(n));
-        let fresh = bit.is_some_and(|bit| self.seen & bit == 0) && number > 0;
-        self.seen |= bit.unwrap_or(0);
-        fresh
+        let age = self.highest - number;
+        if age >= u64::from(u16::BITS) {
+            return false;
+        }
+
+        let bit = 1_u16 << age;
+        let is_new = self.seen & bit == 0 && number > 0;
+        self.seen |= bit;
+        is_new
     }
 }
 
@@ -79,43 +84,51 @@ impl HeartbeatKey {
     }
 
     /// Signs a request with the next sequence number.
-    pub(crate) fn sign_request(&self, question: &[u8; DATAGRAM_BYTES]) -> Vec<u8> {
+    pub(crate) fn sign_request(&self, request: &[u8; DATAGRAM_BYTES]) -> Vec<u8> {
         let number = self.last_sequence.fetch_add(1, Ordering::SeqCst).saturating_add(1);
-        self.sign(Direction::Request, question, number)
+        self.sign(Direction::Request, request, number)
     }
 
     /// Signs a datagram with this sequence number.
     pub(crate) fn sign(
         &self,
-        way: Direction,
+        direction: Direction,
         datagram: &[u8; DATAGRAM_BYTES],
         number: u64,
     ) -> Vec<u8> {
-        let mut sealed = Vec::with_capacity(SIGNED_BYTES);
-        sealed.extend_from_slice(datagram);
-        sealed.push(way as u8);
-        sealed.extend_from_slice(&number.to_le_bytes());
-        let mark = hmac::sign(&self.key, &sealed);
-        sealed.extend_from_slice(mark.as_ref());
-        sealed
+        let mut signed = Vec::with_capacity(SIGNED_BYTES);
+        signed.extend_from_slice(datagram);
+        signed.push(direction as u8);
+        signed.extend_from_slice(&number.to_le_bytes());
+
+        let tag = hmac::sign(&self.key, &signed);
+        signed.extend_from_slice(tag.as_ref());
+        signed
     }
 
     /// Returns the datagram and its sequence number, unless it was forged, replayed, reflected or
     /// is too old.
-    pub(crate) fn verify<'a>(&self, way: Direction, sealed: &'a [u8]) -> Option<(&'a [u8], u64)> {
-        if sealed.len() != SIGNED_BYTES {
+    pub(crate) fn verify<'a>(
+        &self,
+        direction: Direction,
+        signed: &'a [u8],
+    ) -> Option<(&'a [u8], u64)> {
+        if signed.len() != SIGNED_BYTES {
             return None;
         }
 
-        let (message, mark) = sealed.split_last_chunk::<TAG_BYTES>()?;
-        // In constant time.
-        hmac::verify(&self.key, message, mark).ok()?;
+        let (message, tag) = signed.split_last_chunk::<TAG_BYTES>()?;
+        // The comparison takes constant time.
+        hmac::verify(&self.key, message, tag).ok()?;
 
         let (rest, number) = message.split_last_chunk::<SEQUENCE_BYTES>()?;
-        let (found, datagram) = rest.split_last()?;
+        let (signed_direction, datagram) = rest.split_last()?;
         let number = u64::from_le_bytes(*number);
-        let fresh = *found == way as u8 && self.replay_window.lock().accept(number);
-        fresh.then_some((datagram, number))
+        if *signed_direction != direction as u8 || !self.replay_window.lock().accept(number) {
+            return None;
+        }
+
+        Some((datagram, number))
     }
 }
 
@@ -131,28 +144,13 @@ impl HeartbeatKeyring {
     /// one and returns whether a coordinator accepted it. It may block: it runs on a thread of its
     /// own, which exits with the keyring.
     pub(crate) fn start(send_key: impl Fn(u128) -> bool + Send + 'static) -> Result<Self, Error> {
-        let known = Arc::new(Mutex::new(VecDeque::<Arc<HeartbeatKey>>::new()));
-        let (wanted, queue) = sync_channel(1);
-        let all = Arc::clone(&known);
+        let keys = Arc::new(Mutex::new(VecDeque::<Arc<HeartbeatKey>>::new()));
+        let (key_requests, queue) = sync_channel(1);
+        let shared_keys = Arc::clone(&keys);
         let work = move || {
             while queue.recv().is_ok() {
                 match outrigger_node::data_dir::random() {
-                    Ok(key) => {
-                        let seal = HeartbeatKey::new(key);
-                        // ORDER: the key is known here before it is sent, because the next request
-                        // may use it at once.
-                        all.lock().push_back(Arc::clone(&seal));
-
-                        let taken = send_key(key);
-                        let mut all = all.lock();
-                        if !taken {
-                            // A key that no coordinator accepted must not displace one that is in
-                            // use.
-                            all.retain(|known| !Arc::ptr_eq(known, &seal));
-                        } else if all.len() > MAX_KEYS {
-                            all.pop_front();
-                        }
-                    }
+                    Ok(secret) => offer_key(secret, &shared_keys, &send_key),
                     Err(error) => tracing::error!(%error, "a new heartbeat key cannot be \
                                                            created; retrying later"),
                 }
@@ -160,25 +158,46 @@ impl HeartbeatKeyring {
                 thread::park_timeout(KEY_INTERVAL);
             }
         };
+
         outrigger_node::process::spawn_thread("heartbeat-key", work)?;
-        Ok(Self { keys: known, key_requests: wanted })
+        Ok(Self { keys, key_requests })
     }
 
     /// Verifies a request. Returns its datagram, its sequence number and the key that signed it.
     pub(crate) fn verify<'a>(
         &self,
-        sealed: &'a [u8],
+        signed: &'a [u8],
     ) -> Option<(&'a [u8], u64, Arc<HeartbeatKey>)> {
-        let known = self.keys.lock();
-        let found = known.iter().rev().find_map(|seal| {
-            let (datagram, number) = seal.verify(Direction::Request, sealed)?;
-            Some((datagram, number, Arc::clone(seal)))
+        let keys = self.keys.lock();
+        let found = keys.iter().rev().find_map(|key| {
+            let (datagram, number) = key.verify(Direction::Request, signed)?;
+            Some((datagram, number, Arc::clone(key)))
         });
         if found.is_none() {
             // If the queue is full, a new key is due already.
             self.key_requests.try_send(()).ok();
         }
         found
+    }
+}
+
+/// Sends a new key to the coordinator, and keeps it if it is accepted.
+fn offer_key(
+    secret: u128,
+    keys: &Mutex<VecDeque<Arc<HeartbeatKey>>>,
+    send_key: impl Fn(u128) -> bool,
+) {
+    // ORDER: the key is known here before it is sent, because the next request may use it at once.
+    let key = HeartbeatKey::new(secret);
+    keys.lock().push_back(Arc::clone(&key));
+    let is_accepted = send_key(secret);
+
+    let mut keys = keys.lock();
+    if !is_accepted {
+        // A key that no coordinator accepted must not displace one that is in use.
+        keys.retain(|known| !Arc::ptr_eq(known, &key));
+    } else if keys.len() > MAX_KEYS {
+        keys.pop_front();
     }
 }
 
@@ -215,12 +234,14 @@ mod tests {
             "repeated over a slower network"
         );
 
-        (3..20).for_each(|_| drop(here.sign_request(&DATAGRAM)));
+        for _ in 3..20 {
+            here.sign_request(&DATAGRAM);
+        }
         let last = here.sign_request(&DATAGRAM);
         assert_eq!(there.verify(Direction::Request, &last), Some((&DATAGRAM[..], 20)));
 
-        let (late, too_late) =
-            [5, 4].map(|number| here.sign(Direction::Request, &DATAGRAM, number)).into();
+        let late = here.sign(Direction::Request, &DATAGRAM, 5);
+        let too_late = here.sign(Direction::Request, &DATAGRAM, 4);
         assert_eq!(there.verify(Direction::Request, &late), Some((&DATAGRAM[..], 5)));
         assert_eq!(there.verify(Direction::Request, &too_late), None, "too far behind");
         assert_eq!(there.verify(Direction::Request, &DATAGRAM), None, "without a tag");

@@ -60,7 +60,7 @@ struct ResponderState {
     /// How far the log has been recovered, while there is no replica yet.
     progress: Arc<AtomicU64>,
     stopping: AtomicBool,
-    /// Only under TLS.
+    /// The keys that sign heartbeats; `None` without TLS.
     keys: Option<HeartbeatKeyring>,
 }
 
@@ -86,14 +86,13 @@ impl HeartbeatResponder {
         progress: Arc<AtomicU64>,
         keys: Option<HeartbeatKeyring>,
     ) -> Result<Self, Error> {
-        let ends = AtomicBool::new(false);
         let state = Arc::new(ResponderState {
             identity,
             incarnation,
             probe,
             replica: OnceLock::new(),
             progress,
-            stopping: ends,
+            stopping: AtomicBool::new(false),
             keys,
         });
 
@@ -119,8 +118,8 @@ impl HeartbeatResponder {
     pub(crate) fn over_connections(&self) -> HeartbeatAnswers {
         let state = Arc::downgrade(&self.state);
         Box::new(move |request| {
-            let beat = state.upgrade()?.heartbeat_for(request)?;
-            Some(Bytes::copy_from_slice(&beat.encode()))
+            let heartbeat = state.upgrade()?.heartbeat_for(request)?;
+            Some(Bytes::copy_from_slice(&heartbeat.encode()))
         })
     }
 
@@ -154,21 +153,21 @@ impl Drop for HeartbeatResponder {
 impl HeartbeatListener {
     fn open(listen: &str, state: &Arc<ResponderState>) -> std::io::Result<Self> {
         let socket = bind(listen)?;
-        let mut wake = socket.local_addr()?;
-        if wake.ip().is_unspecified() {
-            let own = if wake.is_ipv4() {
+        let mut wake_address = socket.local_addr()?;
+        if wake_address.ip().is_unspecified() {
+            let loopback = if wake_address.is_ipv4() {
                 Ipv4Addr::LOCALHOST.into()
             } else {
                 Ipv6Addr::LOCALHOST.into()
             };
-            wake.set_ip(own);
+            wake_address.set_ip(loopback);
         }
 
         socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
         let state = Arc::clone(state);
         let thread = thread::Builder::new();
         let thread = thread.name("heartbeat".to_owned()).spawn(move || state.serve(&socket))?;
-        Ok(Self { address: wake, thread })
+        Ok(Self { address: wake_address, thread })
     }
 }
 
@@ -204,11 +203,12 @@ impl ResponderState {
     /// Returns the response to a request, signed with the key of the request where there are keys.
     fn response_to(&self, request: &[u8]) -> Option<Vec<u8>> {
         let Some(keys) = &self.keys else {
-            return self.heartbeat_for(request).map(|beat| beat.encode().to_vec());
+            return self.heartbeat_for(request).map(|heartbeat| heartbeat.encode().to_vec());
         };
+
         let (request, number, key) = keys.verify(request)?;
-        let beat = self.heartbeat_for(request)?;
-        Some(key.sign(Direction::Response, &beat.encode(), number))
+        let heartbeat = self.heartbeat_for(request)?;
+        Some(key.sign(Direction::Response, &heartbeat.encode(), number))
     }
 
     /// Returns the heartbeat that answers a request; `None` if it is invalid. A request for another
@@ -224,6 +224,7 @@ impl ResponderState {
                 return None;
             }
         };
+
         let status = self.replica.get().map(Replica::status);
         Some(self.heartbeat(ping.counter, status.as_ref()))
     }
@@ -270,14 +271,14 @@ impl ResponderState {
 }
 
 fn bind(listen: &str) -> std::io::Result<UdpSocket> {
-    let mut last = std::io::Error::other("the host name has no address");
+    let mut last_error = std::io::Error::other("the host name has no address");
     for address in listen.to_socket_addrs()? {
         match datagram::bind_shared(address) {
             Ok(socket) => return Ok(socket),
-            Err(error) => last = port_holder::explain(error, Protocol::Udp, address),
+            Err(error) => last_error = port_holder::explain(error, Protocol::Udp, address),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 const fn phase(status: &Status) -> InstancePhase {

@@ -85,12 +85,16 @@ pub fn run(
 
     let ended_by = runtime.block_on(async {
         tokio::select! {
-            () = keep_connected(config, config_path, &running.coordinator, tls) => Ok(Stop::Terminated),
-            () = outrigger_node::set_aside::remove_when_in_sync(dir, replica) => Ok(Stop::Terminated),
+            () = keep_connected(config, config_path, &running.coordinator, tls) => {
+                Ok(Stop::Terminated)
+            }
+            () = outrigger_node::set_aside::remove_when_in_sync(dir, replica) => {
+                Ok(Stop::Terminated)
+            }
             removed = own_directory::removed(dir) => Err(removed),
             () = keep_reporting(&running.host) => Ok(Stop::Terminated),
             failed = wait_for_failure(dir, replica) => Err(failed),
-            needs = running.rebuild_signal.wait(config, replica, tls) => Err(needs),
+            reason = running.rebuild_signal.wait(config, replica, tls) => Err(reason),
             stop = signals.next() => Ok(stop),
         }
     });
@@ -155,11 +159,12 @@ async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<Str
         role: PeerRole::Operator,
     };
 
-    let one = target(primary.instance, primary.addresses.clone());
-    let other = target(identity.instance, vec![replica.local_addr().to_string()]);
+    let remote = target(primary.instance, primary.addresses.clone());
+    let local = target(identity.instance, vec![replica.local_addr().to_string()]);
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
-    let found = compare(&client, Comparison::logs_only(), [&one, &other], DIVERGENCE_TIMEOUT);
-    let report = tokio::time::timeout(DIVERGENCE_TIMEOUT, found).await.ok()?.ok()?;
+    let comparison =
+        compare(&client, Comparison::logs_only(), [&remote, &local], DIVERGENCE_TIMEOUT);
+    let report = tokio::time::timeout(DIVERGENCE_TIMEOUT, comparison).await.ok()?.ok()?;
     Some(report.difference?.describe(["the primary", "this replica"]))
 }
 
@@ -177,36 +182,43 @@ fn open(
     let identity = own_directory::read_identity(dir, config.identity)?;
     let locked = LockedReplica::lock(dir, config.settings)?;
     data_dir::finish(dir)?;
+
     let incarnation = match incarnation {
         Some(incarnation) => incarnation,
         None => u64::try_from(data_dir::random()? >> 64).unwrap_or_default(),
     };
+
     // ORDER: heartbeats are answered before the log is recovered, which may take long.
     let progress = Arc::new(AtomicU64::new(0));
-    let keys = tls
-        .map(|tls| {
-            heartbeat_keys(
-                RpcClient::new(Some(tls.clone())).for_cluster(identity.cluster),
-                config,
-                config_path,
-            )
-        })
-        .transpose()?;
-    let age = Some(locked.probe_age());
-    let read = Arc::clone(&progress);
-    let heartbeat = HeartbeatResponder::start(listen, identity, incarnation, age, read, keys)?;
+    let keys = match tls {
+        Some(tls) => {
+            let client = RpcClient::new(Some(tls.clone())).for_cluster(identity.cluster);
+            Some(heartbeat_keys(client, config, config_path)?)
+        }
+        None => None,
+    };
+    let probe_age = Some(locked.probe_age());
+    let recovered_to = Arc::clone(&progress);
+    let heartbeat =
+        HeartbeatResponder::start(listen, identity, incarnation, probe_age, recovered_to, keys)?;
+
     let directory = locked.store_dir();
     let Application { store, requests, follow_marks } =
         open_application(&directory, config).map_err(|error| Error::at(directory, error))?;
+
     let coordinator =
         CoordinatorClient::new(identity, Replica::read_accepted_version(dir).map_err(failed)?);
     coordinator.answer_heartbeats(heartbeat.over_connections());
+
     let mut options = locked.options(listen, tls, config.agent.tcp);
     options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
     options.metrics.fsync_seconds = metrics::histogram!("outrigger_fsync_seconds");
     options.recovery_progress = Some(progress);
     let archive_settings = InstanceArchive::saved(dir).settings;
     options.is_archived = archive_settings.location.is_some();
+
+    // The archive needs the open replica, which needs its services first. Orders that arrive in
+    // between are turned away.
     let archive_slot = Arc::new(OnceLock::<Weak<InstanceArchive>>::new());
     let slot = Arc::clone(&archive_slot);
     let services = Arc::clone(&requests).services().serve(move |order: Order, reply| {
@@ -215,6 +227,7 @@ fn open(
             None => reply.caller().hang_up(),
         }
     });
+
     let config_store = Arc::clone(&coordinator) as _;
     let host = Arc::new(locked.open(ReplicaParts {
         options,
@@ -223,6 +236,7 @@ fn open(
         services,
         connections: None,
     })?);
+
     let replica = host.replica();
     requests.set_replica(replica);
     heartbeat.set_replica(replica);
@@ -236,8 +250,10 @@ fn open(
         }
         true
     });
+
     let archive = InstanceArchive::start(dir, Arc::clone(&host), follow_marks, archive_settings);
     archive_slot.get_or_init(|| Arc::downgrade(&archive));
+
     let rebuild_signal = RebuildSignal { notify: rebuild_needed };
     Ok(Running { host, coordinator, rebuild_signal, archive, heartbeat })
 }
@@ -254,13 +270,16 @@ fn heartbeat_keys(
     let runtime = outrigger_node::process::runtime()?;
     HeartbeatKeyring::start(move |key| {
         // A standby may have been added, or a coordinator moved, since the file was read.
-        let now = InstanceConfig::read(&config_path);
-        let coordinators = now.map_or_else(|_| configured.clone(), |now| now.coordinators);
+        let coordinators = match InstanceConfig::read(&config_path) {
+            Ok(latest) => latest.coordinators,
+            Err(_) => configured.clone(),
+        };
+
         runtime.block_on(async {
-            let mut telling = tokio::task::JoinSet::new();
+            let mut requests = tokio::task::JoinSet::new();
             for coordinator in coordinators {
                 let client = client.clone();
-                telling.spawn(async move {
+                requests.spawn(async move {
                     let request = Request::HeartbeatKey { key };
                     admin_rpc::ask_once(&client, &coordinator, &request, REQUEST_TIMEOUT).await
                 });
@@ -268,7 +287,7 @@ fn heartbeat_keys(
 
             // All are asked at once, so that an unreachable coordinator does not delay the active
             // one.
-            while let Some(answer) = telling.join_next().await {
+            while let Some(answer) = requests.join_next().await {
                 if matches!(answer, Ok(Ok(Answer::Done { .. }))) {
                     return true;
                 }
@@ -318,8 +337,8 @@ async fn keep_connected(
 
         // A standby may have been added, or a coordinator moved, since the file was read.
         match InstanceConfig::read(config_path) {
-            Ok(now) if now.coordinators != coordinators => {
-                coordinators = now.coordinators;
+            Ok(latest) if latest.coordinators != coordinators => {
+                coordinators = latest.coordinators;
                 drop(std::mem::replace(
                     &mut dialer,
                     coordinator.connect(coordinators.clone(), tls),
@@ -344,12 +363,12 @@ async fn keep_reporting(host: &ReplicaHost) {
 async fn wait_for_failure(dir: &Path, replica: &Replica) -> Error {
     // Nothing is ever applied up to this LSN, so the wait ends only with the replica.
     let ended = replica.applied(Lsn(u64::MAX)).await;
-    let failure = replica.status().failed;
-    Error::path(
-        dir,
-        failure.or_else(|| ended.err().map(|error| error.to_string())).unwrap_or_default(),
-        "check the disk, then start the instance again",
-    )
+    let cause = match (replica.status().failed, ended) {
+        (Some(cause), _) => cause,
+        (None, Err(error)) => error.to_string(),
+        (None, Ok(_)) => String::new(),
+    };
+    Error::path(dir, cause, "check the disk, then start the instance again")
 }
 
 /// Returns the first eight digits of an instance id.

@@ -53,7 +53,8 @@ impl KnownAddresses {
         let is_due = self.updates % UPDATES_PER_REFRESH < 2;
         let mut names = self.saved.clone();
         for host in backup.rows.hosts.values() {
-            let agents = host.agent_addresses.iter().filter_map(|at| Some(split_address(at)?.0));
+            let agents =
+                host.agent_addresses.iter().filter_map(|address| Some(split_address(address)?.0));
             for name in agents.chain(host.addresses.iter().map(String::as_str)) {
                 if name.parse::<IpAddr>().is_err()
                     && (is_due || !names.contains_key(name))
@@ -132,8 +133,10 @@ fn read(path: &Path, known: &Names) -> Names {
 
     let bytes = std::fs::read(path).unwrap_or_default();
     let names: Names = serde_json::from_slice(&bytes).unwrap_or_default();
-    for (name, addresses) in names.iter().filter(|(name, now)| known.get(*name) != Some(now)) {
-        Resolver::system().remember(name, addresses.clone());
+    for (name, addresses) in &names {
+        if known.get(name) != Some(addresses) {
+            Resolver::system().remember(name, addresses.clone());
+        }
     }
     names
 }

@@ -43,9 +43,9 @@ pub(super) async fn removed(dir: &Path) -> Error {
         let check = move || {
             let is_gone =
                 directory.is_replaced() || matches!(directory.path().try_exists(), Ok(false));
-            (!is_gone).then_some(directory)
+            if is_gone { None } else { Some(directory) }
         };
-        log = tokio::task::spawn_blocking(check).await.ok().flatten();
+        log = tokio::task::spawn_blocking(check).await.unwrap_or(None);
     }
 
     Error::path(

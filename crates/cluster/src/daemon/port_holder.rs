@@ -13,8 +13,11 @@ pub(crate) enum Protocol {
 
 /// Adds the holder to the error of a port that is in use.
 pub(crate) fn explain(error: io::Error, protocol: Protocol, address: SocketAddr) -> io::Error {
-    let is_taken = error.kind() == io::ErrorKind::AddrInUse;
-    match is_taken.then(|| holder(protocol, address)).flatten() {
+    if error.kind() != io::ErrorKind::AddrInUse {
+        return error;
+    }
+
+    match holder(protocol, address) {
         Some(holder) => io::Error::new(error.kind(), format!("the port is taken by {holder}")),
         None => error,
     }
@@ -46,13 +49,14 @@ impl Socket {
         let (ip, port) = fields.get(1)?.split_once(':')?;
 
         // The kernel prints an address as 32-bit words in the machine's byte order.
-        let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok();
+        let word = |start: usize| u32::from_str_radix(ip.get(start..start + 8)?, 16).ok();
         let words = (0..ip.len()).step_by(8).filter_map(word);
         let bytes: Vec<_> = words.flat_map(u32::to_ne_bytes).collect();
         let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
             Ok(bytes) => IpAddr::from(bytes),
             Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
         };
+
         Some(Self {
             address: SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?),
             user: fields.get(7)?.parse().ok()?,
@@ -61,8 +65,8 @@ impl Socket {
     }
 
     fn blocks(&self, wanted: SocketAddr) -> bool {
-        let covers = |one: IpAddr, other: IpAddr| {
-            one == other || (one.is_unspecified() && (one.is_ipv6() || other.is_ipv4()))
+        let covers = |outer: IpAddr, inner: IpAddr| {
+            outer == inner || (outer.is_unspecified() && (outer.is_ipv6() || inner.is_ipv4()))
         };
         let own = self.address.ip();
         let other = wanted.ip();
@@ -76,8 +80,12 @@ impl Socket {
         fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
             let pid: u32 = process.file_name().to_str()?.parse().ok()?;
             let mut files = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-            files
-                .find(|file| fs::read_link(file.path()).is_ok_and(|to| to == Path::new(&target)))?;
+            if !files
+                .any(|file| fs::read_link(file.path()).is_ok_and(|link| link == Path::new(&target)))
+            {
+                return None;
+            }
+
             let name = fs::read_to_string(process.path().join("comm")).ok()?;
             Some(format!("{} (PID {pid})", name.trim_end().escape_debug()))
         })

@@ -23,11 +23,14 @@ pub fn run(config: &InstanceConfig, options: &Options) -> Result<Stop, Error> {
 
     super::known_addresses::inherit();
 
-    // Each attempt of a recovery would copy the data again, only to fail at the port.
-    let _ports = is_child_of_agent().then(|| ReservedPorts::reserve(&config.listen)).transpose()?;
+    // The ports are reserved first. Otherwise each attempt of a recovery would copy the data again,
+    // only to fail at a port that is taken.
+    let _ports =
+        if is_child_of_agent() { Some(ReservedPorts::reserve(&config.listen)?) } else { None };
     let _lock = claim_directory(dir, instance)?;
     let certificates =
         Certificates::load(config.agent.tls.as_deref(), ProcessKind::Instance(instance))?;
+
     runtime.block_on(async {
         tokio::select! {
             done = rebuild(dir, certificates.tls(), options) => done.map(|()| Stop::Terminated),

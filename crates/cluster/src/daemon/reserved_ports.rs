@@ -32,9 +32,9 @@ impl ReservedPorts {
         let mut sockets = Vec::new();
         for address in listen {
             let found = reserve_address(address).map_err(|cause| listen_error(address, &cause))?;
-            for (at, socket) in found {
-                if !bound.contains(&at.to_string()) {
-                    bound.push(at.to_string());
+            for (resolved, socket) in found {
+                if !bound.contains(&resolved.to_string()) {
+                    bound.push(resolved.to_string());
                 }
                 sockets.push(socket);
             }
@@ -52,12 +52,12 @@ impl ReservedPorts {
 fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
     let mut found = Vec::new();
     let mut reason = io::ErrorKind::AddrNotAvailable.into();
-    for at in Resolver::system().resolve_blocking(address)? {
-        match bind_shared(at) {
-            Ok(socket) if at.port() == 0 => return Ok(vec![socket]),
+    for resolved in Resolver::system().resolve_blocking(address)? {
+        match bind_shared(resolved) {
+            Ok(socket) if resolved.port() == 0 => return Ok(vec![socket]),
             Ok(socket) => found.push(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                return Err(port_holder::explain(error, Protocol::Tcp, at));
+                return Err(port_holder::explain(error, Protocol::Tcp, resolved));
             }
             Err(error) => reason = error,
         }
@@ -78,13 +78,13 @@ fn listen_error(address: &str, cause: &io::Error) -> Error {
     Error::peer(address, "cannot be listened on", cause, advice).with_kind(ErrorKind::InUse)
 }
 
-fn bind_shared(at: SocketAddr) -> io::Result<(SocketAddr, OwnedFd)> {
-    let family = if at.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+fn bind_shared(address: SocketAddr) -> io::Result<(SocketAddr, OwnedFd)> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     set_socket_reuseaddr(&socket, true)?;
-    bind(&socket, &at)?;
-    let at = getsockname(&socket)?.try_into()?;
-    Ok((at, socket))
+    bind(&socket, &address)?;
+    let address = getsockname(&socket)?.try_into()?;
+    Ok((address, socket))
 }
 
 #[cfg(test)]

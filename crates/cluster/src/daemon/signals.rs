@@ -53,7 +53,7 @@ impl Signals {
 /// Has the kernel kill this process (SIGKILL) when its parent process exits.
 ///
 /// # Errors
-/// The operating system refuses, or the parent has already ended.
+/// The operating system refuses, or the parent has already exited.
 pub fn die_with(parent: u32) -> Result<(), Error> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 

@@ -128,8 +128,8 @@ pub fn move_mirrors(layout: &Layout, moves: &[MirrorMove]) -> Result<MovePlan, P
     let old = layout.instances.iter().map(|placed| (&placed.location, placed.title()));
     let new = moves
         .iter()
-        .filter(|one| !unchanged.contains(&one.dbid))
-        .map(|one| (&one.to, format!("the moved dbid {}", one.dbid)));
+        .filter(|mirror_move| !unchanged.contains(&mirror_move.dbid))
+        .map(|mirror_move| (&mirror_move.to, format!("the moved dbid {}", mirror_move.dbid)));
     check_collisions(layout, old.chain(new))?;
     after.check()?;
     Ok(MovePlan { layout: after, inverse, unchanged })
@@ -170,11 +170,9 @@ pub fn recovery_target(
     let mut moves = Vec::new();
     for dbid in failed {
         let mirror = movable(layout, *dbid)?;
-        let partner = layout.replica(mirror.shard, Role::Primary);
-        let index = partner.map_or(0, |partner| {
-            layout
-                .host(&partner.location.host)
-                .map_or(0, |of| of.address_index(&partner.location.address))
+        let network = layout.replica(mirror.shard, Role::Primary).and_then(|primary| {
+            let InstanceLocation { host, address, .. } = &primary.location;
+            Some(layout.host(host)?.address_index(address))
         });
 
         let Some(port) = (lowest..=u16::MAX).find(|port| !taken.contains(port)) else {
@@ -185,7 +183,8 @@ pub fn recovery_target(
         taken.insert(port);
         let to = InstanceLocation {
             host: host.name.clone(),
-            address: host.address(index + 1),
+            // The mirror prefers another network than its primary.
+            address: host.address(network.unwrap_or(0) + 1),
             port,
             data_dir: data_dir(layout, mirror, &host),
         };
@@ -216,14 +215,15 @@ fn movable(layout: &Layout, dbid: Dbid) -> Result<&PlacedInstance, PlacementErro
 fn data_dir(layout: &Layout, mirror: &PlacedInstance, onto: &HostSpec) -> String {
     let path = &mirror.location.data_dir;
     let directories = layout.directories.mirrors.iter().chain(&layout.directories.primaries);
-    let here = |directory: &str, host: &str| {
+    let prefix_on = |directory: &str, host: &str| {
         format!("{}/", directory.replace(HOST_PLACEHOLDER, host).trim_end_matches('/'))
     };
-    directories
-        .filter(|directory| directory.contains(HOST_PLACEHOLDER))
-        .find_map(|directory| {
-            let rest = path.strip_prefix(&here(directory, &mirror.location.host))?;
-            Some(format!("{}{rest}", here(directory, &onto.name)))
-        })
-        .unwrap_or_else(|| path.clone())
+
+    for directory in directories.filter(|directory| directory.contains(HOST_PLACEHOLDER)) {
+        if let Some(rest) = path.strip_prefix(&prefix_on(directory, &mirror.location.host)) {
+            return format!("{}{rest}", prefix_on(directory, &onto.name));
+        }
+    }
+
+    path.clone()
 }

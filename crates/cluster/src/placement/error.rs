@@ -8,32 +8,24 @@ use super::layout::Dbid;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlacementError {
-    /// No host carries segments.
     #[error("no host carries segments: add one")]
     NoHosts,
-    /// No primaries are requested.
     #[error("a host needs at least one primary: raise segments_per_host")]
     NoPrimaries,
-    /// A limit is exceeded.
     #[error("too many {what}: {found}, and at most {most} are possible")]
     TooMany {
         /// Name of the exceeded quantity, as a plural.
         what: &'static str,
-        /// The actual number.
         found: usize,
-        /// The limit.
         most: usize,
     },
     /// The name cannot be part of a path or a table.
     #[error("host name {name:?}: use letters, digits, '.', '_' and '-', and do not start with '.'")]
     InvalidHostName { name: String },
-    /// Two hosts have the same name.
     #[error("host {name} is listed twice: give each host its own name")]
     DuplicateHost { name: String },
-    /// The host has no address.
     #[error("host {host} has no address: add at least one")]
     NoAddress { host: String },
-    /// The same address is listed twice.
     #[error(
         "address {address} is given for {first} and again for {second}: an address can belong to \
          one host only"
@@ -54,7 +46,6 @@ pub enum PlacementError {
         what: String,
         name: String,
     },
-    /// The host does not have this address.
     #[error("{what}: host {host} does not have the address {address}: use one of its own")]
     AddressNotOnHost {
         /// The instance.
@@ -263,7 +254,6 @@ pub enum PlacementError {
         other_path: String,
         other: String,
     },
-    /// Two instances have the same dbid.
     #[error("two instances have dbid {dbid}: the catalog that this was read from is corrupt")]
     DuplicateDbid { dbid: Dbid },
     /// The shard has two primaries or two mirrors.
@@ -272,10 +262,8 @@ pub enum PlacementError {
          that first"
     )]
     DuplicateRole { shard: ShardId, one: Dbid, other: Dbid },
-    /// The shard has a mirror but no primary.
     #[error("content {shard} has a mirror but no primary: recover it first")]
     NoPrimary { shard: ShardId },
-    /// The cluster already has mirrors.
     #[error(
         "content {shard} already has a mirror, dbid {dbid}: mirrors can only be added to a \
          cluster without any; use `outrigger recover` or `outrigger move-mirrors`"
@@ -285,7 +273,6 @@ pub enum PlacementError {
         /// Its mirror.
         dbid: Dbid,
     },
-    /// No mirroring was chosen.
     #[error("no mirroring was given: choose group, spread, block or rack")]
     NoMirroringGiven,
     /// The hosts have different numbers of primaries.
@@ -309,7 +296,6 @@ pub enum PlacementError {
     /// A mirrored cluster cannot expand without mirrors.
     #[error("the cluster has mirrors, so an expansion needs them too: choose a mirroring")]
     ClusterHasMirrors,
-    /// The instance does not exist.
     #[error("there is no instance with dbid {dbid}: see `outrigger state`")]
     NoInstance { dbid: Dbid },
     /// The coordinator and the standby cannot move like this.

@@ -54,52 +54,56 @@ pub struct DataLoss<H> {
 /// Computes the effect of losing hosts.
 #[must_use]
 pub fn failure_impact(layout: &Layout) -> FailureImpact {
-    let place: BTreeMap<&str, usize> =
-        layout.hosts.iter().enumerate().map(|(at, host)| (host.name.as_str(), at)).collect();
-    let at = |host: &str| place.get(host).copied().unwrap_or(usize::MAX);
+    let positions: BTreeMap<&str, usize> = layout
+        .hosts
+        .iter()
+        .enumerate()
+        .map(|(position, host)| (host.name.as_str(), position))
+        .collect();
+    let position_of = |host: &str| positions.get(host).copied().unwrap_or(usize::MAX);
 
     // Hosts of each shard's replicas, as positions in the order of hosts; the acting primary's host
     // comes first.
     let mut replicas: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
     for role in [Role::Primary, Role::Mirror] {
         for placed in layout.instances.iter().filter(|placed| placed.role == role) {
-            replicas.entry(placed.shard).or_default().push(at(&placed.location.host));
+            replicas.entry(placed.shard).or_default().push(position_of(&placed.location.host));
         }
     }
 
     let host_losses = host_losses(layout, &replicas);
     let (alone, pairs) = data_losses(&replicas);
-    let name = |at: usize| layout.hosts.get(at).map_or_else(String::new, |host| host.name.clone());
-    FailureImpact {
-        most_acting_primaries: host_losses
-            .iter()
-            .flat_map(|loss| loss.load.iter().map(|load| load.after.max(load.before)))
-            .max()
-            // A single host has no survivors.
-            .unwrap_or_else(|| replicas.keys().filter(|shard| **shard != CATALOG).count()),
-        host_losses,
-        fatal_hosts: alone
-            .into_iter()
-            .map(|(host, shards)| DataLoss { hosts: name(host), shards })
-            .collect(),
-        fatal_pairs: pairs
-            .into_iter()
-            .map(|((one, other), shards)| DataLoss { hosts: (name(one), name(other)), shards })
-            .collect(),
-    }
+    let name = |position: usize| {
+        layout.hosts.get(position).map(|host| host.name.clone()).unwrap_or_default()
+    };
+
+    let fatal_hosts =
+        alone.into_iter().map(|(host, shards)| DataLoss { hosts: name(host), shards }).collect();
+    let fatal_pairs = pairs
+        .into_iter()
+        .map(|((first, second), shards)| DataLoss { hosts: (name(first), name(second)), shards })
+        .collect();
+
+    let loads = host_losses.iter().flat_map(|loss| &loss.load);
+    let most_acting_primaries = match loads.map(|load| load.after.max(load.before)).max() {
+        Some(most) => most,
+        // A single host has no survivors, and all the primaries.
+        None => replicas.keys().filter(|shard| **shard != CATALOG).count(),
+    };
+
+    FailureImpact { host_losses, fatal_hosts, fatal_pairs, most_acting_primaries }
 }
 
 fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec<HostLoss> {
-    let data = || replicas.iter().filter(|(shard, _)| **shard != CATALOG).map(|(_, at)| at);
     let mut before = vec![0_usize; layout.hosts.len()];
-    let mut holds = vec![false; layout.hosts.len()];
+    let mut holds_data = vec![false; layout.hosts.len()];
 
     // For each lost host: the hosts that take over its primaries, and how many.
     let mut successors: Vec<BTreeMap<usize, usize>> = vec![BTreeMap::new(); layout.hosts.len()];
-    for hosts in data() {
+    for (_, hosts) in replicas.iter().filter(|(shard, _)| **shard != CATALOG) {
         for host in hosts {
-            if let Some(holds) = holds.get_mut(*host) {
-                *holds = true;
+            if let Some(holds_data) = holds_data.get_mut(*host) {
+                *holds_data = true;
             }
         }
 
@@ -115,20 +119,22 @@ fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec
         }
     }
 
-    let involved = || (0..layout.hosts.len()).filter(|at| holds[*at]);
-    involved()
-        .map(|lost| HostLoss {
-            host: layout.hosts[lost].name.clone(),
-            load: involved()
-                .filter(|survivor| *survivor != lost)
-                .map(|survivor| Load {
-                    host: layout.hosts[survivor].name.clone(),
-                    before: before[survivor],
-                    after: before[survivor] + successors[lost].get(&survivor).copied().unwrap_or(0),
-                })
-                .collect(),
-        })
-        .collect()
+    let data_hosts = || (0..layout.hosts.len()).filter(|host| holds_data[*host]);
+    let mut losses = Vec::new();
+    for lost in data_hosts() {
+        let mut load = Vec::new();
+        for survivor in data_hosts().filter(|host| *host != lost) {
+            let promoted = successors[lost].get(&survivor).copied().unwrap_or(0);
+            load.push(Load {
+                host: layout.hosts[survivor].name.clone(),
+                before: before[survivor],
+                after: before[survivor] + promoted,
+            });
+        }
+        losses.push(HostLoss { host: layout.hosts[lost].name.clone(), load });
+    }
+
+    losses
 }
 
 type ByHost = BTreeMap<usize, Vec<ShardId>>;
@@ -144,11 +150,11 @@ fn data_losses(replicas: &BTreeMap<ShardId, Vec<usize>>) -> (ByHost, ByPair) {
 
         match hosts.as_slice() {
             [host] => alone.entry(*host).or_default().push(*shard),
-            [one, other] => pairs.entry((*one, *other)).or_default().push(*shard),
+            [first, second] => pairs.entry((*first, *second)).or_default().push(*shard),
             _ => {}
         }
     }
 
-    pairs.retain(|(one, other), _| !alone.contains_key(one) && !alone.contains_key(other));
+    pairs.retain(|(first, second), _| !alone.contains_key(first) && !alone.contains_key(second));
     (alone, pairs)
 }

@@ -57,9 +57,7 @@ pub enum Mirroring {
 pub struct Dbid(pub u16);
 
 /// Role of an instance in its shard.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Role {
     /// Primary; for the catalog, the coordinator.
     Primary,
@@ -134,7 +132,8 @@ impl Layout {
     #[must_use]
     pub fn addresses(&self, place: &InstanceLocation) -> Vec<String> {
         let all = self.host(&place.host).into_iter().flat_map(|host| &host.addresses);
-        let ordered = std::iter::once(&place.address).chain(all.filter(|it| **it != place.address));
+        let others = all.filter(|address| **address != place.address);
+        let ordered = std::iter::once(&place.address).chain(others);
         ordered.map(|address| outrigger_net::transport::join_address(address, place.port)).collect()
     }
 
@@ -176,12 +175,10 @@ impl Layout {
 impl HostSpec {
     /// Returns the address with this index, modulo their number.
     pub(super) fn address(&self, index: usize) -> String {
-        self.addresses
-            .iter()
-            .cycle()
-            .nth(index % self.addresses.len().max(1))
-            .cloned()
-            .unwrap_or_default()
+        if self.addresses.is_empty() {
+            return String::new();
+        }
+        self.addresses[index % self.addresses.len()].clone()
     }
 
     /// Returns the index of this address, or 0.

@@ -16,6 +16,7 @@ struct Arrangement<'a> {
     is_allowed: &'a dyn Fn(usize, usize) -> bool,
     /// Partners of each host, by slot.
     partners: Vec<Vec<usize>>,
+    /// Number of mirrors that each host has taken so far.
     taken: Vec<usize>,
 }
 
@@ -63,7 +64,8 @@ impl Arrangement<'_> {
         while let Some(asking) = queue.pop_front() {
             let first = if asking == host { slot } else { 0 };
             for partner in self.ring(asking, first) {
-                let together = self.partners[asking].iter().filter(|one| **one == partner).count();
+                let together =
+                    self.partners[asking].iter().filter(|chosen| **chosen == partner).count();
                 if asked_by[partner].is_some()
                     || together >= self.max_per_partner
                     || !(self.is_allowed)(asking, partner)
@@ -109,13 +111,15 @@ impl Arrangement<'_> {
         self.taken[free] += 1;
         let mut partner = free;
         while let Some(asking) = asked_by[partner] {
-            let given = released[asking].filter(|_| asking != host);
-            let Some(given) = given else {
-                self.partners[asking].push(partner);
-                return;
+            let given = match released[asking] {
+                Some(given) if asking != host => given,
+                _ => {
+                    self.partners[asking].push(partner);
+                    return;
+                }
             };
 
-            if let Some(slot) = self.partners[asking].iter().position(|one| *one == given) {
+            if let Some(slot) = self.partners[asking].iter().position(|chosen| *chosen == given) {
                 self.partners[asking][slot] = partner;
             }
             partner = given;

@@ -31,7 +31,9 @@ pub(super) fn partners(
             Err(PlacementError::TooFewHostsToSpread { hosts: ring.len(), primaries })
         }
         Mirroring::Spread => {
-            arrange(ring.len(), primaries, 1, &|one, other| are_independent(ring[one], ring[other]))
+            let is_allowed =
+                |host: usize, partner: usize| are_independent(ring[host], ring[partner]);
+            arrange(ring.len(), primaries, 1, &is_allowed)
                 .map_err(|host| explain_failure(ring, host, mirroring, primaries))
         }
         Mirroring::Block { hosts } => blocks(ring, primaries, hosts),
@@ -39,8 +41,8 @@ pub(super) fn partners(
             if let Some(host) = ring.iter().find(|host| host.rack.is_none()) {
                 return Err(PlacementError::NoRack { host: host.name.clone() });
             }
-            on_one_partner(ring, primaries, mirroring, |one, other| {
-                are_independent(one, other) && one.rack != other.rack
+            on_one_partner(ring, primaries, mirroring, |host, partner| {
+                are_independent(host, partner) && host.rack != partner.rack
             })
         }
         _ => on_one_partner(ring, primaries, mirroring, are_independent),
@@ -48,8 +50,8 @@ pub(super) fn partners(
 }
 
 /// Returns whether two hosts share neither their disks nor a known storage system.
-pub(super) fn are_independent(one: &HostSpec, other: &HostSpec) -> bool {
-    one.name != other.name && (one.storage.is_none() || one.storage != other.storage)
+pub(super) fn are_independent(host: &HostSpec, partner: &HostSpec) -> bool {
+    host.name != partner.name && (host.storage.is_none() || host.storage != partner.storage)
 }
 
 /// Places all mirrors of a host on one other host.
@@ -59,7 +61,7 @@ fn on_one_partner(
     mirroring: Mirroring,
     is_allowed: impl Fn(&HostSpec, &HostSpec) -> bool,
 ) -> Result<Vec<Vec<usize>>, PlacementError> {
-    let found = arrange(ring.len(), 1, 1, &|one, other| is_allowed(ring[one], ring[other]))
+    let found = arrange(ring.len(), 1, 1, &|host, partner| is_allowed(ring[host], ring[partner]))
         .map_err(|host| explain_failure(ring, host, mirroring, 1))?;
     let repeated = |hosts: Vec<usize>| hosts.into_iter().cycle().take(primaries).collect();
     Ok(found.into_iter().map(repeated).collect())
@@ -82,7 +84,7 @@ fn blocks(
     let mirroring = Mirroring::Block { hosts: block };
     let mut all = Vec::with_capacity(ring.len());
     for (number, hosts) in ring.chunks(block).enumerate() {
-        let is_allowed = |one: usize, other: usize| are_independent(hosts[one], hosts[other]);
+        let is_allowed = |host: usize, partner: usize| are_independent(hosts[host], hosts[partner]);
         let even = primaries.div_ceil(block - 1);
         let mut found = Err(0);
         for max_per_partner in even..=primaries {
@@ -113,9 +115,10 @@ fn explain_failure(
     let too_large = |name: &dyn Fn(&HostSpec) -> Option<String>| {
         ring.iter().filter_map(|host| name(host)).find_map(|found| {
             let hosts = ring.iter().filter(|host| name(host).as_ref() == Some(&found)).count();
-            (hosts * 2 > of).then_some((found, hosts))
+            if hosts * 2 > of { Some((found, hosts)) } else { None }
         })
     };
+
     if let Some((storage, hosts)) = too_large(&|host| host.storage.clone()) {
         return PlacementError::StorageTooLarge { storage, hosts, of };
     }
@@ -125,15 +128,18 @@ fn explain_failure(
         return PlacementError::RackTooLarge { rack, hosts, of };
     }
 
-    let others = |host: &HostSpec| ring.iter().filter(|other| are_independent(host, other)).count();
-    let shared = |host: &&&HostSpec| host.storage.is_some() && others(host) < needed;
-    match ring.iter().find(shared).and_then(|host| Some((host, host.storage.clone()?))) {
-        Some((host, storage)) => PlacementError::StorageLeavesTooFew {
-            host: host.name.clone(),
-            storage,
-            others: others(host),
-            needed,
-        },
-        None => PlacementError::NoPartner { host: ring[host].name.clone() },
+    for host in ring {
+        let Some(storage) = host.storage.clone() else { continue };
+        let others = ring.iter().filter(|other| are_independent(host, other)).count();
+        if others < needed {
+            return PlacementError::StorageLeavesTooFew {
+                host: host.name.clone(),
+                storage,
+                others,
+                needed,
+            };
+        }
     }
+
+    PlacementError::NoPartner { host: ring[host].name.clone() }
 }

@@ -87,7 +87,10 @@ fn place_catalog_instance(
     role: Role,
 ) -> Result<(), PlacementError> {
     let dbid = dbid(layout.next_dbid())?;
-    let what = if role == Role::Primary { "the coordinator" } else { "the standby" };
+    let (what, network) = match role {
+        Role::Primary => ("the coordinator", 0),
+        Role::Mirror => ("the standby", 1),
+    };
     let Some(host) = layout.host(&placement.host) else {
         return Err(PlacementError::UnknownHost {
             what: what.to_owned(),
@@ -95,13 +98,13 @@ fn place_catalog_instance(
         });
     };
 
-    let place = InstanceLocation {
+    let location = InstanceLocation {
         host: placement.host.clone(),
-        address: host.address(usize::from(role == Role::Mirror)),
+        address: host.address(network),
         port: request.coordinator_port,
         data_dir: placement.data_dir.clone(),
     };
-    layout.instances.push(PlacedInstance { dbid, shard: CATALOG, role, location: place });
+    layout.instances.push(PlacedInstance { dbid, shard: CATALOG, role, location });
     Ok(())
 }
 
@@ -121,19 +124,15 @@ pub(super) fn place_primaries(
     for host in ring {
         for slot in 0..layout.primaries_per_host {
             let id = ShardId(shard);
-            let place = InstanceLocation {
+            let location = InstanceLocation {
                 host: host.name.clone(),
                 address: host.address(slot),
                 port: port(layout.ports.primaries, slot, &host.name, Role::Primary, id)?,
                 data_dir: layout.directories.of(Role::Primary, slot, &host.name, id),
             };
 
-            let placed = PlacedInstance {
-                dbid: dbid(number)?,
-                shard: id,
-                role: Role::Primary,
-                location: place,
-            };
+            let placed =
+                PlacedInstance { dbid: dbid(number)?, shard: id, role: Role::Primary, location };
             layout.instances.push(placed);
             shard += 1;
             number += 1;
@@ -162,34 +161,33 @@ pub(super) fn place_mirrors(
 
     let mut pairs = Vec::new();
     for (host, partners) in ring.iter().zip(&found) {
-        let here = by_host.remove(host.name.as_str()).unwrap_or_default();
-        if here.len() != expected {
+        let primaries = by_host.remove(host.name.as_str()).unwrap_or_default();
+        if primaries.len() != expected {
             let host = host.name.clone();
-            return Err(PlacementError::UnevenPrimaries { host, found: here.len(), expected });
+            return Err(PlacementError::UnevenPrimaries { host, found: primaries.len(), expected });
         }
 
-        for (primary, partner) in here.into_iter().zip(partners) {
-            let index = host.address_index(&primary.location.address);
-            pairs.push((primary.shard, index, *partner));
+        for (primary, partner) in primaries.into_iter().zip(partners) {
+            let network = host.address_index(&primary.location.address);
+            pairs.push((primary.shard, network, *partner));
         }
     }
 
     pairs.sort_unstable();
     let numbers = layout.next_dbid()..;
     let mut slots = vec![0; ring.len()];
-    for (number, (shard, index, partner)) in numbers.zip(pairs) {
+    for (number, (shard, network, partner)) in numbers.zip(pairs) {
         let host = ring[partner];
         let slot = slots[partner];
-        let place = InstanceLocation {
+        let location = InstanceLocation {
             host: host.name.clone(),
             // Use the other network, so that one switch cannot disconnect both replicas.
-            address: host.address(index + 1),
+            address: host.address(network + 1),
             port: port(layout.ports.mirrors, slot, &host.name, Role::Mirror, shard)?,
             data_dir: layout.directories.of(Role::Mirror, slot, &host.name, shard),
         };
 
-        let placed =
-            PlacedInstance { dbid: dbid(number)?, shard, role: Role::Mirror, location: place };
+        let placed = PlacedInstance { dbid: dbid(number)?, shard, role: Role::Mirror, location };
         layout.instances.push(placed);
         slots[partner] += 1;
     }
@@ -199,8 +197,10 @@ pub(super) fn place_mirrors(
 
 fn dbid(number: u32) -> Result<Dbid, PlacementError> {
     let found = number as usize;
-    let fits = u16::try_from(number).ok().filter(|_| found <= MAX_INSTANCES);
-    fits.map(Dbid).ok_or(PlacementError::TooMany { what: "instances", found, most: MAX_INSTANCES })
+    match u16::try_from(number) {
+        Ok(number) if found <= MAX_INSTANCES => Ok(Dbid(number)),
+        _ => Err(PlacementError::TooMany { what: "instances", found, most: MAX_INSTANCES }),
+    }
 }
 
 fn port(

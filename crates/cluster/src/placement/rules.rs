@@ -39,10 +39,9 @@ impl Layout {
         }
 
         check_pairs(self)?;
-        let title = |placed: &PlacedInstance| placed.title();
         check_collisions(
             self,
-            self.instances.iter().map(|placed| (&placed.location, title(placed))),
+            self.instances.iter().map(|placed| (&placed.location, placed.title())),
         )
     }
 }
@@ -68,7 +67,8 @@ pub(super) fn check_hosts(hosts: &[HostSpec]) -> Result<(), PlacementError> {
     let mut owners: BTreeMap<&str, &str> = BTreeMap::new();
     for host in hosts {
         let name = host.name.clone();
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        let is_plain =
+            |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
         if name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain) {
             return Err(PlacementError::InvalidHostName { name });
         }
@@ -81,9 +81,11 @@ pub(super) fn check_hosts(hosts: &[HostSpec]) -> Result<(), PlacementError> {
 
         for address in &host.addresses {
             if let Some(first) = owners.insert(address, &host.name) {
-                let address = address.clone();
-                let first = first.to_owned();
-                return Err(PlacementError::DuplicateAddress { address, first, second: name });
+                return Err(PlacementError::DuplicateAddress {
+                    address: address.clone(),
+                    first: first.to_owned(),
+                    second: name,
+                });
             }
         }
     }
@@ -93,7 +95,7 @@ pub(super) fn check_hosts(hosts: &[HostSpec]) -> Result<(), PlacementError> {
 
 fn check_directories(layout: &Layout) -> Result<(), PlacementError> {
     let primaries = layout.primaries_per_host;
-    let count = |what, found: usize| {
+    let check_count = |what, found: usize| {
         let is_right = found == 1 || found == primaries;
         if is_right {
             Ok(())
@@ -101,12 +103,12 @@ fn check_directories(layout: &Layout) -> Result<(), PlacementError> {
             Err(PlacementError::DirectoryCount { what, found, primaries })
         }
     };
-    count("primaries", layout.directories.primaries.len())?;
+    check_count("primaries", layout.directories.primaries.len())?;
 
     // A cluster without mirrors needs no directories for them.
     match layout.directories.mirrors.len() {
         0 if layout.segments(Role::Mirror).is_empty() => Ok(()),
-        found => count("mirrors", found),
+        found => check_count("mirrors", found),
     }
 }
 
@@ -119,15 +121,21 @@ fn check_roles(layout: &Layout) -> Result<(), PlacementError> {
             return Err(PlacementError::DuplicateDbid { dbid: placed.dbid });
         }
         if let Some(one) = roles.insert((placed.shard, placed.role), placed.dbid) {
-            let shard = placed.shard;
-            let other = placed.dbid;
-            return Err(PlacementError::DuplicateRole { shard, one, other });
+            return Err(PlacementError::DuplicateRole {
+                shard: placed.shard,
+                one,
+                other: placed.dbid,
+            });
         }
     }
 
-    let without_primary =
-        roles.keys().find(|(shard, _)| !roles.contains_key(&(*shard, Role::Primary)));
-    without_primary.map_or(Ok(()), |(shard, _)| Err(PlacementError::NoPrimary { shard: *shard }))
+    for &(shard, _) in roles.keys() {
+        if !roles.contains_key(&(shard, Role::Primary)) {
+            return Err(PlacementError::NoPrimary { shard });
+        }
+    }
+
+    Ok(())
 }
 
 /// Checks a location by itself: address, port and directory.
@@ -137,9 +145,11 @@ pub(super) fn check_location(
     what: impl Fn() -> String,
 ) -> Result<(), PlacementError> {
     if !host.addresses.contains(&place.address) {
-        let host = place.host.clone();
-        let address = place.address.clone();
-        return Err(PlacementError::AddressNotOnHost { what: what(), host, address });
+        return Err(PlacementError::AddressNotOnHost {
+            what: what(),
+            host: place.host.clone(),
+            address: place.address.clone(),
+        });
     }
     if place.port < MIN_PORT {
         let host = place.host.clone();
@@ -177,13 +187,13 @@ fn check_pairs(layout: &Layout) -> Result<(), PlacementError> {
 /// Checks whether a host may hold the other replica of this instance's shard.
 pub(super) fn check_pair(
     layout: &Layout,
-    one: &PlacedInstance,
+    placed: &PlacedInstance,
     other: &str,
 ) -> Result<(), PlacementError> {
-    let shard = one.shard;
+    let shard = placed.shard;
     let unknown =
-        |name: &str| PlacementError::UnknownHost { what: one.title(), name: name.to_owned() };
-    let host = layout.host(&one.location.host).ok_or_else(|| unknown(&one.location.host))?;
+        |name: &str| PlacementError::UnknownHost { what: placed.title(), name: name.to_owned() };
+    let host = layout.host(&placed.location.host).ok_or_else(|| unknown(&placed.location.host))?;
     let other = layout.host(other).ok_or_else(|| unknown(other))?;
     if host.name == other.name {
         return Err(PlacementError::SameHost { shard, host: host.name.clone() });
@@ -221,35 +231,38 @@ pub(super) fn check_collisions<'a>(
     }
 
     // A loopback address belongs to this machine, so all hosts that have one share their files.
-    let machines: BTreeMap<&str, Option<&str>> = layout
-        .hosts
-        .iter()
-        .map(|host| (host.name.as_str(), (!is_loopback(host)).then_some(host.name.as_str())))
-        .collect();
+    let mut machines: BTreeMap<&str, Option<&str>> = BTreeMap::new();
+    for host in &layout.hosts {
+        let machine = if is_loopback(host) { None } else { Some(host.name.as_str()) };
+        machines.insert(&host.name, machine);
+    }
 
     let mut paths = Vec::new();
     for (place, title) in places {
         if let Some(one) = ports.insert((&place.host, place.port), title.clone()) {
-            let host = place.host.clone();
-            let port = place.port;
-            return Err(PlacementError::PortTaken { host, port, one, other: title });
+            return Err(PlacementError::PortTaken {
+                host: place.host.clone(),
+                port: place.port,
+                one,
+                other: title,
+            });
         }
         let machine = machines.get(place.host.as_str()).copied().flatten();
         paths.push((machine, Path::new(&place.data_dir), place, title));
     }
 
     // Paths compare by component, so the contents of a directory sort right after it.
-    paths.sort_by(|a, b| (a.0, a.1).cmp(&(b.0, b.1)));
+    paths.sort_by_key(|&(machine, path, ..)| (machine, path));
     for neighbours in paths.windows(2) {
-        let [(machine, path, one, title), (other_machine, other_path, other, other_title)] =
+        let [(machine, path, place, title), (other_machine, other_path, other, other_title)] =
             neighbours
         else {
             continue;
         };
         if machine == other_machine && other_path.starts_with(path) {
             return Err(PlacementError::DirectoryTaken {
-                host: one.host.clone(),
-                path: one.data_dir.clone(),
+                host: place.host.clone(),
+                path: place.data_dir.clone(),
                 one: title.clone(),
                 other_path: other.data_dir.clone(),
                 other: other_title.clone(),

@@ -3,7 +3,6 @@
 
 pub mod application;
 pub mod client_port;
-
 pub mod partition_map_writer;
 pub mod routing_table;
 pub mod usage;

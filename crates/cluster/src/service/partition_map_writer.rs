@@ -33,7 +33,10 @@ impl PartitionMapWriter {
     pub async fn replace(&self, expected: u64, map: PartitionMap) -> Result<(), String> {
         let (answer, decided) = oneshot::channel();
         (self.0)(MapRequest { expected, map, answer });
-        let ended = |_| Err("this process is no longer the coordinator".to_owned());
-        decided.await.unwrap_or_else(ended)
+
+        match decided.await {
+            Ok(result) => result,
+            Err(_) => Err("this process is no longer the coordinator".to_owned()),
+        }
     }
 }

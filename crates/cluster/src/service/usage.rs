@@ -41,6 +41,7 @@ pub fn record_commit(latency: Duration) {
 
 pub(crate) fn measure_disk(dir: &Path) {
     let Ok(disk) = rustix::fs::statvfs(dir) else { return };
+
     // Reserved blocks are left out, so that the share in use is the one that `df` shows.
     let blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
     USAGE.lock().disk_bytes = blocks.saturating_mul(disk.f_frsize);

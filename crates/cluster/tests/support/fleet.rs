@@ -736,11 +736,13 @@ impl Fleet {
 
     /// Records an operator's change directly, without the coordinator.
     pub(crate) fn change(&mut self, shard: i32, seen: &ShardConfig, new: ShardConfig) {
-        let shard = ShardId(shard);
-        let proposer = Initiator::Operator;
-        let seen = seen.version;
-        let reports = Vec::new();
-        self.append(Change::SwapConfig { shard, seen, new, proposer, reports });
+        self.append(Change::SwapConfig {
+            shard: ShardId(shard),
+            seen: seen.version,
+            new,
+            proposer: Initiator::Operator,
+            reports: Vec::new(),
+        });
     }
 
     /// Brings a shard into this configuration by valid changes.
@@ -748,9 +750,13 @@ impl Fleet {
         let swap = |fleet: &mut Self, proposer, change: &dyn Fn(&mut ShardConfig)| {
             let config = fleet.config(shard);
             let new = next(&config, change);
-            let seen = config.version;
-            let shard = ShardId(shard);
-            fleet.append(Change::SwapConfig { shard, seen, new, proposer, reports: Vec::new() });
+            fleet.append(Change::SwapConfig {
+                shard: ShardId(shard),
+                seen: config.version,
+                new,
+                proposer,
+                reports: Vec::new(),
+            });
         };
 
         if self.primary(shard) != wanted.primary {

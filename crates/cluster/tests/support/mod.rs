@@ -217,9 +217,11 @@ impl World {
         let envelope = Envelope { epoch, ..self.envelope(link) };
         let durable = Lsn(durable);
         let truncated_to = truncated_to.map(Lsn);
-        let commit = durable;
-        let applied = durable;
-        self.frame(link, envelope, Message::Report { durable, commit, applied, truncated_to });
+        self.frame(
+            link,
+            envelope,
+            Message::Report { durable, commit: durable, applied: durable, truncated_to },
+        );
     }
 
     /// Returns the epoch number of the coordinator, or 0.

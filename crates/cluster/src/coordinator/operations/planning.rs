@@ -138,9 +138,11 @@ impl Coordinator {
 
         let mut recoveries = Vec::new();
         for (_, row) in &added.rows {
-            let stage = RecoveryStage::New;
-            let mode = RecoverMode::Full;
-            recoveries.push(Recovery { stage, mode, ..self.recovery_of(row) });
+            recoveries.push(Recovery {
+                stage: RecoveryStage::New,
+                mode: RecoverMode::Full,
+                ..self.recovery_of(row)
+            });
         }
 
         for (instance, mode) in recovered {

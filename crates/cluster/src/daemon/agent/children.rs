@@ -139,32 +139,31 @@ impl ChildProcesses {
             if !self.searched.insert(*dbid) {
                 continue;
             }
-            let Some(pid) = self.find_process(*dbid).filter(|_| !is_foreign(spec)) else {
+            let dbid = *dbid;
+            let Some(pid) = self.find_process(dbid) else { continue };
+            if is_foreign(spec) {
                 continue;
-            };
+            }
 
-            match pidfd_open(pid, PidfdFlags::empty()) {
-                // Checked again once the handle is open: the number may have gone to another
-                // process meanwhile.
-                Ok(handle) if self.find_process(*dbid) == Some(pid) => {
-                    let events = self.events.clone();
-                    let dbid = *dbid;
-                    let waiting = spawn_named(dbid, move || {
-                        let mut fds = [PollFd::new(&handle, PollFlags::IN)];
-                        while poll(&mut fds, None).is_err() {}
-                        let how = "it exited; how is unknown, because an earlier agent started it"
-                            .to_owned();
-                        let event = Input::Exited { dbid, cause: ExitCause::Unobserved, text: how };
-                        drop(events.send(AgentEvent::Agent(event)));
-                    });
+            // The number may have gone to another process before the handle was open.
+            let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
+            if self.find_process(dbid) != Some(pid) {
+                continue;
+            }
 
-                    if waiting {
-                        self.running
-                            .insert(dbid, RunningChild { pid, stopping: None, killed: false });
-                        found.push((dbid, pid.as_raw_nonzero().get().unsigned_abs()));
-                    }
-                }
-                _ => {}
+            let events = self.events.clone();
+            let is_watched = spawn_named(dbid, move || {
+                let mut fds = [PollFd::new(&handle, PollFlags::IN)];
+                while poll(&mut fds, None).is_err() {}
+
+                let text =
+                    "it exited; how is unknown, because an earlier agent started it".to_owned();
+                let event = Input::Exited { dbid, cause: ExitCause::Unobserved, text };
+                drop(events.send(AgentEvent::Agent(event)));
+            });
+            if is_watched {
+                self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
+                found.push((dbid, pid.as_raw_nonzero().get().unsigned_abs()));
             }
         }
 
@@ -181,7 +180,9 @@ impl ChildProcesses {
 
             let directory = self.dir.join("instances");
             match instance_config::write(&directory, *dbid, self.cluster, spec, &self.inherited) {
-                Ok(_) => drop(self.configured.insert(*dbid, spec.clone())),
+                Ok(_) => {
+                    self.configured.insert(*dbid, spec.clone());
+                }
                 Err(error) => tracing::error!(%dbid, %error, "the configuration file of an \
                     instance cannot be written; it keeps its old configuration"),
             }
@@ -204,11 +205,13 @@ impl ChildProcesses {
     /// Returns an instance whose pause is over.
     pub(super) fn take_due_start(&mut self) -> Option<Dbid> {
         let now = Instant::now();
-        let due = self.starts.iter_mut().find(|(_, starts)| starts.due.is_some_and(|at| at <= now));
-        due.map(|(dbid, starts)| {
-            starts.due = None;
-            *dbid
-        })
+        for (dbid, starts) in &mut self.starts {
+            if starts.due.is_some_and(|due| due <= now) {
+                starts.due = None;
+                return Some(*dbid);
+            }
+        }
+        None
     }
 
     /// Returns an instance that has a process, if there is one.
@@ -221,58 +224,40 @@ impl ChildProcesses {
     }
 
     /// Starts a process and returns the event that tells the agent about it.
-    pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Option<Input> {
+    pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Input {
         if let Some(starts) = self.starts.get_mut(&dbid) {
             starts.last = Instant::now();
             starts.due = None;
         }
 
         match self.try_start(dbid, spec, all) {
-            Ok(pid) => {
-                let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
-                let event = if rebuilds {
-                    Input::RebuildProgress { dbid, done_bytes: 0, total_bytes: 0 }
-                } else {
-                    Input::Started { dbid, pid }
-                };
-                Some(event)
+            Ok(_) if matches!(spec.desired_state, DesiredState::Rebuild(_)) => {
+                Input::RebuildProgress { dbid, done_bytes: 0, total_bytes: 0 }
             }
+            Ok(pid) => Input::Started { dbid, pid },
             Err(error) => {
                 tracing::error!(
                     %dbid, %error,
                     "an instance cannot be started; remove the cause, and the agent tries again"
                 );
-                Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text: error.to_string() })
+                Input::Exited { dbid, cause: ExitCause::Interrupted, text: error.to_string() }
             }
         }
     }
 
-    fn try_start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Result<u32, Error> {
-        let data_dir = PathBuf::from(&spec.data_dir);
-        match spec.desired_state {
-            // The process itself refuses a directory without its control file.
-            DesiredState::Up => self.data_dirs.check_permitted(&data_dir)?,
-            _ => self.data_dirs.check_new(spec.instance, &data_dir, all)?,
-        }
-
-        let directory = self.dir.join("instances");
-        let config = instance_config::write(&directory, dbid, self.cluster, spec, &self.inherited)?;
-        self.configured.insert(dbid, spec.clone());
-
-        let log = log_files::open(&self.log_path(dbid));
+    /// Returns the command that brings an instance into its desired state.
+    fn command(&self, spec: &InstanceSpec, config: &Path) -> Result<Command, Error> {
         let mut command = match spec.shard.0 {
             0.. => instance_command(&self.program, &spec.program)?,
             _ => Command::new(own_program()),
         };
-        let program = PathBuf::from(command.get_program());
-        let failed = |cause| Error::file("cannot be started", &program, cause);
 
         command.arg(match (spec.shard.0 < 0, spec.desired_state) {
             (true, _) => "coordinator",
             (false, DesiredState::Rebuild(_)) => "rebuild",
             (false, _) => "instance",
         });
-        command.arg("--config").arg(&config);
+        command.arg("--config").arg(config);
 
         match spec.desired_state {
             DesiredState::New
@@ -306,6 +291,26 @@ impl ChildProcesses {
             command.args(["--die-with", &std::process::id().to_string()]);
         }
 
+        Ok(command)
+    }
+
+    fn try_start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Result<u32, Error> {
+        let data_dir = PathBuf::from(&spec.data_dir);
+        match spec.desired_state {
+            // The process itself refuses a directory without its control file.
+            DesiredState::Up => self.data_dirs.check_permitted(&data_dir)?,
+            _ => self.data_dirs.check_new(spec.instance, &data_dir, all)?,
+        }
+
+        let directory = self.dir.join("instances");
+        let config = instance_config::write(&directory, dbid, self.cluster, spec, &self.inherited)?;
+        self.configured.insert(dbid, spec.clone());
+
+        let log = log_files::open(&self.log_path(dbid));
+        let mut command = self.command(spec, &config)?;
+        let program = PathBuf::from(command.get_program());
+        let failed = |cause| Error::file("cannot be started", &program, cause);
+
         // Ctrl-C at a terminal is for the agent, which stops the instances cleanly.
         let mut child = command
             .stdin(Stdio::null())
@@ -316,11 +321,11 @@ impl ChildProcesses {
             .map_err(failed)?;
 
         let id = child.id();
-        let out = child.stdout.take();
+        let stdout = child.stdout.take();
         let log_path = self.log_path(dbid);
         let events = self.events.clone();
         let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
-        let waiting = spawn_named(dbid, move || {
+        let is_watched = spawn_named(dbid, move || {
             if let Some(error) = obstacles::full_disk(&data_dir) {
                 tracing::warn!(
                     %dbid, %error,
@@ -329,9 +334,9 @@ impl ChildProcesses {
             }
 
             let mut report = None;
-            if let Some(out) = out {
-                for line in BufReader::new(out).lines().map_while(Result::ok) {
-                    if let Some(event) = progress(dbid, &line).filter(|_| rebuilds) {
+            if let Some(stdout) = stdout {
+                for line in BufReader::new(stdout).lines().map_while(Result::ok) {
+                    if rebuilds && let Some(event) = progress(dbid, &line) {
                         drop(events.send(AgentEvent::Agent(event)));
                     } else {
                         report = ExitReport::parse(&line).or(report);
@@ -339,37 +344,16 @@ impl ChildProcesses {
                 }
             }
 
-            if let Some(report) = &mut report
-                && let Some(cause) = obstacles::missing_inodes(&data_dir)
-            {
-                report.error = format!("{cause}: {}", report.error);
-            }
-
-            let status = child.wait();
-            let has_aborted =
-                status.as_ref().is_ok_and(|it| it.signal() == Some(Signal::ABORT.as_raw()));
-            let mut event = exit_event(dbid, status, report);
-
-            if let Input::Exited { text, .. } = &mut event
-                && has_aborted
-                && let Some(reason) = obstacles::abort_message(&log_path)
-            {
-                *text = format!("it aborted: {reason}");
-            }
-
-            if let Input::Exited { cause: cause @ ExitCause::Failed, text, .. } = &mut event
-                && let Some(obstacle) = obstacles::find(&data_dir)
-            {
-                *cause = ExitCause::Interrupted;
-                *text = obstacle.to_string();
-            }
+            let event = explain_exit(dbid, child.wait(), report, &data_dir, &log_path);
             drop(events.send(AgentEvent::Agent(event)));
         });
 
-        let pid = i32::try_from(id).ok().and_then(Pid::from_raw);
-        let pid = pid.filter(|_| waiting).ok_or_else(|| {
-            Error::file("cannot be watched", &config, io::ErrorKind::Other.into())
-        })?;
+        let pid = match i32::try_from(id).ok().and_then(Pid::from_raw) {
+            Some(pid) if is_watched => pid,
+            _ => {
+                return Err(Error::file("cannot be watched", &config, io::ErrorKind::Other.into()));
+            }
+        };
 
         if let Err(error) = self.write_pid(dbid, pid) {
             tracing::warn!(
@@ -388,7 +372,7 @@ impl ChildProcesses {
         if let Some(running) = self.running.get_mut(&dbid) {
             running.stopping.get_or_insert_with(Instant::now);
             signal(running.pid, Signal::TERM);
-            // A process that was suspended with SIGSTOP could not end.
+            // A process that was suspended with SIGSTOP could not exit otherwise.
             signal(running.pid, Signal::CONT);
         }
     }
@@ -396,7 +380,8 @@ impl ChildProcesses {
     /// Updates the table of processes from an event for the agent.
     pub(super) fn on_event(&mut self, event: Input) -> Input {
         if let Input::Exited { dbid, cause, text } = &event {
-            let was_stopped = self.running.remove(dbid).is_some_and(|at| at.stopping.is_some());
+            let was_stopped =
+                self.running.remove(dbid).is_some_and(|child| child.stopping.is_some());
             if !was_stopped && *cause != ExitCause::Completed {
                 let log = self.log_path(*dbid);
                 tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
@@ -429,7 +414,10 @@ impl ChildProcesses {
     /// Stops all processes and waits until they have exited.
     pub(super) async fn stop_all(&mut self, stop_timeout: u64) {
         let all: Vec<_> = self.running.keys().copied().collect();
-        all.into_iter().for_each(|dbid| self.stop(dbid));
+        for dbid in all {
+            self.stop(dbid);
+        }
+
         let until = Instant::now() + Duration::from_millis(stop_timeout);
         while self.running.values().any(|running| is_alive(running.pid)) {
             if Instant::now() >= until {
@@ -490,7 +478,7 @@ impl ChildProcesses {
         let text = fs::read_to_string(self.pid_path(dbid)).ok()?;
         let (pid, recorded_start) = text.trim().split_once(' ')?;
         let pid = pid.parse().ok().and_then(Pid::from_raw)?;
-        (start_time(pid).as_deref() == Some(recorded_start)).then_some(pid)
+        if start_time(pid)? == recorded_start { Some(pid) } else { None }
     }
 }
 
@@ -506,7 +494,7 @@ fn own_program() -> PathBuf {
 
 /// Returns the data directories that hold no instance that could start, and why.
 pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
-    let bad = |(dbid, spec): &(Dbid, InstanceSpec)| {
+    let find_problem = |(dbid, spec): &(Dbid, InstanceSpec)| {
         let dir = Path::new(&spec.data_dir);
         let reason = match outrigger_replica::runtime::Replica::read_identity(dir) {
             Ok(found) if found.instance == spec.instance => return None,
@@ -515,7 +503,7 @@ pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
         };
         Some((*dbid, reason))
     };
-    specs.iter().filter_map(bad).collect()
+    specs.iter().filter_map(find_problem).collect()
 }
 
 /// Returns whether the data directory holds another instance, as of an earlier cluster.
@@ -548,12 +536,14 @@ fn process_with_config(config: &Path) -> Option<Pid> {
 }
 
 fn is_alive(pid: Pid) -> bool {
-    let state = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
+    let Ok(stat) = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())) else {
+        return false;
+    };
+
     // The state follows the name, which may contain anything. `Z` is a zombie that waits to be
     // reaped.
-    state.is_ok_and(|stat| {
-        !stat.rsplit(')').next().unwrap_or_default().trim_start().starts_with('Z')
-    })
+    let after_name = stat.rsplit(')').next().unwrap_or_default();
+    !after_name.trim_start().starts_with('Z')
 }
 
 /// Returns the start time of a process in kernel ticks. With the process id it identifies the
@@ -564,9 +554,43 @@ fn start_time(pid: Pid) -> Option<String> {
     after_name.split_whitespace().nth(19).map(str::to_owned)
 }
 
+/// Like [`exit_event`], but adds what the process could not report: an abort, or a problem with its
+/// directory that is no reason to rebuild its data.
+fn explain_exit(
+    dbid: Dbid,
+    status: io::Result<ExitStatus>,
+    mut report: Option<ExitReport>,
+    data_dir: &Path,
+    log_path: &Path,
+) -> Input {
+    if let Some(report) = &mut report
+        && let Some(cause) = obstacles::missing_inodes(data_dir)
+    {
+        report.error = format!("{cause}: {}", report.error);
+    }
+
+    let has_aborted =
+        status.as_ref().is_ok_and(|status| status.signal() == Some(Signal::ABORT.as_raw()));
+    let mut event = exit_event(dbid, status, report);
+
+    if let Input::Exited { cause, text, .. } = &mut event {
+        if has_aborted && let Some(reason) = obstacles::abort_message(log_path) {
+            *text = format!("it aborted: {reason}");
+        }
+        if *cause == ExitCause::Failed
+            && let Some(obstacle) = obstacles::find(data_dir)
+        {
+            *cause = ExitCause::Interrupted;
+            *text = obstacle.to_string();
+        }
+    }
+
+    event
+}
+
 /// Describes the exit of a process by its exit status and its own report.
 fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitReport>) -> Input {
-    let (cause, how) = match status {
+    let (cause, summary) = match status {
         Ok(status) => match (status.code(), status.signal()) {
             (Some(0), _) => (ExitCause::Completed, "it exited without an error".to_owned()),
             (Some(130), _) => (ExitCause::Interrupted, "it was interrupted".to_owned()),
@@ -578,15 +602,18 @@ fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitRep
     };
 
     match report {
-        Some(report) if cause == ExitCause::Failed => {
-            Input::Exited { dbid, cause: report.cause(), text: format!("{how}: {}", report.error) }
-        }
+        Some(report) if cause == ExitCause::Failed => Input::Exited {
+            dbid,
+            cause: report.cause(),
+            text: format!("{summary}: {}", report.error),
+        },
         // Only the process itself can find its data unfit. It may not even have been loaded.
         None if cause == ExitCause::Failed => {
-            let text = format!("{how} and gave no reason; see instances/{dbid}.log of its agent");
+            let text =
+                format!("{summary} and gave no reason; see instances/{dbid}.log of its agent");
             Input::Exited { dbid, cause: ExitCause::Interrupted, text }
         }
-        _ => Input::Exited { dbid, cause, text: how },
+        _ => Input::Exited { dbid, cause, text: summary },
     }
 }
 

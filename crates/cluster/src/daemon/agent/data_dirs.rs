@@ -21,7 +21,7 @@ pub(super) type Specs = BTreeMap<Dbid, InstanceSpec>;
 #[derive(Clone, Debug)]
 pub(super) struct DataDirs {
     agent_dir: PathBuf,
-    /// Empty: anywhere.
+    /// The directories below which data may be kept. If there are none, it may be anywhere.
     roots: Vec<PathBuf>,
 }
 
@@ -43,7 +43,8 @@ impl DataDirs {
         }
 
         let resolved = resolve(dir)?;
-        if self.roots.iter().any(|root| resolve(root).is_ok_and(|it| resolved.starts_with(it))) {
+        let mut roots = self.roots.iter().filter_map(|root| resolve(root).ok());
+        if roots.any(|root| resolved.starts_with(root)) {
             return Ok(());
         }
 
@@ -83,7 +84,7 @@ impl DataDirs {
             if resolve(other).is_ok_and(|other| overlap(&resolved, &other))
                 && ownership::check_available(other, Some(spec.instance)).is_ok()
             {
-                return Err(overlaps(dir, other, &format!("the directory of dbid {dbid}")));
+                return Err(overlap_error(dir, other, &format!("the directory of dbid {dbid}")));
             }
         }
 
@@ -102,7 +103,7 @@ impl DataDirs {
             self.check_new(*instance, dir, specs)?;
             let resolved = resolve(dir)?;
             if let Some(other) = earlier.iter().find(|other| overlap(&resolved, other)) {
-                return Err(overlaps(dir, other, "the directory of another new instance"));
+                return Err(overlap_error(dir, other, "the directory of another new instance"));
             }
             earlier.push(resolved);
         }
@@ -114,23 +115,27 @@ impl DataDirs {
     pub(super) fn check_separate(&self, dir: &Path) -> Result<(), Error> {
         let resolved = resolve(dir)?;
         if overlap(&resolved, &self.agent_dir) {
-            return Err(overlaps(dir, &self.agent_dir, "the agent's own directory"));
+            return Err(overlap_error(dir, &self.agent_dir, "the agent's own directory"));
         }
 
         for parent in resolved.ancestors().skip(1) {
             if let Some(owner) = ownership::owner(parent) {
-                return Err(overlaps(dir, parent, &format!("the directory of instance {owner}")));
+                return Err(overlap_error(
+                    dir,
+                    parent,
+                    &format!("the directory of instance {owner}"),
+                ));
             }
         }
         Ok(())
     }
 }
 
-fn overlap(one: &Path, other: &Path) -> bool {
-    one.starts_with(other) || other.starts_with(one)
+fn overlap(left: &Path, right: &Path) -> bool {
+    left.starts_with(right) || right.starts_with(left)
 }
 
-fn overlaps(dir: &Path, other: &Path, what: &str) -> Error {
+fn overlap_error(dir: &Path, other: &Path, what: &str) -> Error {
     refusal(dir, format!("is, contains or lies inside {}, {what}", other.display()))
 }
 
@@ -173,7 +178,7 @@ mod tests {
         let check = |names: &[&str]| {
             let ids = (1..).map(InstanceId);
             let new: Vec<_> =
-                ids.zip(names.iter().map(|it| path(it).display().to_string())).collect();
+                ids.zip(names.iter().map(|name| path(name).display().to_string())).collect();
             dirs.check_all_new(&new, &Specs::new())
         };
         check(&["root/new/deep", "root/disk", "root/same/other"]).unwrap();

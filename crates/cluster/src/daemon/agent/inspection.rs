@@ -34,9 +34,11 @@ pub(super) fn followed_epoch(agent: &AgentState) -> u64 {
 }
 
 fn inspect_dir(dir: &Path) -> DataDirState {
-    match ownership::entries(dir).map(|entries| entries.iter().all(ownership::is_without_data)) {
-        Ok(true) => return DataDirState::Empty,
-        Ok(false) => {}
+    match ownership::entries(dir) {
+        Ok(entries) if entries.iter().all(ownership::is_without_data) => {
+            return DataDirState::Empty;
+        }
+        Ok(_) => {}
         Err(error) => {
             return DataDirState::Unreadable { reason: format!("{}: {error}", dir.display()) };
         }

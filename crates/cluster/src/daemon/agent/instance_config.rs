@@ -43,7 +43,7 @@ pub(super) fn write(
         .map_err(|error| failed(std::io::Error::other(error)))?;
     let text = format!("# Written by the agent at each start: changes are lost.\n{keys}");
 
-    // A full disk has no room for a new file.
+    // An unchanged file is not rewritten, so that an instance can start on a full disk.
     if fs::read_to_string(&path).is_ok_and(|present| present == text) {
         return Ok(path);
     }
@@ -63,14 +63,17 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
     let restored = number(&spec.settings, RESTORED_SHARDS).unwrap_or(0);
     let InstanceSpec { shard, instance, log, .. } = *spec;
     let segment_bytes = if shard == CATALOG { MIN_SEGMENT_BYTES } else { spec.segment_bytes };
+
     InstanceConfig {
         data_dir: spec.data_dir.clone().into(),
         listen: listen_addresses(&spec.addresses, both_families()),
         advertise: spec.addresses.clone(),
         coordinators: spec.coordinators.clone(),
         voters: spec.voters.clone(),
-        coordinator_takeover: (coordinator_failover == CoordinatorFailover::Automatic)
-            .then_some(coordinator_takeover),
+        coordinator_takeover: match coordinator_failover {
+            CoordinatorFailover::Automatic => Some(coordinator_takeover),
+            CoordinatorFailover::Manual => None,
+        },
         restored_contents: u32::try_from(restored).unwrap_or(u32::MAX),
         identity: Identity { cluster, shard, instance, log, segment_bytes },
         settings: listed(&spec.settings),
@@ -85,13 +88,13 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
 /// then served without a restart, and a missing one does not keep the instance from starting. On
 /// loopback other hosts may use the same port, so the instance listens only on its own addresses.
 fn listen_addresses(addresses: &[String], both_families: &[&str]) -> Vec<String> {
-    let mut ips = addresses.iter().map(|at| split_address(at)?.0.parse::<IpAddr>().ok());
+    let mut ips = addresses.iter().map(|address| split_address(address)?.0.parse::<IpAddr>().ok());
     let is_shared = ips.clone().flatten().any(|ip| ip.is_loopback());
     match addresses.first().and_then(|first| split_address(first)) {
         Some((_, port)) if addresses.len() > 1 && !is_shared => {
             let is_ipv4 = ips.all(|ip| ip.is_some_and(|ip| ip.is_ipv4()));
             let wildcards = if is_ipv4 { &["0.0.0.0"] } else { both_families };
-            wildcards.iter().map(|any| join_address(any, port)).collect()
+            wildcards.iter().map(|wildcard| join_address(wildcard, port)).collect()
         }
         _ => addresses.to_vec(),
     }
@@ -166,48 +169,53 @@ mod tests {
     }
 
     /// If the file were missing for a moment, a process that was just started would find none and
-    /// end.
+    /// exit.
     #[test]
     fn a_configuration_can_be_read_while_it_is_rewritten() -> Result<(), Box<dyn std::error::Error>>
     {
         let directory = tempfile::tempdir()?;
-        let again =
+        let rewrite =
             |shard| write(directory.path(), Dbid(2), ClusterId(0xC), &spec(shard), &inherited());
-        let path = again(3)?;
-        let read = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| (0..500).try_for_each(|shard| again(shard).map(drop)));
-            let mut read = Vec::new();
+        let path = rewrite(3)?;
+
+        let mut reads = 0;
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for shard in 0..500 {
+                    rewrite(shard).unwrap();
+                }
+            });
             while !writer.is_finished() {
-                read.push(InstanceConfig::read(&path).map(drop));
+                InstanceConfig::read(&path).unwrap();
+                reads += 1;
             }
-            writer.join().map(|written| (written, read))
         });
 
-        let (written, read) = read.map_err(|_| "the writer panicked")?;
-        written?;
-        assert!(!read.is_empty());
-
-        read.into_iter().collect::<Result<(), _>>()?;
+        assert!(reads > 0);
         Ok(())
     }
 
     #[test]
     fn an_instance_on_two_networks_listens_on_both() {
-        let at = |addresses: &[&str]| {
+        let listens_on = |addresses: &[&str]| {
             listen_addresses(
-                &addresses.iter().map(|at| (*at).to_owned()).collect::<Vec<_>>(),
+                &addresses.iter().map(|address| (*address).to_owned()).collect::<Vec<_>>(),
                 &["::"],
             )
         };
-        assert_eq!(at(&["10.0.0.1:6000", "10.0.1.1:6000"]), ["0.0.0.0:6000"]);
-        assert_eq!(at(&["a:6000", "b:6000"]), ["[::]:6000"], "a name may be of either family");
-        assert_eq!(at(&["fd00:1::1:6000", "fd00:2::1:6000"]), ["[::]:6000"]);
-        assert_eq!(at(&["[fd00::1]:6000", "10.0.1.1:6000"]), ["[::]:6000"]);
+        assert_eq!(listens_on(&["10.0.0.1:6000", "10.0.1.1:6000"]), ["0.0.0.0:6000"]);
+        assert_eq!(
+            listens_on(&["a:6000", "b:6000"]),
+            ["[::]:6000"],
+            "a name may be of either family"
+        );
+        assert_eq!(listens_on(&["fd00:1::1:6000", "fd00:2::1:6000"]), ["[::]:6000"]);
+        assert_eq!(listens_on(&["[fd00::1]:6000", "10.0.1.1:6000"]), ["[::]:6000"]);
 
         // A single address is used as configured. On loopback other hosts may use the same port.
-        assert_eq!(at(&["10.0.0.1:6000"]), ["10.0.0.1:6000"]);
+        assert_eq!(listens_on(&["10.0.0.1:6000"]), ["10.0.0.1:6000"]);
         let both = ["127.0.0.1:6000", "127.0.1.1:6000"];
-        assert_eq!(at(&both), both);
+        assert_eq!(listens_on(&both), both);
     }
 
     #[test]

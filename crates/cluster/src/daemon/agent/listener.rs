@@ -75,10 +75,13 @@ impl Wanted {
     /// Compares these names with those of the agent. An agent that is not claimed yet may become
     /// whichever one is wanted.
     fn check(self, cluster: ClusterId, host: &str) -> Result<Naming, (RefusalReason, String)> {
+        if cluster == ClusterId::default() {
+            return Ok(Naming::Instance);
+        }
+
         let has_cluster = self.cluster != ClusterId::default();
         let has_agent = self.agent != InstanceId::default();
         let (reason, fault) = match (has_cluster, has_agent) {
-            _ if cluster == ClusterId::default() => return Ok(Naming::Instance),
             (true, _) if self.cluster != cluster => {
                 (RefusalReason::WrongCluster, format!("not to cluster {}", self.cluster))
             }
@@ -121,9 +124,12 @@ impl AgentListener {
         };
 
         let ports = ReservedPorts::reserve(addresses)?;
-        let to = Arc::clone(&shared);
-        let listener =
-            Listener::bind_all(ports.bound(), settings, Arc::new(move |event| to.on_event(event)));
+        let handler = Arc::clone(&shared);
+        let listener = Listener::bind_all(
+            ports.bound(),
+            settings,
+            Arc::new(move |event| handler.on_event(event)),
+        );
         let listener = listener.await.map_err(|error| {
             Error::peer(
                 addresses.join(", "),
@@ -165,6 +171,7 @@ fn services(
     let votes = events.clone();
     let machine = events.clone();
     let restores = Arc::new(Mutex::new(Restores::new(config)));
+
     outrigger_node::release::serve(Services::default())
         .serve(move |request: VoterRequest, reply| {
             drop(votes.send(AgentEvent::Vote(request, reply)))
@@ -254,11 +261,14 @@ impl Shared {
                     ClientConnection { handle: handle.clone(), greeting: Some((envelope, wanted)) };
                 self.connections.lock().insert(id, greeted);
 
-                let capabilities = Capabilities::CURRENT;
-                let history = History::default();
                 handle.send(
                     &envelope,
-                    &Message::Welcome { from, protocol: 1, capabilities, history },
+                    &Message::Welcome {
+                        from,
+                        protocol: 1,
+                        capabilities: Capabilities::CURRENT,
+                        history: History::default(),
+                    },
                 );
                 handle.keep_alive(&envelope);
             }
@@ -280,10 +290,10 @@ fn survey(names: &[String]) -> NetworkView {
     let mut addresses = Vec::new();
     for name in names {
         let found = Resolver::system().resolve_blocking(&join_address(name, 0)).unwrap_or_default();
-        addresses.extend(found.into_iter().map(|at| ResolvedAddress {
+        addresses.extend(found.into_iter().map(|address| ResolvedAddress {
             name: name.clone(),
-            ip: at.ip(),
-            is_local: UdpSocket::bind(at).is_ok(),
+            ip: address.ip(),
+            is_local: UdpSocket::bind(address).is_ok(),
         }));
     }
     NetworkView { addresses, ephemeral_ports: ephemeral_ports().unwrap_or_default() }
@@ -292,5 +302,7 @@ fn survey(names: &[String]) -> NetworkView {
 fn ephemeral_ports() -> Option<(u16, u16)> {
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
     let mut ports = text.split_whitespace().map(str::parse);
-    ports.next()?.ok().zip(ports.next()?.ok())
+    let first = ports.next()?.ok()?;
+    let last = ports.next()?.ok()?;
+    Some((first, last))
 }

@@ -21,10 +21,16 @@ const MAX_REMOVED: usize = 8;
 
 /// Opens the file for a process. If that fails, as on a full disk, it shares the agent's output.
 pub(super) fn open(path: &Path) -> Stdio {
-    private::options().append(true).open(path).map(Stdio::from).unwrap_or_else(|error| {
-        tracing::warn!(path = %path.display(), %error, "a log file cannot be opened; logging here");
-        Stdio::inherit()
-    })
+    match private::options().append(true).open(path) {
+        Ok(file) => file.into(),
+        Err(error) => {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "a log file cannot be opened; logging here"
+            );
+            Stdio::inherit()
+        }
+    }
 }
 
 /// The thread that limits the size and the number of the files. It ends when this is dropped.
@@ -33,7 +39,12 @@ pub(super) struct LogLimiter(SyncSender<BTreeSet<Dbid>>);
 impl LogLimiter {
     pub(super) fn start(directory: PathBuf) -> Result<Self, Error> {
         let (requests, queue) = sync_channel(1);
-        let work = move || queue.iter().for_each(|present| limit_directory(&directory, &present));
+        let work = move || {
+            for present in queue {
+                limit_directory(&directory, &present);
+            }
+        };
+
         match std::thread::Builder::new().name("log-files".to_owned()).spawn(work) {
             Ok(_) => Ok(Self(requests)),
             Err(cause) => Err(Error::system(
@@ -85,9 +96,12 @@ fn limit_to(path: &Path, max_bytes: u64) -> io::Result<()> {
     if !fs::metadata(path).is_ok_and(|file| file.len() > max_bytes) {
         return Ok(());
     }
-    // The limit matters most on a disk that has no room for the copy.
+
+    // The file is emptied even if the copy fails, because the limit matters most on a full disk.
     let copied = fs::copy(path, path.with_extension("log.1"));
-    File::options().write(true).open(path)?.set_len(0).and(copied.map(drop))
+    File::options().write(true).open(path)?.set_len(0)?;
+    copied?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -144,7 +158,9 @@ mod tests {
         mkfifoat(CWD, &older, Mode::RWXU).unwrap();
 
         let limiter = LogLimiter::start(dir.path().to_owned()).unwrap();
-        (0..3).for_each(|_| limiter.request([Dbid(2)].into()));
+        for _ in 0..3 {
+            limiter.request([Dbid(2)].into());
+        }
         assert!(io::copy(&mut File::open(older).unwrap(), &mut io::sink()).unwrap() > MAX_BYTES);
     }
 }

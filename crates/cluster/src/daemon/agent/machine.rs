@@ -73,12 +73,12 @@ impl Machine {
         state: &AgentState,
         client: RpcClient,
     ) -> Result<Self, Error> {
-        let listen = listen.iter().flat_map(|at| Resolver::system().resolve_blocking(at));
+        let listen = listen.iter().flat_map(|address| Resolver::system().resolve_blocking(address));
         let backup = state.catalog_backup.body.clone();
         Ok(Self {
             client,
             dir: dir.to_owned(),
-            listen: listen.flatten().map(|at| at.ip()).collect(),
+            listen: listen.flatten().map(|address| address.ip()).collect(),
             incarnation: outrigger_node::data_dir::random()?,
             recorded: load(&dir.join(FILE_NAME)).unwrap_or_default(),
             stays_out: None,
@@ -98,7 +98,9 @@ impl Machine {
     pub(super) fn judge(&mut self, evidence: Option<&Evidence>) {
         let original = evidence.and_then(|evidence| evidence.original.clone());
         let objection = evidence.and_then(objection);
-        let is_unproven = objection.is_none() && evidence.is_some_and(|it| it.only_lacks_a_network);
+        let is_unproven =
+            objection.is_none() && evidence.is_some_and(|evidence| evidence.only_lacks_a_network);
+
         let saved = self.set_record(Record { original, ..self.recorded.clone() });
         if let Err(error) = saved.and_then(|()| self.withhold_lost_network(is_unproven)) {
             tracing::warn!(%error, "what is known of this machine is not saved; check the disk");
@@ -117,13 +119,15 @@ impl Machine {
             let is_lost = |address: &String| {
                 let resolved = Resolver::system().last_known(address).unwrap_or_default();
                 !resolved.is_empty()
-                    && resolved.iter().all(|at| is_in_lost_network(at.ip(), &kept, &missing))
+                    && resolved
+                        .iter()
+                        .all(|socket| is_in_lost_network(socket.ip(), &kept, &missing))
             };
 
             let mut withheld = self.recorded.withheld.clone();
             withheld.extend(addresses_in_use(&self.rows).into_iter().filter(is_lost));
 
-            // ORDER: they are recorded first, so that a crash cannot leave them retired for good.
+            // ORDER: the record comes first, or a crash could leave the addresses retired for good.
             self.set_record(Record { withheld: withheld.clone(), ..self.recorded.clone() })?;
             known_addresses::retire(&self.dir, withheld, &BTreeSet::new())?;
         }
@@ -175,7 +179,8 @@ impl Machine {
 
         let in_catalog = resolve(host);
         let claimed: Vec<_> = in_catalog.iter().copied().filter(|ip| self.has(*ip)).collect();
-        let is_new = |own| !kept.contains(&own) && !self.recorded.default_sources.contains(&own);
+        let is_new =
+            |source| !kept.contains(&source) && !self.recorded.default_sources.contains(&source);
         let has_new_route = |ip: &IpAddr| source_for(*ip).is_some_and(is_new);
         let mut evidence = Evidence {
             original: self.recorded.original.clone(),
@@ -201,11 +206,12 @@ impl Machine {
             async move {
                 let request = MachineRequest::Describe { resolve: None };
                 let found = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?.incarnation;
-                (found != 0 && found != own).then_some(address)
+                if found == 0 || found == own { None } else { Some(address) }
             }
         };
-        let asked: JoinSet<_> = agent_addresses_at(host, ips).into_iter().map(probe).collect();
-        asked.join_all().await.into_iter().flatten().min()
+
+        let requests: JoinSet<_> = agent_addresses_at(host, ips).into_iter().map(probe).collect();
+        requests.join_all().await.into_iter().flatten().min()
     }
 
     /// Asks the other hosts about this one. With `sources`, they are asked only where this machine
@@ -215,12 +221,17 @@ impl Machine {
         let ask = |other: &Host| {
             let mut addresses = other.agent_addresses.clone();
             if let Some(sources) = sources {
-                let resolved = addresses.iter().flat_map(|at| Resolver::system().last_known(at));
-                let is_usable = |at: &SocketAddr| {
-                    at.ip().is_loopback()
-                        || source_for(at.ip()).is_some_and(|own| sources.contains(&own))
+                let resolved =
+                    addresses.iter().flat_map(|address| Resolver::system().last_known(address));
+                let is_usable = |address: &SocketAddr| {
+                    address.ip().is_loopback()
+                        || source_for(address.ip()).is_some_and(|source| sources.contains(&source))
                 };
-                addresses = resolved.flatten().filter(is_usable).map(|at| at.to_string()).collect();
+                addresses = resolved
+                    .flatten()
+                    .filter(is_usable)
+                    .map(|address| address.to_string())
+                    .collect();
             }
 
             let agent = AgentTarget::of_host(&cluster, &other.name, &addresses);
@@ -229,13 +240,11 @@ impl Machine {
         };
 
         let others = self.rows.hosts.values().filter(|other| other.name != self.host);
-        let asked: JoinSet<_> = others.map(ask).collect();
+        let requests: JoinSet<_> = others.map(ask).collect();
         let leads_here = |resolved: &[IpAddr]| {
-            resolved.iter().any(|ip| self.has(*ip))
-                && sources
-                    .unwrap_or_default()
-                    .iter()
-                    .all(|ip| ip.is_loopback() || resolved.contains(ip))
+            let sources = sources.unwrap_or_default();
+            let knows_sources = sources.iter().all(|ip| ip.is_loopback() || resolved.contains(ip));
+            resolved.iter().any(|ip| self.has(*ip)) && knows_sources
         };
 
         let witness = |answer: Result<MachineReport, Error>| match answer {
@@ -246,7 +255,7 @@ impl Machine {
             Ok(report) if !report.resolved.is_empty() => Witness::Denies,
             _ => Witness::Silent,
         };
-        asked.join_all().await.into_iter().map(witness).collect()
+        requests.join_all().await.into_iter().map(witness).collect()
     }
 
     /// Returns the agents that answer wherever this one has known an agent.
@@ -307,8 +316,10 @@ impl Machine {
     }
 
     fn record(&mut self) -> Result<(), Error> {
-        let host = self.rows.hosts.get(&self.host).filter(|_| self.stays_out.is_none());
-        let mut ips = host.map(resolve).unwrap_or_default();
+        if self.stays_out.is_some() {
+            return Ok(());
+        }
+        let mut ips = self.rows.hosts.get(&self.host).map(resolve).unwrap_or_default();
 
         // Every machine has the loopback address to which Debian maps its own name.
         if ips.iter().any(|ip| !ip.is_loopback()) {
@@ -348,7 +359,8 @@ impl Machine {
             return Err(Error::refused(text));
         }
 
-        for spec in state.specs.values().filter(|it| it.desired_state != DesiredState::Removed) {
+        for spec in state.specs.values().filter(|spec| spec.desired_state != DesiredState::Removed)
+        {
             let dir = Path::new(&spec.data_dir);
             // An incomplete replica keeps the old id, and so cannot start in the new cluster.
             if !Replica::read_identity(dir).is_ok_and(|found| found.instance == spec.instance) {
@@ -383,7 +395,8 @@ fn source_for(ip: IpAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect((ip, 1)).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    socket.connect((ip, 1)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Returns what the addresses of a host mean here. It waits for no look-up.
@@ -391,15 +404,15 @@ fn resolve(host: &Host) -> BTreeSet<IpAddr> {
     let instances = host.addresses.iter().map(|name| join_address(name, 0));
     let addresses = instances.chain(host.agent_addresses.iter().cloned());
     addresses
-        .flat_map(|at| Resolver::system().last_known(&at))
+        .flat_map(|address| Resolver::system().last_known(&address))
         .flatten()
-        .map(|at| at.ip())
+        .map(|address| address.ip())
         .collect()
 }
 
 /// Returns where the agent of a host would listen if the host had these IP addresses.
 fn agent_addresses_at(host: &Host, ips: &[IpAddr]) -> BTreeSet<String> {
-    let ports = host.agent_addresses.iter().filter_map(|at| Some(split_address(at)?.1));
+    let ports = host.agent_addresses.iter().filter_map(|address| Some(split_address(address)?.1));
     ports
         .flat_map(|port| ips.iter().map(move |ip| SocketAddr::new(*ip, port).to_string()))
         .collect()

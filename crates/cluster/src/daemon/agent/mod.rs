@@ -86,12 +86,12 @@ pub fn run(
     let advice = "move these two files away; the coordinator then sends its orders again";
     let failed = |error| Error::slots(dir, error, advice);
     let slots = Box::new(FileSlots::new(dir, "agent"));
-    let (memory_file, body) = DualSlotFile::open(slots, FileKind::Agent).map_err(failed)?;
-    let mut memory = match body {
+    let (state_file, body) = DualSlotFile::open(slots, FileKind::Agent).map_err(failed)?;
+    let mut state = match body {
         None => AgentState::default(),
         Some(body) => AgentState::decode(&body).map_err(|cause| {
             failed(outrigger_replica::config::Error::Malformed {
-                place: memory_file.location(),
+                place: state_file.location(),
                 cause,
             })
         })?,
@@ -99,21 +99,21 @@ pub fn run(
 
     let (events, queue) = unbounded_channel();
     let children = ChildProcesses::new(config, die_with_agent, events.clone());
-    if memory == AgentState::default() {
+    if state == AgentState::default() {
         tracing::info!("a new agent, in no cluster yet; `outrigger init` creates one");
     }
 
     let voter = AgentVoter::open(dir);
-    let machine = Machine::open(dir, &config.listen, &memory, certificates.client())?;
-    memory.coordinator_epoch = inspection::followed_epoch(&memory);
+    let machine = Machine::open(dir, &config.listen, &state, certificates.client())?;
+    state.coordinator_epoch = inspection::followed_epoch(&state);
 
-    let agent = Agent::new(memory);
+    let agent = Agent::new(state);
     let logs = LogLimiter::start(dir.join("instances"))?;
     let mut agent_loop = AgentLoop {
         config: config.clone(),
         client: certificates.client(),
         agent,
-        memory_file,
+        state_file,
         children,
         logs,
         listener: None,
@@ -146,7 +146,7 @@ struct AgentLoop {
     config: AgentConfig,
     client: RpcClient,
     agent: Agent,
-    memory_file: DualSlotFile,
+    state_file: DualSlotFile,
     children: ChildProcesses,
     logs: LogLimiter,
     listener: Option<AgentListener>,
@@ -157,11 +157,11 @@ struct AgentLoop {
 
 impl AgentLoop {
     fn start(&mut self) -> Result<(), Error> {
-        let memory = self.agent.state();
-        self.children.set_cluster(memory.cluster);
-        let found = self.children.adopt_running(&memory.specs);
+        let state = self.agent.state();
+        self.children.set_cluster(state.cluster);
+        let found = self.children.adopt_running(&state.specs);
         for (dbid, _) in &found {
-            let dir = memory.specs.get(dbid).map(|spec| Path::new(&spec.data_dir));
+            let dir = state.specs.get(dbid).map(|spec| Path::new(&spec.data_dir));
             if let Some(Err(error)) = dir.map(|dir| self.children.data_dirs.check_permitted(dir)) {
                 tracing::warn!(%dbid, %error, "an instance runs on; it will not be started again");
             }
@@ -198,36 +198,7 @@ impl AgentLoop {
                 stop = signals.next() => return Ok(Some(stop)),
                 Some(()) = async { hangup.as_mut()?.recv().await } => return Ok(None),
                 received = queue.recv() => match received {
-                    Some(AgentEvent::Agent(Input::Request { op, request }))
-                        if AgentVoter::handles(&request) => out.push(self.ask_voter(op, &request)),
-                    Some(AgentEvent::Vote(request, reply)) => self.vote(request, reply),
-                    Some(AgentEvent::Agent(Input::Request {
-                        op,
-                        request: AgentRequest::CheckNewDirs { dirs },
-                    })) => out.push(Action::Respond { op, response: self.check_new_dirs(&dirs) }),
-                    Some(AgentEvent::Agent(Input::Request { op, request: AgentRequest::Wipe })) => {
-                        let denied = |error: Error| AgentResponse::Denied(error.to_string().into());
-                        let response = self.wipe().unwrap_or_else(denied);
-                        out.push(Action::Respond { op, response });
-                    }
-                    Some(AgentEvent::OtherVoters(others)) => {
-                        for (request, reply) in self.voter.catch_up(&others) {
-                            self.vote(request, reply);
-                        }
-                    }
-                    Some(AgentEvent::Machine(request, answer)) => self.ask_machine(request, answer),
-                    // An administrator may have moved the machine during the examination.
-                    Some(AgentEvent::Examined(_)) if self.machine.stays_out().is_none() => {}
-                    Some(AgentEvent::Examined(evidence)) => {
-                        self.machine.judge(evidence.as_ref());
-                        if self.machine.stays_out().is_some() {
-                            self.examine_later();
-                        }
-                    }
-                    Some(AgentEvent::Agent(event)) => {
-                        let event = self.children.on_event(event);
-                        self.agent.step(event, &mut out);
-                    }
+                    Some(event) => self.handle(event, &mut out),
                     None => return Ok(Some(Stop::Terminated)),
                 },
                 () = tokio::time::sleep(wait) => {}
@@ -256,6 +227,46 @@ impl AgentLoop {
         }
     }
 
+    fn handle(&mut self, event: AgentEvent, out: &mut Vec<Action>) {
+        match event {
+            AgentEvent::Agent(Input::Request { op, request }) => {
+                self.handle_request(op, request, out)
+            }
+            AgentEvent::Agent(input) => {
+                let input = self.children.on_event(input);
+                self.agent.step(input, out);
+            }
+            AgentEvent::Vote(request, reply) => self.vote(request, reply),
+            AgentEvent::OtherVoters(others) => {
+                for (request, reply) in self.voter.catch_up(&others) {
+                    self.vote(request, reply);
+                }
+            }
+            AgentEvent::Machine(request, reply) => self.ask_machine(request, reply),
+            // An administrator may have moved the machine during the examination.
+            AgentEvent::Examined(_) if self.machine.stays_out().is_none() => {}
+            AgentEvent::Examined(evidence) => {
+                self.machine.judge(evidence.as_ref());
+                if self.machine.stays_out().is_some() {
+                    self.examine_later();
+                }
+            }
+        }
+    }
+
+    /// Answers the requests that need the host's files, and passes the rest to the state machine.
+    fn handle_request(&mut self, op: u64, request: AgentRequest, out: &mut Vec<Action>) {
+        let response = match request {
+            AgentRequest::CheckNewDirs { dirs } => self.check_new_dirs(&dirs),
+            AgentRequest::Wipe => {
+                self.wipe().unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
+            }
+            request if AgentVoter::handles(&request) => self.ask_voter(&request),
+            request => return self.agent.step(Input::Request { op, request }, out),
+        };
+        out.push(Action::Respond { op, response });
+    }
+
     fn examine_later(&self) {
         let machine = self.machine.clone();
         let events = self.events.clone();
@@ -276,14 +287,14 @@ impl AgentLoop {
         self.perform(out)
     }
 
-    fn ask_machine(&mut self, request: MachineRequest, answer: Reply<MachineRequest>) {
-        let (done, resolve) = match request {
+    fn ask_machine(&mut self, request: MachineRequest, reply: Reply<MachineRequest>) {
+        let (result, resolve) = match request {
             MachineRequest::Describe { resolve } => (Ok(()), resolve),
             MachineRequest::Probe => {
                 let machine = self.machine.clone();
                 tokio::spawn(async move {
                     let report = machine.report(None);
-                    answer.send(&Ok(MachineReport {
+                    reply.send(&Ok(MachineReport {
                         neighbours: machine.neighbours().await,
                         ..report
                     }))
@@ -293,14 +304,15 @@ impl AgentLoop {
             MachineRequest::Move { old, new } => (self.machine.relocate(old, &new), None),
             MachineRequest::NewId { cluster } => (self.set_cluster(ClusterId(cluster)), None),
         };
-        let report = done.map(|()| self.machine.report(resolve.as_deref()));
-        answer.send(&report.map_err(|error| error.to_string()));
+
+        let report = result.map(|()| self.machine.report(resolve.as_deref()));
+        reply.send(&report.map_err(|error| error.to_string()));
     }
 
     /// Assigns everything on a copied machine to another cluster.
     fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), Error> {
         self.machine.rename_data(self.agent.state(), cluster)?;
-        let dir = self.memory_file.location();
+        let dir = self.state_file.location();
         self.voter.set_cluster(cluster).map_err(|error| Error::at(dir, error))?;
         // ORDER: the agent's own state is saved last, because it shows that the rest is done.
         self.save(&AgentState { cluster, ..self.agent.state().clone() })?;
@@ -311,7 +323,7 @@ impl AgentLoop {
     fn perform(&mut self, actions: Vec<Action>) -> Result<(), Error> {
         let mut waiting = std::collections::VecDeque::from(actions);
         while let Some(action) = waiting.pop_front() {
-            let mut more = Vec::new();
+            let mut next_actions = Vec::new();
             match action {
                 Action::Save { number, state } => {
                     self.save(&state)?;
@@ -319,36 +331,32 @@ impl AgentLoop {
                     // An agent that has lost its state learns only now which processes it has.
                     // ORDER: they are adopted before `Saved` lets the agent start a second one.
                     for (dbid, pid) in self.children.adopt_running(&state.specs) {
-                        self.agent.step(Input::Started { dbid, pid }, &mut more);
+                        self.agent.step(Input::Started { dbid, pid }, &mut next_actions);
                     }
 
                     self.children.configure(&state.specs);
-                    self.agent.step(Input::Saved { number }, &mut more);
+                    self.agent.step(Input::Saved { number }, &mut next_actions);
                 }
                 Action::Start { dbid, spec } => {
                     let event = match self.machine.stays_out().map(str::to_owned) {
-                        Some(text) => {
-                            Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text })
-                        }
+                        Some(text) => Input::Exited { dbid, cause: ExitCause::Interrupted, text },
                         None => self.children.start(dbid, &spec, &self.agent.state().specs),
                     };
-                    if let Some(event) = event {
-                        self.agent.step(event, &mut more);
-                    }
+                    self.agent.step(event, &mut next_actions);
                 }
                 Action::StartAgain { dbid } => self.children.start_later(dbid),
                 Action::Stop { dbid } => self.children.stop(dbid),
                 Action::Remove { dbid, spec } => {
                     let event = self.children.remove(dbid, &spec);
-                    self.agent.step(event, &mut more);
+                    self.agent.step(event, &mut next_actions);
                 }
                 Action::CheckDataDirs { op, specs } => {
-                    let bad = children::check(&specs);
-                    self.agent.step(Input::DataDirsChecked { op, unusable: bad }, &mut more);
+                    let unusable = children::check(&specs);
+                    self.agent.step(Input::DataDirsChecked { op, unusable }, &mut next_actions);
                 }
                 Action::InspectDataDirs { op, specs } => {
                     let data = inspection::inspect(&specs);
-                    self.agent.step(Input::DataDirsInspected { op, data }, &mut more);
+                    self.agent.step(Input::DataDirsInspected { op, data }, &mut next_actions);
                 }
                 Action::Respond { op, response } => {
                     if let Some(listener) = &self.listener {
@@ -357,7 +365,7 @@ impl AgentLoop {
                 }
             }
 
-            waiting.extend(more);
+            waiting.extend(next_actions);
         }
 
         Ok(())
@@ -370,13 +378,13 @@ impl AgentLoop {
         }
     }
 
-    fn ask_voter(&mut self, op: u64, request: &AgentRequest) -> Action {
-        let response =
-            match self.machine.stays_out().filter(|_| *request != AgentRequest::ReadVoter) {
-                Some(reason) => AgentResponse::Denied(reason.into()),
-                None => self.voter.handle(request, self.agent.state()),
-            };
-        Action::Respond { op, response }
+    fn ask_voter(&mut self, request: &AgentRequest) -> AgentResponse {
+        match self.machine.stays_out() {
+            Some(reason) if *request != AgentRequest::ReadVoter => {
+                AgentResponse::Denied(reason.into())
+            }
+            _ => self.voter.handle(request, self.agent.state()),
+        }
     }
 
     fn vote(&mut self, request: VoterRequest, reply: Reply<VoterRequest>) {
@@ -386,18 +394,18 @@ impl AgentLoop {
         }
     }
 
-    fn save(&mut self, memory: &AgentState) -> Result<(), Error> {
-        let place = self.memory_file.location();
+    fn save(&mut self, state: &AgentState) -> Result<(), Error> {
+        let place = self.state_file.location();
         let failed = |error| Error::at(place.clone(), error);
-        let body = memory.encode().map_err(|cause| {
+        let body = state.encode().map_err(|cause| {
             failed(outrigger_replica::config::Error::Malformed { place: place.clone(), cause })
         })?;
 
-        self.children.set_cluster(memory.cluster);
-        self.memory_file.save(&body).map_err(failed)?;
-        self.machine.update(memory);
+        self.children.set_cluster(state.cluster);
+        self.state_file.save(&body).map_err(failed)?;
+        self.machine.update(state);
         if let Some(listener) = &self.listener {
-            listener.set_names(memory);
+            listener.set_names(state);
         }
         Ok(())
     }

@@ -29,14 +29,17 @@ pub(super) fn find(dir: &Path) -> Option<Error> {
 pub(super) fn full_disk(dir: &Path) -> Option<Error> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
     let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES;
-    let what = is_full.then_some("its disk is full").or_else(|| missing_inodes(dir))?;
+    let what = if is_full { "its disk is full" } else { missing_inodes(dir)? };
     Some(Error::file(what, dir, ErrorKind::StorageFull.into()))
 }
 
-/// Says so if the disk of a directory is out of inodes. A process sees only a full disk then.
+/// Returns a message if a directory's disk is out of inodes. A process sees only a full disk then.
 pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_files > 0)?;
-    (disk.f_favail < MIN_FREE_INODES).then_some("its disk runs out of inodes (`df -i`)")
+    if disk.f_favail >= MIN_FREE_INODES {
+        return None;
+    }
+    Some("its disk runs out of inodes (`df -i`)")
 }
 
 /// Returns the last message in a log that did not come from the logger. The standard library aborts
@@ -44,29 +47,36 @@ pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
 pub(super) fn abort_message(log: &Path) -> Option<String> {
     let mut file = File::open(log).ok()?;
     let mut tail = Vec::new();
-    file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(TAIL_BYTES))).ok()?;
+    let length = file.metadata().ok()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES))).ok()?;
     file.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
 
     let tail = String::from_utf8_lossy(&tail);
-    let is_logged = |line: &&str| line.starts_with(|it: char| it.is_ascii_digit() || it == '{');
+    let is_logged =
+        |line: &&str| line.starts_with(|first: char| first.is_ascii_digit() || first == '{');
 
     // The first line may be incomplete.
-    let lines = tail.split_once('\n')?.1.lines().rev().filter(|line| !line.is_empty());
+    let (_, whole_lines) = tail.split_once('\n')?;
+    let lines = whole_lines.lines().rev().filter(|line| !line.is_empty());
     lines.skip_while(is_logged).take_while(|line| !is_logged(line)).last().map(str::to_owned)
 }
 
 fn search(path: &Path) -> Option<Error> {
-    inaccessible(path).or_else(|| path.read_dir().ok()?.flatten().find_map(|it| search(&it.path())))
+    if let Some(error) = inaccessible(path) {
+        return Some(error);
+    }
+    path.read_dir().ok()?.flatten().find_map(|entry| search(&entry.path()))
 }
 
 fn inaccessible(path: &Path) -> Option<Error> {
     let access = Access::READ_OK | Access::WRITE_OK;
     let cause = io::Error::from(accessat(CWD, path, access, AtFlags::empty()).err()?);
-    matches!(
-        cause.kind(),
-        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::NotADirectory
-    )
-    .then(|| Error::file("cannot be used", path, cause))
+    match cause.kind() {
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::NotADirectory => {
+            Some(Error::file("cannot be used", path, cause))
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]

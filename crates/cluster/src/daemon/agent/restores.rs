@@ -1,6 +1,6 @@
 //! The processes that restore the data directories of a host.
 //!
-//! They end with the agent. A new job ends those of the old one first.
+//! They exit with the agent. A new job first kills the processes of the old one.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -50,24 +50,33 @@ impl Restores {
             }
 
             if load(&path).as_ref() != Some(&job) {
-                self.processes.drain(..).for_each(|process| cancel(&mut process.lock()));
+                for process in self.processes.drain(..) {
+                    cancel(&mut process.lock());
+                }
                 outrigger_node::data_dir::create_dir(&self.dir)?;
                 save(&path, &job)?;
             }
 
-            // One that has succeeded runs again, because its directory may be gone.
+            // Even a task that has succeeded runs again, because its directory may be gone.
             let old = std::mem::take(&mut self.processes);
             for (number, task) in job.tasks().enumerate() {
-                let running =
-                    old.get(number).filter(|it| it.lock().progress.outcome.is_none()).cloned();
-                let process = running.map_or_else(|| self.start(&job, number, &task), Ok)?;
+                let process = match old.get(number) {
+                    Some(process) if process.lock().progress.outcome.is_none() => {
+                        Arc::clone(process)
+                    }
+                    _ => self.start(&job, number, &task)?,
+                };
                 self.processes.push(process);
             }
         }
 
         Ok(HostProgress {
             job: load(&path),
-            instances: self.processes.iter().map(|it| it.lock().progress.clone()).collect(),
+            instances: self
+                .processes
+                .iter()
+                .map(|process| process.lock().progress.clone())
+                .collect(),
         })
     }
 
@@ -104,14 +113,15 @@ impl Restores {
             let outcome = run(command, &watched);
             watched.lock().progress.outcome = Some(outcome);
         });
-        thread.map(|_| process).map_err(|cause| Error::file("cannot be started", &path, cause))
+        thread.map_err(|cause| Error::file("cannot be started", &path, cause))?;
+        Ok(process)
     }
 }
 
 fn cancel(process: &mut Process) {
     process.progress.outcome = Some(Err("another restore has replaced this one".to_owned()));
     if let Some(mut child) = process.child.take() {
-        // It may have exited by itself.
+        // Errors are ignored, because the process may have exited by itself.
         drop(child.kill().and_then(|()| child.wait()));
     }
 }
@@ -119,7 +129,11 @@ fn cancel(process: &mut Process) {
 fn run(mut command: Command, process: &Mutex<Process>) -> Result<(), String> {
     let output = {
         let mut process = process.lock();
-        process.progress.outcome.clone().transpose()?;
+        // The task may have been cancelled before this thread began to run.
+        if let Some(Err(reason)) = &process.progress.outcome {
+            return Err(reason.clone());
+        }
+
         let child = command.spawn().map_err(|cause| {
             format!("{} cannot be started: {cause}", command.get_program().display())
         })?;
@@ -127,17 +141,20 @@ fn run(mut command: Command, process: &Mutex<Process>) -> Result<(), String> {
     };
 
     let mut report = None;
-    for line in output.into_iter().flat_map(|it| BufReader::new(it).lines().map_while(Result::ok)) {
-        match line.parse() {
-            Ok(bytes) => process.lock().progress.done_bytes = bytes,
-            Err(_) => report = ExitReport::parse(&line).or(report),
+    if let Some(output) = output {
+        for line in BufReader::new(output).lines().map_while(Result::ok) {
+            match line.parse() {
+                Ok(bytes) => process.lock().progress.done_bytes = bytes,
+                Err(_) => report = ExitReport::parse(&line).or(report),
+            }
         }
     }
 
-    let child = process.lock().child.take();
-    match (child.ok_or("it was cancelled")?.wait().map_err(|cause| cause.to_string())?, report) {
-        (status, None) if status.success() => Ok(()),
-        (status, None) => Err(format!("its process has exited with {status}")),
-        (_, Some(report)) => Err(report.error),
+    let mut child = process.lock().child.take().ok_or("it was cancelled")?;
+    let status = child.wait().map_err(|cause| cause.to_string())?;
+    match report {
+        Some(report) => Err(report.error),
+        None if status.success() => Ok(()),
+        None => Err(format!("its process has exited with {status}")),
     }
 }

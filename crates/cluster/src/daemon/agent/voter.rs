@@ -149,9 +149,11 @@ impl AgentVoter {
     }
 
     fn read(&self) -> Response {
-        let voter = self.voter.as_ref().filter(|voter| !voter.has_failed());
-        let body = voter.map(|voter| voter.acceptor().encode()).transpose()?;
-        Ok(AgentResponse::Voted { body: body.unwrap_or_default() })
+        let body = match &self.voter {
+            Some(voter) if !voter.has_failed() => voter.acceptor().encode()?,
+            _ => Bytes::new(),
+        };
+        Ok(AgentResponse::Voted { body })
     }
 }
 

@@ -19,9 +19,11 @@ impl AgentLoop {
         if let Some(dbid) = self.children.any_running() {
             return Err(Error::refused(format!("dbid {dbid} runs; stop the cluster first")));
         }
-        // ORDER: after an interruption, no instance starts on what is left.
+
+        // ORDER: the instances are marked as down first, so that after an interruption none starts
+        // on what is left.
         let mut state = self.agent.state().clone();
-        for spec in state.specs.values_mut().filter(|it| it.desired_state.should_run()) {
+        for spec in state.specs.values_mut().filter(|spec| spec.desired_state.should_run()) {
             spec.desired_state = DesiredState::Down;
         }
         self.save(&state)?;
@@ -43,11 +45,14 @@ impl AgentLoop {
 
         let dir = &self.config.data_dir;
         let new = AgentState::default();
-        vote_slots(dir).files().iter().try_for_each(|path| remove_entry(path))?;
+        for path in vote_slots(dir).files().iter() {
+            remove_entry(path)?;
+        }
         remove_entry(&dir.join(machine::FILE_NAME))?;
         known_addresses::forget_retired(dir)?;
         self.voter = AgentVoter::open(dir);
         self.machine = Machine::open(dir, &self.config.listen, &new, self.client.clone())?;
+
         // ORDER: the state goes last, because a repeated request finds the directories in it.
         self.save(&new)?;
         self.agent = Agent::new(new);

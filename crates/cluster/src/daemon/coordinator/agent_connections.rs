@@ -23,12 +23,12 @@ use crate::coordinator::Input;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit of an answer. An agent answers a watch request every second, so a silent one is gone.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two requests for the end of a host's certificate.
+/// Time between two requests for the expiry of a host's certificate.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(2);
 /// Events that wait for an agent that is not connected. Later ones are dropped.
 const MAX_WAITING_EVENTS: usize = 256;
 
-/// The connections; they end when this is dropped.
+/// The connections to all agents. They close when this is dropped.
 pub(super) struct AgentConnections {
     cluster: RpcClient,
     events: UnboundedSender<LoopEvent>,
@@ -88,8 +88,8 @@ impl AgentConnections {
     /// Has an agent write an event into its log, as soon as it is connected.
     pub(super) fn log_event(&self, host: &str, text: &str) {
         if let Some(connection) = self.connections.get(host) {
-            let at = humantime::format_rfc3339_seconds(SystemTime::now());
-            drop(connection.log_lines.try_send(format!("{text} at={at}")));
+            let time = humantime::format_rfc3339_seconds(SystemTime::now());
+            drop(connection.log_lines.try_send(format!("{text} at={time}")));
         }
     }
 
@@ -123,8 +123,8 @@ impl ConnectionTask {
                     });
 
                     let RpcError(reason) = tokio::select! {
-                        broken = self.serve(&connection, &mut requests) => broken,
-                        Err(broken) = self.inform(&connection, &mut lines) => broken,
+                        error = self.serve(&connection, &mut requests) => error,
+                        Err(error) = self.inform(&connection, &mut lines) => error,
                     };
                     tracing::info!(host = %self.host, why = %reason, "lost the connection to an \
                         agent; reconnecting");
@@ -150,8 +150,8 @@ impl ConnectionTask {
     ) -> Result<(), RpcError> {
         let mut request = AgentRequest::Certificate;
         loop {
-            if let AgentResponse::Certificate(Some(end)) = connection.call(&request).await? {
-                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), end)));
+            if let AgentResponse::Certificate(Some(expiry)) = connection.call(&request).await? {
+                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), expiry)));
             }
 
             request = match timeout(CERTIFICATE_INTERVAL, lines.recv()).await {
@@ -179,6 +179,7 @@ impl ConnectionTask {
         };
         let report =
             |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });
+
         let watching = async {
             let mut known_generation = 0;
             loop {
@@ -198,8 +199,8 @@ impl ConnectionTask {
         };
 
         let Err(error): Result<Infallible, _> = tokio::select! {
-            ended = watching => ended,
-            ended = asking => ended,
+            result = watching => result,
+            result = asking => result,
         };
         error
     }

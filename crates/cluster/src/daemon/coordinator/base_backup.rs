@@ -35,8 +35,10 @@ pub(super) async fn needed_from(replica: &Replica) -> Vec<String> {
             return std::future::pending().await;
         }
 
-        let config = status.config.as_ref().filter(|_| status.needs_base_backup.is_some());
-        if let Some(primary) = config.and_then(|config| config.replica(config.primary)) {
+        if status.needs_base_backup.is_some()
+            && let Some(config) = &status.config
+            && let Some(primary) = config.replica(config.primary)
+        {
             return primary.addresses.clone();
         }
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -49,8 +49,11 @@ impl EventLog {
     }
 
     pub(super) fn set_config(&mut self, config: Option<&ShardConfig>) {
-        let known = self.config.as_ref().map(|known| known.version);
-        let Some(config) = config.filter(|config| known < Some(config.version)) else { return };
+        let Some(config) = config else { return };
+        if self.config.as_ref().is_some_and(|known| known.version >= config.version) {
+            return;
+        }
+
         if config.primary != self.own {
             self.replaced = Some(config.primary);
         }
@@ -92,30 +95,37 @@ impl EventLog {
         self.journal.record_death(instance, utc_micros());
     }
 
-    /// All agents get this event, because this host's own logs may lie on the same disk.
+    /// Reports that this process's disk has failed or recovered. All agents get the event, because
+    /// this host's own logs may lie on the same disk.
     fn take_disk_change(&mut self, state: &ClusterState) -> Option<Notice> {
-        let own = state.instances.iter().find(|at| at.row.instance == self.own)?;
+        let own = state.instances.iter().find(|instance| instance.row.instance == self.own)?;
         let has_failed = self.disk_failure.is_some();
-        if std::mem::replace(&mut self.is_disk_failure_reported, has_failed) == has_failed {
+        if self.is_disk_failure_reported == has_failed {
             return None;
         }
+        self.is_disk_failure_reported = has_failed;
 
         let change = match &self.disk_failure {
             Some(Incident { cause, .. }) => format!("accepts no writes: {cause}"),
             None => "accepts writes again".to_owned(),
         };
         let text = format!("the disk of the coordinator, {}, {change}", own.label());
-        let hosts = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+        let hosts = state.hosts.iter().map(|entry| entry.host.name.clone()).collect();
         Some(Notice { dbid: own.dbid, hosts, text })
     }
 
     fn take_activation(&mut self, state: &ClusterState) -> Option<Notice> {
         let is_primary = self.config.as_ref()?.primary == self.own;
-        let row = |id| state.instances.iter().find(|at| at.row.instance == id);
+        let row = |id| state.instances.iter().find(|instance| instance.row.instance == id);
         let administrator = self.activated_by.take();
-        let replaced = self.replaced.take_if(|_| is_primary)?;
+        if !is_primary {
+            return None;
+        }
+
+        let replaced = self.replaced.take()?;
         let old = row(replaced)?;
         let new = row(self.own)?;
+
         let cause = match administrator {
             Some(name) => format!("{name} asked for it"),
             None => "the old one no longer served".to_owned(),
@@ -125,7 +135,7 @@ impl EventLog {
             new.label(),
             old.label()
         );
-        let hosts = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+        let hosts = state.hosts.iter().map(|entry| entry.host.name.clone()).collect();
         Some(Notice { dbid: new.dbid, hosts, text })
     }
 
@@ -144,11 +154,16 @@ impl EventLog {
         for (subject, incident) in &mut incidents {
             let Subject::Instance(dbid) = subject else { continue };
             let is_out = catalog.instances.get(dbid).is_some_and(|row| {
-                let config = catalog.shards.get(&row.shard).and_then(|at| at.register.config());
+                let config =
+                    catalog.shards.get(&row.shard).and_then(|entry| entry.register.config());
                 config.is_some_and(|config| config.is_excluded(row.instance))
             });
-            let last = catalog.history.iter().rfind(|entry| entry.dbid == *dbid);
-            let Some(last) = last.filter(|_| is_out) else { continue };
+            if !is_out {
+                continue;
+            }
+            let Some(last) = catalog.history.iter().rfind(|entry| entry.dbid == *dbid) else {
+                continue;
+            };
 
             if incident.is_inherited {
                 incident.since_seconds = Duration::from_micros(last.at).as_secs();
@@ -158,7 +173,10 @@ impl EventLog {
             }
         }
 
-        incidents.extend(self.disk_failure.clone().map(|it| (Subject::CoordinatorDisk, it)));
+        if let Some(incident) = &self.disk_failure {
+            incidents.push((Subject::CoordinatorDisk, incident.clone()));
+        }
+
         let mut certificates = Vec::from_iter(self.certificates.clone());
         certificates.retain(|(host, _)| catalog.hosts.contains_key(host));
         Diagnostics { incidents, certificates, archive }

@@ -1,14 +1,14 @@
 //! The event loop of a coordinator process: it steps the coordinator and carries out its actions.
 //!
 //! Events are handled in the order in which they arrive, and nothing here waits for the disk or the
-//! network.
-//! While its own replica of the catalog is not primary, the process accepts one request only: to
-//! become the coordinator.
+//! network. While its own replica of the catalog is not primary, the process accepts one request
+//! only: to become the coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use outrigger_net::handshake::{LocalIdentity, check_hello, naming};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::{MAX_NAME_BYTES, PeerIdentity};
@@ -28,14 +28,13 @@ use super::event_queue::{Batch, EventQueue};
 use crate::EVENT_TARGET;
 use crate::admin::{Answer, CertificateEnd, Notice, Request};
 use crate::archive::ClusterArchive;
-use crate::catalog::Catalog;
 use crate::catalog::tables::Dbid;
+use crate::catalog::{Catalog, Ticket};
 use crate::coordinator::{
     Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoordinatorEvent, Input,
 };
 use crate::daemon::heartbeat_prober::HeartbeatProber;
 use crate::daemon::monitoring::{ClusterReport, HISTORY_ENTRIES, ReplicaReporter};
-use crate::detect::Health;
 use crate::service::partition_map_writer::MapRequest;
 use crate::service::routing_table::RoutingTablePublisher;
 
@@ -51,7 +50,7 @@ pub(super) enum LoopEvent {
     /// A message and its sender. The connection holds its share of the receive window, so no client
     /// can fill the queue.
     Message(ConnectionHandle, Envelope, Message),
-    /// The agent of this host has told when its certificate ends.
+    /// The agent of this host has reported when its certificate expires.
     Certificate(String, CertificateEnd),
     /// The standby cannot continue from its log; the text says why.
     StandbyCannotFollow(String),
@@ -127,7 +126,7 @@ impl EventLoop {
     pub(super) async fn run(&mut self, queue: &mut EventQueue<LoopEvent>) -> String {
         let mut next_check = self.now;
         loop {
-            // Not only while the queue is empty: under load it never is.
+            // This check does not wait for an empty queue, because under load there is none.
             if self.now >= next_check {
                 next_check = self.now.plus(CHECK_INTERVAL_MICROS);
                 let status = self.replica.status();
@@ -136,9 +135,12 @@ impl EventLoop {
                 }
 
                 self.event_log.set_config(status.config.as_deref());
-                let own = status.config.as_ref().and_then(|it| it.replica(self.identity.instance));
+                let own = status
+                    .config
+                    .as_ref()
+                    .and_then(|config| config.replica(self.identity.instance));
                 self.event_log.is_below_floor =
-                    own.is_some_and(|it| status.durable < it.durable.lsn);
+                    own.is_some_and(|own| status.durable < own.durable.lsn);
                 self.report_progress(&status);
                 self.check_disk(&status);
 
@@ -151,7 +153,8 @@ impl EventLoop {
                 self.report_events();
             }
 
-            let deadline = self.coordinator.deadline().map_or(next_check, |at| at.min(next_check));
+            let deadline =
+                self.coordinator.deadline().map_or(next_check, |due| due.min(next_check));
             let Batch { events, now } = queue.next(deadline).await;
             self.now = now;
             if events.is_empty() {
@@ -182,10 +185,12 @@ impl EventLoop {
         let delay = self.host.probe_delay();
         self.event_log.set_disk_state(delay, status.disk_full.is_some());
 
-        // The event reaches the agents first.
-        let is_over = self.has_automatic_takeover && delay > HANG_LIMIT + LAST_EVENTS_TIME;
+        // The extra time lets the event about the disk reach the agents first.
+        let must_yield = self.has_automatic_takeover && delay > HANG_LIMIT + LAST_EVENTS_TIME;
         let is_ready = |stream: &StreamStatus| stream.state == StreamState::InSync;
-        if is_over && status.serving_epoch.is_some() && self.replica.streams().iter().any(is_ready)
+        if must_yield
+            && status.serving_epoch.is_some()
+            && self.replica.streams().iter().any(is_ready)
         {
             std::process::exit(2);
         }
@@ -205,12 +210,12 @@ impl EventLoop {
         });
 
         for stream in self.replica.streams() {
-            let StreamStatus { replica: instance, state: streaming, durable, applied, .. } = stream;
-            let here = matches!(streaming, StreamState::Catchup | StreamState::InSync);
+            let StreamStatus { replica: instance, state, durable, applied, .. } = stream;
+            let connected = matches!(state, StreamState::Catchup | StreamState::InSync);
             let commit = durable.min(commit);
             self.step_coordinator(Input::CatalogReplicaProgress {
                 instance,
-                connected: here,
+                connected,
                 durable,
                 commit,
                 applied,
@@ -221,12 +226,14 @@ impl EventLoop {
     fn cluster_report(&self, status: &Status) -> Option<ClusterReport> {
         if self.coordinator.serving().is_none() {
             let config =
-                status.config.as_ref().filter(|it| it.primary != self.identity.instance)?;
+                status.config.as_ref().filter(|config| config.primary != self.identity.instance)?;
             let address = |instance| config.replica(instance)?.addresses.first().cloned();
-            let age = |at| Duration::from_micros(status.at_micros.saturating_sub(at));
+            let age = |heard_at| Duration::from_micros(status.at_micros.saturating_sub(heard_at));
             return Some(ClusterReport::Standby {
                 coordinator: address(config.primary)?,
-                is_heard: status.primary_heard_micros.is_some_and(|at| age(at) <= HANG_LIMIT),
+                is_heard: status
+                    .primary_heard_micros
+                    .is_some_and(|heard_at| age(heard_at) <= HANG_LIMIT),
                 own_address: address(self.identity.instance)?,
                 cluster_name: self.catalog.read(|state| state.name.clone()),
             });
@@ -252,68 +259,70 @@ impl EventLoop {
         for Notice { dbid, hosts, text } in self.event_log.observe(self.coordinator.cluster_state())
         {
             tracing::warn!(target: EVENT_TARGET, "{text}");
-            hosts.iter().for_each(|host| self.agents.log_event(host, &text));
+            for host in &hosts {
+                self.agents.log_event(host, &text);
+            }
             self.step_coordinator(Input::Note { dbid, text });
         }
     }
 
-    fn handle(&mut self, received: LoopEvent) {
-        match received {
-            LoopEvent::Coordinator(event) => self.step_coordinator(event),
-            LoopEvent::Message(connection, envelope, message) => {
-                let link = LinkId(connection.id().0);
-                match &message {
-                    // An instance wants whichever process coordinates its cluster. The coordinator
-                    // checks its cluster, its own id and its epochs.
-                    Message::Hello { role: Role::Instance, .. } => {
-                        self.greetings.entry(link).or_insert((Role::Instance, Naming::Instance));
-                    }
-                    Message::Hello { role, .. } => {
-                        self.greetings.entry(link).or_insert((*role, naming(&envelope, &message)));
-                    }
-                    Message::Request { op, service, body } => {
-                        let (role, naming) = self
-                            .greetings
-                            .get(&link)
-                            .copied()
-                            .unwrap_or((Role::Client, Naming::Nothing));
-
-                        let caller = connection.client(envelope, role, naming);
-                        if !Request::SERVICES.contains(service) {
-                            return self.host.services().dispatch(
-                                &caller,
-                                *op,
-                                *service,
-                                body.clone(),
-                            );
-                        }
-
-                        if !caller.admit(*service) {
-                            return;
-                        }
-
-                        // The step function answers a request that cannot be read.
-                        if let Ok(request) = Request::decode_for(*service, body)
-                            && self.handle_outside_of_core(link, request, caller.reply(*op))
-                        {
-                            return;
-                        }
-                    }
-                    _ => {}
+    fn handle_message(
+        &mut self,
+        connection: ConnectionHandle,
+        envelope: Envelope,
+        message: Message,
+    ) {
+        let link = LinkId(connection.id().0);
+        match &message {
+            // An instance wants whichever process coordinates its cluster. The coordinator
+            // checks its cluster, its own id and its epochs.
+            Message::Hello { role: Role::Instance, .. } => {
+                self.greetings.entry(link).or_insert((Role::Instance, Naming::Instance));
+            }
+            Message::Hello { role, .. } => {
+                self.greetings.entry(link).or_insert((*role, naming(&envelope, &message)));
+            }
+            Message::Request { op, service, body } => {
+                let greeting = self.greetings.get(&link).copied();
+                let (role, naming) = greeting.unwrap_or((Role::Client, Naming::Nothing));
+                let caller = connection.client(envelope, role, naming);
+                if !Request::SERVICES.contains(service) {
+                    return self.host.services().dispatch(&caller, *op, *service, body.clone());
                 }
 
-                let passive = self.coordinator.serving().is_none();
-                if (passive || self.standby_clients.contains(&link))
-                    && self.handle_as_standby(link, &connection, &envelope, &message)
-                {
+                if !caller.admit(*service) {
                     return;
                 }
 
-                self.connections.entry(link).or_insert(connection);
-                self.step_coordinator(Input::Frame { link, envelope, message });
+                // The step function answers a request that cannot be read.
+                if let Ok(request) = Request::decode_for(*service, body)
+                    && self.handle_outside_of_core(link, request, caller.reply(*op))
+                {
+                    return;
+                }
             }
-            LoopEvent::Certificate(host, end) => {
-                drop(self.event_log.certificates.insert(host, end))
+            _ => {}
+        }
+
+        let is_standby = self.coordinator.serving().is_none();
+        if (is_standby || self.standby_clients.contains(&link))
+            && self.handle_as_standby(link, &connection, &envelope, &message)
+        {
+            return;
+        }
+
+        self.connections.entry(link).or_insert(connection);
+        self.step_coordinator(Input::Frame { link, envelope, message });
+    }
+
+    fn handle(&mut self, event: LoopEvent) {
+        match event {
+            LoopEvent::Coordinator(input) => self.step_coordinator(input),
+            LoopEvent::Message(connection, envelope, message) => {
+                self.handle_message(connection, envelope, message);
+            }
+            LoopEvent::Certificate(host, expiry) => {
+                self.event_log.certificates.insert(host, expiry);
             }
             LoopEvent::StandbyCannotFollow(text) => {
                 self.catalog.read(|state| self.event_log.set_standby_cause(state, &text));
@@ -327,7 +336,9 @@ impl EventLoop {
                 self.step_coordinator(Input::Closed(link));
             }
             LoopEvent::Activated(reply, answer) => {
-                self.event_log.activated_by.take_if(|_| !matches!(answer, Answer::Done { .. }));
+                if !matches!(answer, Answer::Done { .. }) {
+                    self.event_log.activated_by = None;
+                }
                 reply.send(&answer);
             }
             LoopEvent::PartitionMap(request) => {
@@ -372,8 +383,10 @@ impl EventLoop {
                 let voters = Arc::clone(&self.voter_client);
                 let events = self.events.clone();
                 tokio::spawn(async move {
-                    let outcome = voters.activate(force).await;
-                    let answer = outcome.map_or_else(Answer::Denied, |text| Answer::Done { text });
+                    let answer = match voters.activate(force).await {
+                        Ok(text) => Answer::Done { text },
+                        Err(denial) => Answer::Denied(denial),
+                    };
                     drop(events.send(LoopEvent::Activated(reply, answer)));
                 });
                 return true;
@@ -392,7 +405,7 @@ impl EventLoop {
                 let text = format!("{administrator} asked to create the restore point {name}");
                 self.step_coordinator(Input::Note { dbid: Dbid(0), text });
                 let done =
-                    move |at| format!("the restore point {name} has every commit before {at}");
+                    move |time| format!("the restore point {name} has every commit before {time}");
                 tokio::spawn(async move { answer_with(reply, creation.await.map(done)) });
                 return true;
             }
@@ -420,6 +433,7 @@ impl EventLoop {
             }
             _ => return false,
         };
+
         reply.send(&answer);
         true
     }
@@ -467,9 +481,12 @@ impl EventLoop {
         match check_hello(&own, &envelope, hello) {
             Ok(chosen) => {
                 self.standby_clients.insert(link);
-                let protocol = chosen.protocol;
-                let history = History::default();
-                let welcome = Message::Welcome { from: instance, protocol, capabilities, history };
+                let welcome = Message::Welcome {
+                    from: instance,
+                    protocol: chosen.protocol,
+                    capabilities,
+                    history: History::default(),
+                };
                 connection.send(&envelope, &welcome);
             }
             Err((reason, text)) => {
@@ -525,19 +542,15 @@ impl EventLoop {
                 }
             }
             Action::Event(event) => {
-                self.event_log.is_stale |= matches!(
-                    event,
+                match event {
                     CoordinatorEvent::ConfigRecorded { .. }
-                        | CoordinatorEvent::FailoverStarted { .. }
-                );
-
-                if let CoordinatorEvent::HealthChanged {
-                    instance,
-                    health: Health::Dead { .. },
-                    ..
-                } = &event
-                {
-                    self.event_log.record_death(*instance);
+                    | CoordinatorEvent::FailoverStarted { .. } => self.event_log.is_stale = true,
+                    CoordinatorEvent::HealthChanged { instance, health, .. }
+                        if health.is_dead() =>
+                    {
+                        self.event_log.record_death(instance);
+                    }
+                    _ => {}
                 }
                 log_event(&event);
             }
@@ -568,32 +581,30 @@ impl EventLoop {
                 });
                 self.prober.probe(addresses.unwrap_or_else(|| vec![address]), &ping);
             }
-            Action::Append { ticket, record } => {
-                let events = self.events.clone();
-                match self.replica.append(&record) {
-                    Ok(pending) => {
-                        let replica = self.replica.clone();
-                        tokio::spawn(async move {
-                            // If the commit is in doubt, the coordinator learns of it when its
-                            // epoch ends.
-                            let end = pending.end();
-                            if pending.committed().await.is_committed()
-                                && replica.applied(end).await.is_ok()
-                            {
-                                drop(events.send(LoopEvent::Coordinator(Input::Applied)));
-                            }
-                        });
-                    }
-                    Err(error) => {
-                        let text = error.to_string();
-                        drop(
-                            events
-                                .send(LoopEvent::Coordinator(Input::AppendFailed { ticket, text })),
-                        );
-                    }
-                }
-            }
+            Action::Append { ticket, record } => self.append(ticket, &record),
         }
+    }
+
+    /// Appends a record to the catalog's log, and wakes the coordinator once it is applied.
+    fn append(&self, ticket: Ticket, record: &Bytes) {
+        let pending = match self.replica.append(record) {
+            Ok(pending) => pending,
+            Err(error) => {
+                let failure = Input::AppendFailed { ticket, text: error.to_string() };
+                drop(self.events.send(LoopEvent::Coordinator(failure)));
+                return;
+            }
+        };
+
+        let events = self.events.clone();
+        let replica = self.replica.clone();
+        tokio::spawn(async move {
+            // If the commit is in doubt, the coordinator learns of it when its epoch ends.
+            let end = pending.end();
+            if pending.committed().await.is_committed() && replica.applied(end).await.is_ok() {
+                drop(events.send(LoopEvent::Coordinator(Input::Applied)));
+            }
+        });
     }
 }
 
@@ -632,7 +643,7 @@ impl MapRequests {
 
     pub(super) fn decided(&mut self, id: u64, result: Result<(), String>) {
         if let Some(answer) = self.waiting.remove(&id) {
-            // Nobody waits any more if the service gave up.
+            // Sending fails if the service has stopped waiting.
             drop(answer.send(result));
         }
     }
@@ -647,7 +658,11 @@ impl MapRequests {
 }
 
 fn answer_with(reply: Reply<Request>, result: Result<impl Into<Answer>, impl ToString>) {
-    reply.send(&result.map_or_else(|error| Answer::Denied(error.to_string().into()), Into::into));
+    let answer = match result {
+        Ok(answer) => answer.into(),
+        Err(error) => Answer::Denied(error.to_string().into()),
+    };
+    reply.send(&answer);
 }
 
 #[cfg(test)]

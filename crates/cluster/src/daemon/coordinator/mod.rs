@@ -5,7 +5,7 @@
 //! Only the applied state of the catalog is reported. SIGTERM and Ctrl-C shut the process down
 //! cleanly. It acts only while the voters have it as the catalog's primary; otherwise it is the
 //! standby and follows.
-
+//!
 //! - `agent_connections`: the connections to the hosts
 //! - `routes`: the routing table for its router
 
@@ -77,7 +77,7 @@ const RESERVED_CONNECTIONS: usize = 256;
 /// The coordinator could not start, or it failed.
 pub fn run(
     config: &InstanceConfig,
-    begin: StartMode,
+    mode: StartMode,
     start_router: StartRouter,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
@@ -96,7 +96,7 @@ pub fn run(
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
     base_backup::settle_interrupted(dir)?;
-    if begin == StartMode::Init {
+    if mode == StartMode::Init {
         create(config)?;
     }
 
@@ -123,24 +123,27 @@ pub fn run(
     )
     .with_voters(config.voters.clone());
 
-    let tell = events.clone();
-
     // With a single address, heartbeats are sent from it. Otherwise the system chooses one for each
     // route.
-    let source = (config.listen.len() == 1).then(|| catalog_replica.local_addr().ip());
+    let source =
+        if config.listen.len() == 1 { Some(catalog_replica.local_addr().ip()) } else { None };
+    let prober_events = events.clone();
     let prober = HeartbeatProber::start(source, tls.is_some(), move |event| {
         // If the queue is closed, the process is exiting.
-        drop(tell.send(LoopEvent::Coordinator(event)));
+        drop(prober_events.send(LoopEvent::Coordinator(event)));
     })?;
+
+    // A standby hears no configuration while its coordinator is down, so it starts from the one in
+    // its control file.
     let mut event_log = EventLog::new(coordinator_identity.instance);
+    if let Ok(control) = Replica::read_control(dir) {
+        event_log.set_config(control.config.as_ref());
+    }
 
-    // A standby hears no configuration while its coordinator is down.
-    event_log
-        .set_config(Replica::read_control(dir).ok().and_then(|control| control.config).as_ref());
-
-    let tell = events.clone();
-    let submit =
-        move |change| drop(tell.send(LoopEvent::Coordinator(Input::Submit(Box::new(change)))));
+    let archive_events = events.clone();
+    let submit = move |change| {
+        drop(archive_events.send(LoopEvent::Coordinator(Input::Submit(Box::new(change)))))
+    };
     let mut event_loop = EventLoop {
         host,
         coordinator,
@@ -168,7 +171,9 @@ pub fn run(
     let mut backup_source = None;
     let ended_by = runtime.block_on(async {
         tokio::select! {
-            failed = event_loop.run(&mut queue) => Err(Error::path(dir, failed, "check the disk, then start the coordinator again")),
+            reason = event_loop.run(&mut queue) => {
+                Err(Error::path(dir, reason, "check the disk, then start the coordinator again"))
+            }
             removed = own_directory::removed(dir) => Err(removed),
             stop = signals.next() => Ok(stop),
             from = base_backup::needed_from(&catalog_replica) => {
@@ -205,13 +210,13 @@ fn create(config: &InstanceConfig) -> Result<(), Error> {
 /// more often that it is alive.
 fn quorum_options(takeover: Option<Duration>) -> QuorumOptions {
     let options = QuorumOptions::default();
-    match takeover.map(|time| u32::try_from(millis(time)).unwrap_or(u32::MAX)) {
-        None => options,
-        Some(limit) => QuorumOptions {
-            watch_millis: (u64::from(limit) / 5).clamp(20, options.watch_millis),
-            takeover_millis: Some(limit),
-            ..options
-        },
+    let Some(takeover) = takeover else { return options };
+
+    let limit = u32::try_from(millis(takeover)).unwrap_or(u32::MAX);
+    QuorumOptions {
+        watch_millis: (u64::from(limit) / 5).clamp(20, options.watch_millis),
+        takeover_millis: Some(limit),
+        ..options
     }
 }
 
@@ -239,47 +244,31 @@ fn open(
             "choose another directory for the coordinator",
         ));
     }
+
     let mut settings = config.settings;
     settings.retain_bytes = RETAIN_BYTES;
     settings.checkpoint_bytes = MIN_SEGMENT_BYTES;
 
     let locked = LockedReplica::lock(dir, settings)?;
     data_dir::finish(dir)?;
+
     let advice = "use the other replica of the catalog, or `outrigger rebuild-catalog`";
     let failed = |error| Error::slots(dir, error, advice);
     let slots = |stem| Box::new(FileSlots::new(dir.join(STORE_DIR), stem));
     let catalog = Arc::new(Catalog::open(slots("catalog"), Rules::all()).map_err(failed)?);
+
     let voter_events = events.clone();
     let voter_client = VoterClient::start(
         identity,
         quorum_options(config.coordinator_takeover),
         tls.cloned(),
         data_dir::random()?,
-        Box::new(move |event| {
-            let event = match event {
-                VoterEvent::Recorded(value) => {
-                    let config = value.config.clone();
-                    drop(voter_events.send(LoopEvent::Coordinator(Input::Voters(value))));
-                    LoopEvent::Coordinator(Input::CatalogConfig { config })
-                }
-                VoterEvent::Deposed(text) => {
-                    return tracing::warn!(
-                        %text,
-                        "another process has become the coordinator; send commands to that \
-                         one, and see `outrigger state -e`"
-                    );
-                }
-                VoterEvent::NotAReplica(text) => LoopEvent::NotACatalogReplica(text),
-                VoterEvent::RolledBack(_) => return,
-            };
-
-            // If the queue is closed, the process is exiting.
-            drop(voter_events.send(event));
-        }),
+        Box::new(move |event| forward_voter_event(event, &voter_events)),
     );
     let voters = VoterList::new(config.voters.iter().cloned());
     voter_client.begin(voters, None, BTreeMap::new());
     let config_store = Arc::clone(&voter_client) as Arc<dyn ConfigStore>;
+
     let Identity { cluster, instance, log, segment_bytes, .. } = identity;
     let coordinator_identity = CoordinatorIdentity { cluster, instance, log, segment_bytes };
     let routes = RoutingTablePublisher::new(RoutingTable::not_serving(cluster, instance));
@@ -292,19 +281,24 @@ fn open(
     let ClientRouter { requests, task } =
         start_router(routes.subscribe(), map_writer, tls.cloned());
     let port = ClientPort::new(routes.subscribe(), requests, Some(network));
+
     let mut options = locked.options(listen, tls, config.agent.tcp);
     options.core.replica_stall_millis = millis(settings.disk_probe_timeout);
+
     // No grace period: failovers wait for the catalog's commits, and a standby that was dropped
     // comes back by itself.
     options.core.startup_grace_millis = 0;
+
     // The only stream is that of the catalog, to the standby. A standby that is behind gets no more
     // at once than may wait beside the answers.
     options.net.send_window_bytes = SEND_WINDOW_BYTES;
     options.core.window_bytes = SEND_WINDOW_BYTES / 2;
     options.net.receive_window_bytes = RECEIVE_WINDOW_BYTES;
     options.net.reserved_connections = RESERVED_CONNECTIONS;
+
     // All clients of the cluster connect here, so the limit for an instance does not apply.
     options.net.max_clients = TransportConfig::default().max_clients;
+
     let host = locked.open(ReplicaParts {
         options,
         store: Arc::clone(&catalog) as _,
@@ -314,22 +308,42 @@ fn open(
     })?;
     let catalog_replica = host.replica();
 
-    let tell = events.clone();
+    let replica_events = events.clone();
     catalog_replica.on_event(move |event| {
-        let serving = match event {
-            Event::Serving { epoch } => Some(Some(*epoch)),
-            Event::SteppedDown { .. } => Some(None),
-            Event::NeedsBaseBackup { text, .. } => {
-                return tell.send(LoopEvent::StandbyCannotFollow(text.clone())).is_ok();
-            }
-            _ => None,
+        let event = match event {
+            Event::Serving { epoch } => LoopEvent::Coordinator(Input::Serving(Some(*epoch))),
+            Event::SteppedDown { .. } => LoopEvent::Coordinator(Input::Serving(None)),
+            Event::NeedsBaseBackup { text, .. } => LoopEvent::StandbyCannotFollow(text.clone()),
+            _ => return true,
         };
-        serving.is_none_or(|epoch| tell.send(LoopEvent::Coordinator(Input::Serving(epoch))).is_ok())
+        replica_events.send(event).is_ok()
     });
+
     // The replica may have started to serve before the event handler was installed.
     if let Some(epoch) = catalog_replica.status().serving_epoch {
         drop(events.send(LoopEvent::Coordinator(Input::Serving(Some(epoch)))));
     }
+
     catalog_replica.spawn(task);
     Ok(OpenCoordinator { host, catalog, identity: coordinator_identity, routes, voter_client })
+}
+
+fn forward_voter_event(event: VoterEvent, events: &UnboundedSender<LoopEvent>) {
+    // If the queue is closed, the process is exiting.
+    let send = |event| drop(events.send(event));
+
+    match event {
+        VoterEvent::Recorded(value) => {
+            let config = value.config.clone();
+            send(LoopEvent::Coordinator(Input::Voters(value)));
+            send(LoopEvent::Coordinator(Input::CatalogConfig { config }));
+        }
+        VoterEvent::Deposed(text) => tracing::warn!(
+            %text,
+            "another process has become the coordinator; send commands to that one, and see \
+             `outrigger state -e`"
+        ),
+        VoterEvent::NotAReplica(text) => send(LoopEvent::NotACatalogReplica(text)),
+        VoterEvent::RolledBack(_) => {}
+    }
 }

@@ -38,6 +38,7 @@ pub(super) fn from_catalog(
         let may_move =
             matches!(state.run_state, ClusterRunState::Running | ClusterRunState::Creating)
                 && !archive.is_following();
+
         RoutingTable {
             cluster,
             instance,

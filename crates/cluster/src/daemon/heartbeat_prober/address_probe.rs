@@ -47,7 +47,7 @@ impl AddressProbe {
                     Some(request) => self.send_request(&request).await,
                     None => return,
                 },
-                got = receive(self.socket.as_ref(), &mut buffer) => match got {
+                received = receive(self.socket.as_ref(), &mut buffer) => match received {
                     Ok(len) => self.on_response(buffer.get(..len).unwrap_or_default()),
                     Err(error) => self.on_error(&error),
                 },
@@ -94,23 +94,28 @@ impl AddressProbe {
         let instance = self.reachability.instance;
         if self.keys.is_some() {
             let key = self.key();
-            let opened = key
+            let verified = key
                 .as_ref()
                 .and_then(|key| key.verify(heartbeat_auth::Direction::Response, datagram));
-            let Some((inside, _)) = opened else {
-                outrigger_net::limited!(
-                    tracing::debug!(%instance, "ignored a heartbeat that is forged, repeated or too old")
-                );
+            let Some((payload, _)) = verified else {
+                outrigger_net::limited!(tracing::debug!(
+                    %instance,
+                    "ignored a heartbeat that is forged, repeated or too old"
+                ));
                 return;
             };
-            datagram = inside;
+            datagram = payload;
         }
 
         match Heartbeat::decode(datagram) {
-            Ok(beat) => {
+            Ok(heartbeat) => {
                 self.unanswered = 0;
-                self.reachability.record_heartbeat(self.index, beat.incarnation, beat.phase);
-                (self.reachability.on_event)(Input::Heartbeat { from: instance, heartbeat: beat });
+                self.reachability.record_heartbeat(
+                    self.index,
+                    heartbeat.incarnation,
+                    heartbeat.phase,
+                );
+                (self.reachability.on_event)(Input::Heartbeat { from: instance, heartbeat });
             }
             Err(error) => {
                 outrigger_net::limited!(
@@ -142,8 +147,9 @@ impl AddressProbe {
     }
 
     fn connect(&self) -> io::Result<UdpSocket> {
-        let to = self.reachability.addresses.get(self.index).and_then(|(_, to)| *to);
-        let to = to.ok_or_else(|| io::Error::other("the host name has no address"))?;
+        let Some(&(_, Some(to))) = self.reachability.addresses.get(self.index) else {
+            return Err(io::Error::other("the host name has no address"));
+        };
         let any = if to.is_ipv4() {
             IpAddr::from(Ipv4Addr::UNSPECIFIED)
         } else {

@@ -56,23 +56,23 @@ struct ProbedInstance {
 
 impl HeartbeatProber {
     /// Starts the thread, which sends from `source`, or from any address if there is none or it is
-    /// unspecified. `tell` receives heartbeats and refusals on that thread and must not block. If
-    /// `sealed` is set, only instances with a known key are heard.
+    /// unspecified. `on_event` receives heartbeats and refusals on that thread and must not block.
+    /// With `is_signed`, only instances with a known key are heard.
     ///
     /// # Errors
     /// No thread or no network is available.
     pub(crate) fn start(
         source: Option<IpAddr>,
-        sealed: bool,
-        tell: impl Fn(Input) + Send + Sync + 'static,
+        is_signed: bool,
+        on_event: impl Fn(Input) + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         let runtime = outrigger_node::process::runtime()?;
         let (requests, queue) = unbounded_channel();
         let source = source.filter(|source| !source.is_unspecified());
-        let keys = sealed.then(InstanceKeys::default);
+        let keys = is_signed.then(InstanceKeys::default);
         let task = ProberTask {
             source,
-            on_event: Arc::new(tell),
+            on_event: Arc::new(on_event),
             instances: BTreeMap::new(),
             keys: keys.clone(),
         };
@@ -124,9 +124,9 @@ impl ProberTask {
     }
 
     fn instance(&mut self, instance: InstanceId, addresses: Vec<Target>) -> &ProbedInstance {
-        let same =
+        let is_unchanged =
             self.instances.get(&instance).is_some_and(|probed| probed.addresses == addresses);
-        if !same && self.instances.remove(&instance).is_some() {
+        if !is_unchanged && self.instances.remove(&instance).is_some() {
             (self.on_event)(Input::UnreachableAddresses { instance, addresses: Vec::new() });
         }
 
@@ -162,8 +162,10 @@ fn targets(addresses: Vec<String>) -> Vec<Target> {
 
         // A name service may rotate its answers.
         known.sort_unstable();
-        targets.extend(known.iter().map(|at| (address.clone(), Some(*at))));
-        targets.extend(known.is_empty().then_some((address, None)));
+        targets.extend(known.iter().map(|resolved| (address.clone(), Some(*resolved))));
+        if known.is_empty() {
+            targets.push((address, None));
+        }
     }
 
     targets
@@ -191,24 +193,23 @@ mod tests {
         Identity { cluster, shard: SHARD, instance: A, log: LogId(4), segment_bytes: 1 << 20 }
     }
 
-    fn start(sealed: bool) -> (HeartbeatProber, mpsc::Receiver<Input>) {
+    fn start(is_signed: bool) -> (HeartbeatProber, mpsc::Receiver<Input>) {
         let (inputs, received) = mpsc::channel();
         let inputs = Mutex::new(inputs);
-        let tell = move |event| {
+        let callback = move |event| {
             inputs.lock().send(event).ok();
         };
         (
-            HeartbeatProber::start(Some(IpAddr::from(Ipv4Addr::LOCALHOST)), sealed, tell).unwrap(),
+            HeartbeatProber::start(Some(IpAddr::from(Ipv4Addr::LOCALHOST)), is_signed, callback)
+                .unwrap(),
             received,
         )
     }
 
     fn ping(counter: u64) -> HeartbeatRequest {
-        let cluster = CLUSTER;
-        let shard = SHARD;
         HeartbeatRequest {
-            cluster,
-            shard,
+            cluster: CLUSTER,
+            shard: SHARD,
             from: InstanceId(9),
             to: A,
             counter,
@@ -223,44 +224,54 @@ mod tests {
 
     #[test]
     fn a_closed_port_reports_a_refused_instance() {
-        let at = unused_address();
-        let beating =
-            HeartbeatResponder::start(&[&at], identity(CLUSTER), 7, None, Arc::default(), None)
-                .unwrap();
-        let (pinging, received) = start(false);
-        pinging.probe(vec![at.clone()], &ping(1));
+        let address = unused_address();
+        let responder = HeartbeatResponder::start(
+            &[&address],
+            identity(CLUSTER),
+            7,
+            None,
+            Arc::default(),
+            None,
+        )
+        .unwrap();
+        let (prober, received) = start(false);
+        prober.probe(vec![address.clone()], &ping(1));
 
         let Input::Heartbeat { from, heartbeat } = received.recv().unwrap() else { panic!() };
         assert_eq!((from, heartbeat.incarnation, heartbeat.counter), (A, 7, 1));
-        drop(beating);
-        pinging.probe(vec![at], &ping(2));
+        drop(responder);
+        prober.probe(vec![address], &ping(2));
         assert!(matches!(received.recv().unwrap(), Input::ConnectionRefused { instance: A }));
     }
 
     #[test]
     fn one_answering_address_suffices_and_silent_ones_are_reported() {
-        let at = unused_address();
-        let _beating =
-            HeartbeatResponder::start(&[&at], identity(CLUSTER), 7, None, Arc::default(), None)
-                .unwrap();
-        let (pinging, received) = start(false);
+        let address = unused_address();
+        let _responder = HeartbeatResponder::start(
+            &[&address],
+            identity(CLUSTER),
+            7,
+            None,
+            Arc::default(),
+            None,
+        )
+        .unwrap();
+        let (prober, received) = start(false);
 
         // One refuses, the other does not resolve.
         let silent = vec![unused_address(), "no.such.host.invalid:1".to_owned()];
-        let addresses = [silent.clone(), vec![at]].concat();
+        let addresses = [silent.clone(), vec![address]].concat();
         let mut counter = 0;
         let mut beats = 0;
         let reported = loop {
             // Each request waits for the last answer, because a slow responder counts as silent.
             if beats == counter {
                 counter += 1;
-                pinging.probe(addresses.clone(), &ping(counter));
+                prober.probe(addresses.clone(), &ping(counter));
             }
 
             match received.recv_timeout(Duration::from_secs(60)).unwrap() {
-                Input::Heartbeat { heartbeat, .. } => {
-                    beats += u64::from(heartbeat.incarnation == 7)
-                }
+                Input::Heartbeat { heartbeat, .. } if heartbeat.incarnation == 7 => beats += 1,
                 Input::UnreachableAddresses { instance: A, addresses: reported }
                     if reported.len() == silent.len() =>
                 {
@@ -292,22 +303,22 @@ mod tests {
 
     #[test]
     fn with_tls_only_requests_signed_with_a_known_key_are_answered() {
-        let at = unused_address();
-        let (pinging, received) = start(true);
-        let pinging = Arc::new(pinging);
+        let address = unused_address();
+        let (prober, received) = start(true);
+        let prober = Arc::new(prober);
+
         // Replaces the TLS connection over which keys are sent.
-        let coordinator = Arc::downgrade(&pinging);
-        let keys = mpsc::channel();
-        let tell = move |key| {
-            keys.0.send(key).ok();
-            coordinator.upgrade().is_some_and(|pinging| {
-                pinging.set_key(A, key);
-                true
-            })
+        let coordinator = Arc::downgrade(&prober);
+        let (key_sender, sent_keys) = mpsc::channel();
+        let callback = move |key| {
+            key_sender.send(key).ok();
+            let Some(prober) = coordinator.upgrade() else { return false };
+            prober.set_key(A, key);
+            true
         };
-        let keyring = HeartbeatKeyring::start(tell).unwrap();
-        let _beating = HeartbeatResponder::start(
-            &[&at],
+        let keyring = HeartbeatKeyring::start(callback).unwrap();
+        let _responder = HeartbeatResponder::start(
+            &[&address],
             identity(CLUSTER),
             7,
             None,
@@ -315,13 +326,15 @@ mod tests {
             Some(keyring),
         )
         .unwrap();
-        pinging.probe(vec![at.clone()], &ping(1));
-        let key = keys.1.recv().unwrap();
+
+        prober.probe(vec![address.clone()], &ping(1));
+        let key = sent_keys.recv().unwrap();
+
         // The first request only triggered the key; the later ones are answered.
         let mut counter = 1;
         let beat = loop {
             counter += 1;
-            pinging.probe(vec![at.clone()], &ping(counter));
+            prober.probe(vec![address.clone()], &ping(counter));
             if let Ok(Input::Heartbeat { heartbeat: beat, .. }) =
                 received.recv_timeout(Duration::from_millis(50))
             {
@@ -333,22 +346,23 @@ mod tests {
         // A stranger sends an unsigned request and a replayed one. Only new requests under the key
         // are answered.
         let stranger = Plain::bind("127.0.0.1:0").unwrap();
-        stranger.connect(&at).unwrap();
+        stranger.connect(&address).unwrap();
         stranger.send(&ping(70).encode()).unwrap();
-        let seal = HeartbeatKey::new(key);
-        let last = seal.sign(heartbeat_auth::Direction::Request, &ping(71).encode(), 1_000_000);
+        let signer = HeartbeatKey::new(key);
+        let last = signer.sign(heartbeat_auth::Direction::Request, &ping(71).encode(), 1_000_000);
         stranger.send(&last).unwrap();
         stranger.send(&last).unwrap();
         stranger
-            .send(&seal.sign(heartbeat_auth::Direction::Request, &ping(72).encode(), 1_000_001))
+            .send(&signer.sign(heartbeat_auth::Direction::Request, &ping(72).encode(), 1_000_001))
             .unwrap();
+
         let mut buffer = [0; 300];
         let counters = [71, 72].map(|_| {
             let len = stranger.recv(&mut buffer).unwrap();
-            let (inside, _) = HeartbeatKey::new(key)
+            let (payload, _) = HeartbeatKey::new(key)
                 .verify(heartbeat_auth::Direction::Response, &buffer[..len])
                 .unwrap();
-            Heartbeat::decode(inside).unwrap().counter
+            Heartbeat::decode(payload).unwrap().counter
         });
         assert_eq!(counters, [71, 72]);
     }

@@ -53,12 +53,10 @@ fn is_refused(statuses: &[AddressStatus]) -> bool {
 
 /// Returns the addresses that are silent while another one answers.
 fn silent_addresses(statuses: &[AddressStatus]) -> Vec<usize> {
-    let answers = statuses.iter().any(AddressStatus::answers);
-    let silent = statuses
-        .iter()
-        .enumerate()
-        .filter(|(_, status)| answers && status.unanswered >= SILENT_AFTER);
-    silent.map(|(at, _)| at).collect()
+    if !statuses.iter().any(AddressStatus::answers) {
+        return Vec::new();
+    }
+    (0..statuses.len()).filter(|index| statuses[*index].unanswered >= SILENT_AFTER).collect()
 }
 
 /// State shared by the probes of all addresses of an instance.
@@ -100,36 +98,37 @@ impl Reachability {
         Arc::new(Self { instance, addresses, on_event, status })
     }
 
-    pub(super) fn record_request(&self, at: usize) {
-        self.update(at, |status| status.unanswered = status.unanswered.saturating_add(1));
+    pub(super) fn record_request(&self, index: usize) {
+        self.update(index, |status| status.unanswered = status.unanswered.saturating_add(1));
     }
 
-    pub(super) fn record_refusal(&self, at: usize) {
-        self.update(at, |status| status.refused = true);
+    pub(super) fn record_refusal(&self, index: usize) {
+        self.update(index, |status| status.refused = true);
     }
 
-    pub(super) fn record_heartbeat(&self, at: usize, incarnation: u64, phase: InstancePhase) {
-        if let Some(dials) = self.status.lock().dials.get_mut(at) {
+    pub(super) fn record_heartbeat(&self, index: usize, incarnation: u64, phase: InstancePhase) {
+        if let Some(dials) = self.status.lock().dials.get_mut(index) {
             if dials.incarnation != incarnation {
                 *dials = DialStatus { incarnation, ..DialStatus::default() };
             }
             // An instance listens on TCP only between the recovery of its log and its shutdown.
             dials.is_due = !matches!(phase, InstancePhase::Recovering | InstancePhase::Down);
         }
-        self.update(at, |status| *status = AddressStatus::default());
+        self.update(index, |status| *status = AddressStatus::default());
     }
 
     /// Dials an address for as long as an open instance answers datagrams there. The next datagram
     /// reports the result.
-    pub(super) async fn dial(self: Arc<Self>, at: usize) {
-        let Some((_, Some(to))) = self.addresses.get(at) else { return pending().await };
+    pub(super) async fn dial(self: Arc<Self>, index: usize) {
+        let Some((_, Some(to))) = self.addresses.get(index) else { return pending().await };
         loop {
             sleep(DIAL_INTERVAL).await;
             let is_due =
-                self.status.lock().dials.get_mut(at).is_some_and(|it| take(&mut it.is_due));
+                self.status.lock().dials.get_mut(index).is_some_and(|dial| take(&mut dial.is_due));
             let has_failed = is_due
                 && !matches!(timeout(DIAL_INTERVAL, TcpStream::connect(to)).await, Ok(Ok(_)));
-            if let Some(dials) = self.status.lock().dials.get_mut(at) {
+
+            if let Some(dials) = self.status.lock().dials.get_mut(index) {
                 dials.failures = if has_failed { dials.failures.saturating_add(1) } else { 0 };
             }
         }
@@ -139,7 +138,7 @@ impl Reachability {
     fn names(&self, among: &[usize]) -> Vec<String> {
         let all = self.addresses.iter().map(|(name, _)| name);
         let is_among = |name: &&String| {
-            all.clone().enumerate().all(|(at, other)| other != *name || among.contains(&at))
+            all.clone().enumerate().all(|(index, other)| other != *name || among.contains(&index))
         };
         let mut names: Vec<_> = all.clone().filter(is_among).cloned().collect();
         names.dedup();
@@ -147,23 +146,25 @@ impl Reachability {
     }
 
     /// Updates the status of one address and reports the consequences.
-    fn update(&self, at: usize, change: impl FnOnce(&mut AddressStatus)) {
+    fn update(&self, index: usize, change: impl FnOnce(&mut AddressStatus)) {
         let probe = &mut *self.status.lock();
-        if let Some(status) = probe.statuses.get_mut(at) {
+        if let Some(status) = probe.statuses.get_mut(index) {
             change(status);
         }
 
         if is_refused(&probe.statuses) {
             // Only new refusals count from now on.
-            probe.statuses.iter_mut().for_each(|status| status.refused = false);
+            for status in &mut probe.statuses {
+                status.refused = false;
+            }
             (self.on_event)(Input::ConnectionRefused { instance: self.instance });
         }
 
         let silent = silent_addresses(&probe.statuses);
         let mut names = self.names(&silent);
-        let is_closed = |at: &usize| {
-            probe.dials.get(*at).is_some_and(|it| it.failures >= CLOSED_AFTER)
-                && probe.statuses.get(*at).is_some_and(AddressStatus::answers)
+        let is_closed = |index: &usize| {
+            probe.dials.get(*index).is_some_and(|dial| dial.failures >= CLOSED_AFTER)
+                && probe.statuses.get(*index).is_some_and(AddressStatus::answers)
         };
         let closed: Vec<_> = (0..self.addresses.len()).filter(is_closed).chain(silent).collect();
 

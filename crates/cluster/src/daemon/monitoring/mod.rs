@@ -35,7 +35,7 @@ pub enum Unhealthy {
     /// Its reports have stopped.
     #[error("the process hangs, or is stopping")]
     Hanging,
-    /// Its replica does not.
+    /// Its replica is unhealthy.
     #[error(transparent)]
     Replica(outrigger_node::host::Unhealthy),
     /// A child of this agent should run, and has exited.
