@@ -10,8 +10,8 @@
 //! | `rebuild` | `--config FILE`, `--mode differential` or `full`, `--from ADDRESSES`, `--repair`, `--max-rate BYTES`, `--progress json` |
 //! | `restore-content` | `--config FILE` |
 //!
-//! With `--die-with PID` the process exits with that one. SIGTERM stops it cleanly. A rebuild prints
-//! its progress as lines of JSON, and a process that fails prints its error as the last line.
+//! With `--die-with PID` the process exits with that one. SIGTERM stops it cleanly. A rebuild
+//! prints its progress as lines of JSON, and a process that fails prints its error as the last line.
 //! [`ClusterInstance::run_if_started_by_agent`] does all of that.
 
 use std::io::{self, Write};

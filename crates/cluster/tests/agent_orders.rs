@@ -71,9 +71,9 @@ impl Host {
         host
     }
 
-    fn take(&mut self, out: Vec<Action>) {
-        for out in out {
-            match out {
+    fn take(&mut self, actions: Vec<Action>) {
+        for action in actions {
+            match action {
                 Action::Save { number, state } => self.unsaved.push((number, state)),
                 Action::Start { dbid, spec } => {
                     self.asked.push(format!("start {dbid} {:?}", spec.desired_state));
@@ -82,8 +82,9 @@ impl Host {
                 Action::Stop { dbid } => self.asked.push(format!("stop {dbid}")),
                 Action::Remove { dbid, .. } => self.asked.push(format!("remove {dbid}")),
                 Action::CheckDataDirs { op, specs } => {
-                    let bad = specs.iter().map(|(dbid, _)| (*dbid, "gone".to_owned())).collect();
-                    self.step(Input::DataDirsChecked { op, unusable: bad });
+                    let unusable =
+                        specs.iter().map(|(dbid, _)| (*dbid, "gone".to_owned())).collect();
+                    self.step(Input::DataDirsChecked { op, unusable });
                 }
                 Action::InspectDataDirs { op, specs } => {
                     let nothing = |(dbid, _)| (dbid, DataDirState::Empty);
@@ -105,24 +106,24 @@ impl Host {
 
     fn save(&mut self) {
         while !self.unsaved.is_empty() {
-            let (number, memory) = self.unsaved.remove(0);
-            self.disk = AgentState::decode(&memory.encode().unwrap()).unwrap();
+            let (number, state) = self.unsaved.remove(0);
+            self.disk = AgentState::decode(&state.encode().unwrap()).unwrap();
             self.step(Input::Saved { number });
         }
     }
 
-    fn ask_unsaved(&mut self, ask: AgentRequest) -> u64 {
+    fn ask_unsaved(&mut self, request: AgentRequest) -> u64 {
         self.op += 1;
-        let ask = AgentRequest::decode(&ask.encode().unwrap()).unwrap();
-        self.step(Input::Request { op: self.op, request: ask });
+        let request = AgentRequest::decode(&request.encode().unwrap()).unwrap();
+        self.step(Input::Request { op: self.op, request });
         self.op
     }
 
-    fn ask(&mut self, ask: AgentRequest) -> Option<AgentResponse> {
-        let op = self.ask_unsaved(ask);
+    fn ask(&mut self, request: AgentRequest) -> Option<AgentResponse> {
+        let op = self.ask_unsaved(request);
         self.save();
-        let at = self.responses.iter().position(|(of, _)| *of == op)?;
-        let response = self.responses.remove(at).1;
+        let index = self.responses.iter().position(|(answered, _)| *answered == op)?;
+        let response = self.responses.remove(index).1;
         Some(AgentResponse::decode(&response.encode().unwrap()).unwrap())
     }
 
@@ -142,8 +143,7 @@ impl Host {
     }
 }
 
-fn ended(good: bool) -> Input {
-    let cause = if good { ExitCause::Completed } else { ExitCause::Interrupted };
+fn exited(cause: ExitCause) -> Input {
     Input::Exited { dbid: ONE, cause, text: "signal 9".to_owned() }
 }
 
@@ -162,7 +162,7 @@ fn a_process_is_restarted_once_and_only_by_the_newest_coordinator() {
     host.ask(restart(2));
     assert_eq!(host.asked(), ["start 2 Up"]);
 
-    for event in [ended(true), Input::Started { dbid: ONE, pid: 78 }] {
+    for event in [exited(ExitCause::Completed), Input::Started { dbid: ONE, pid: 78 }] {
         host.ask(restart(3));
         host.ask(restart(3));
         host.step(event);
@@ -176,7 +176,7 @@ fn a_process_is_restarted_once_and_only_by_the_newest_coordinator() {
 fn the_reason_of_an_exit_outlasts_the_next_start() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    host.step(ended(false));
+    host.step(exited(ExitCause::Interrupted));
     host.step(Input::StartAgain { dbid: ONE });
     host.step(Input::Started { dbid: ONE, pid: 78 });
     let AgentResponse::Status { instances, .. } = host.agent.status() else { panic!("no status") };
@@ -219,7 +219,7 @@ fn an_exited_instance_is_started_again_after_a_pause_or_by_the_next_order() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
     host.step(Input::Started { dbid: ONE, pid: 77 });
-    host.step(ended(false));
+    host.step(exited(ExitCause::Interrupted));
     host.save();
     host.want(3, DesiredState::Up, 1);
     assert_eq!(host.asked(), ["start 2 Up", "pause 2"]);
@@ -230,7 +230,7 @@ fn an_exited_instance_is_started_again_after_a_pause_or_by_the_next_order() {
     assert!(host.asked().is_empty(), "it is starting already");
 
     host.step(Input::Started { dbid: ONE, pid: 78 });
-    host.step(ended(false));
+    host.step(exited(ExitCause::Interrupted));
     assert_eq!(host.asked(), ["pause 2"]);
     assert_eq!(
         host.process(),
@@ -241,7 +241,7 @@ fn an_exited_instance_is_started_again_after_a_pause_or_by_the_next_order() {
     assert_eq!(host.asked(), ["start 2 Up"]);
 
     // It is stopped, and its pause ends later.
-    host.step(ended(false));
+    host.step(exited(ExitCause::Interrupted));
     host.want(3, DesiredState::Down, 2);
     host.step(Input::StartAgain { dbid: ONE });
     assert_eq!(host.asked(), ["pause 2"]);
@@ -270,7 +270,7 @@ fn a_dbid_is_reused_only_after_its_instance_was_removed() {
     assert!(host.asked().is_empty(), "the first instance still has its data there");
 
     host.want(3, DesiredState::Removed, 10);
-    host.step(ended(true));
+    host.step(exited(ExitCause::Completed));
     host.step(Input::Removed { dbid: ONE });
     host.save();
     host.asked();
@@ -360,8 +360,8 @@ fn a_durable_order_is_executed_after_a_restart() {
     let orders = vec![(ONE, order(DesiredState::Up, 1))];
     host.ask_unsaved(want_all(3, orders));
 
-    let (_, memory) = host.unsaved.remove(0);
-    let mut again = Host::with(memory);
+    let (_, state) = host.unsaved.remove(0);
+    let mut again = Host::with(state);
     let mut out = Vec::new();
     again.agent.start(&[], &mut out);
     again.take(out);
@@ -378,13 +378,13 @@ fn a_running_instance_is_stopped_for_a_rebuild_and_started_afterwards() {
     host.want(3, DesiredState::Rebuild(Rebuild::Full), 2);
     assert_eq!(host.asked(), ["stop 2"]);
 
-    host.step(ended(true));
+    host.step(exited(ExitCause::Completed));
     host.save();
     assert_eq!(host.asked(), ["start 2 Rebuild(Full)"]);
 
     host.step(Input::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
     assert_eq!(host.process(), ProcessState::Rebuilding { done_bytes: 5, total_bytes: 10 });
-    host.step(ended(true));
+    host.step(exited(ExitCause::Completed));
     host.save();
     assert_eq!(host.asked(), ["start 2 Up"]);
 
@@ -400,7 +400,7 @@ fn a_failed_rebuild_does_not_start_the_instance() {
     assert_eq!(host.asked(), ["start 2 Rebuild(Full)"]);
 
     host.step(Input::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
-    host.step(ended(false));
+    host.step(exited(ExitCause::Interrupted));
     host.save();
     assert!(host.asked().is_empty());
     assert!(matches!(host.process(), ProcessState::Exited { .. }));
@@ -413,7 +413,7 @@ fn a_removed_instance_is_stopped_and_deleted_once() {
     host.step(Input::Started { dbid: ONE, pid: 77 });
     host.save();
     host.want(3, DesiredState::Removed, 2);
-    host.step(ended(true));
+    host.step(exited(ExitCause::Completed));
     host.save();
     host.step(Input::Removed { dbid: ONE });
     host.save();
@@ -516,7 +516,7 @@ fn only_data_directories_of_stopped_instances_are_checked() {
         Some(AgentResponse::DataDirsChecked { unusable: Vec::new() })
     );
 
-    host.step(ended(false));
+    host.step(exited(ExitCause::Interrupted));
     let unusable = vec![(ONE, "gone".to_owned())];
     assert_eq!(
         host.ask(AgentRequest::CheckDataDirs),
@@ -655,7 +655,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         DataDirState::Replica(Box::new(accepted)),
     ];
 
-    let holding = |data| InstanceInventory {
+    let inventory = |data| InstanceInventory {
         dbid: ONE,
         spec: order(DesiredState::Up, 1),
         process: ProcessState::Running { pid: 1 },
@@ -671,7 +671,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
             number: 2,
             body: Bytes::from_static(b"rows"),
         },
-        instances: data.into_iter().map(holding).collect(),
+        instances: data.into_iter().map(inventory).collect(),
     };
 
     let bytes = response.encode().unwrap();
@@ -680,11 +680,11 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         assert!(AgentResponse::decode(&bytes.slice(..len)).is_err());
     }
 
-    for ask in [
+    for request in [
         AgentRequest::Inspect,
         AgentRequest::Forget { cluster: CLUSTER, coordinator_epoch: 4, dbid: Dbid(1) },
     ] {
-        assert_eq!(AgentRequest::decode(&ask.encode().unwrap()).unwrap(), ask);
+        assert_eq!(AgentRequest::decode(&request.encode().unwrap()).unwrap(), request);
     }
 }
 

@@ -20,7 +20,7 @@ const PRINCIPALS: [(Principal, char); 4] = [
 fn allowed(service: Service) -> String {
     PRINCIPALS
         .iter()
-        .filter(|(party, _)| service.permits(*party))
+        .filter(|(principal, _)| service.permits(*principal))
         .map(|(_, letter)| letter)
         .collect()
 }
@@ -48,8 +48,8 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::Restore { body: body.clone() }, "o"),
         (Request::HeartbeatKey { key: 1 }, "i"),
     ];
-    for (request, who) in &coordinator {
-        assert_eq!(allowed(request.service()), *who, "{request:?}");
+    for (request, letters) in &coordinator {
+        assert_eq!(allowed(request.service()), *letters, "{request:?}");
     }
 
     let cluster = ClusterId(1);
@@ -77,11 +77,11 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (AgentRequest::Forget { cluster, coordinator_epoch, dbid }, "o"),
         (AgentRequest::Watch { known_generation: 0 }, "oi"),
     ];
-    for (ask, who) in &agent {
-        assert_eq!(allowed(ask.service()), *who, "{ask:?}");
+    for (request, letters) in &agent {
+        assert_eq!(allowed(request.service()), *letters, "{request:?}");
     }
 
-    for (command, who) in [
+    for (command, letters) in [
         (Service::Rows, "oic"),
         (Service::MoveRows, "oi"),
         (Service::ReplicaReads, "oi"),
@@ -89,7 +89,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Service::NodeAdmin, "o"),
         (Service::NodeFounding, "o"),
     ] {
-        assert_eq!(allowed(command), who, "{command:?}");
+        assert_eq!(allowed(command), letters, "{command:?}");
     }
 }
 
@@ -105,8 +105,12 @@ fn the_certificate_decides_and_not_the_claimed_role() {
     ];
 
     for claimed in [Role::Operator, Role::Client, Role::Instance, Role::Primary] {
-        for (who, party) in &certificates {
-            assert_eq!(Principal::identify(Some(who), claimed), *party, "{who} as {claimed:?}");
+        for (identity, principal) in &certificates {
+            assert_eq!(
+                Principal::identify(Some(identity), claimed),
+                *principal,
+                "{identity} as {claimed:?}"
+            );
         }
     }
 

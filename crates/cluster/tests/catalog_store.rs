@@ -120,7 +120,7 @@ fn invalid_changes_are_refused_and_change_nothing() {
 
     let before = hash(&catalog);
     catalog.take_outcomes();
-    let of = |shard, segment_bytes, instance| Change::CreateShard {
+    let create_shard = |shard, segment_bytes, instance| Change::CreateShard {
         shard: ShardId(shard),
         log: LogId(1),
         segment_bytes,
@@ -129,8 +129,8 @@ fn invalid_changes_are_refused_and_change_nothing() {
 
     log.change(20, Change::CreateCluster { cluster: outrigger_wal::ClusterId(2) });
     log.change(21, create(pair()));
-    log.change(22, of(3, 3 << 20, C));
-    log.change(23, of(3, 1 << 20, A));
+    log.change(22, create_shard(3, 3 << 20, C));
+    log.change(23, create_shard(3, 1 << 20, A));
 
     let nowhere = Change::SwapConfig {
         shard: ShardId(99),
@@ -146,10 +146,10 @@ fn invalid_changes_are_refused_and_change_nothing() {
     log.change(25, swap(7, taken, Initiator::Operator));
     catalog.apply(&log.records).unwrap();
 
-    let whys: Vec<_> =
-        catalog.take_outcomes().into_iter().map(|of| of.result.unwrap_err()).collect();
+    let errors: Vec<_> =
+        catalog.take_outcomes().into_iter().map(|outcome| outcome.result.unwrap_err()).collect();
     assert!(matches!(
-        whys[..],
+        errors[..],
         [
             CatalogError::WrongCluster { .. },
             CatalogError::ShardExists { .. },
@@ -174,12 +174,12 @@ fn replay_from_any_checkpoint_reaches_the_same_state() {
         let before = catalog(&slots);
         before.apply(first).unwrap();
 
-        let there = before.checkpoint().unwrap();
+        let checkpoint = before.checkpoint().unwrap();
         let kept = hash(&before);
         before.apply(rest).unwrap();
 
         let after = catalog(&slots);
-        assert_eq!((after.applied(), after.checkpointed()), (there, there));
+        assert_eq!((after.applied(), after.checkpointed()), (checkpoint, checkpoint));
         assert_eq!(hash(&after), kept);
 
         after.apply(&log.records).unwrap();
@@ -321,7 +321,8 @@ enum Step {
 fn a_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         3 => (0..3_usize).prop_map(Step::Look),
-        5 => (0..3_usize, 0..6_u8, 1..1000_u128).prop_map(|(who, what, nonce)| Step::Propose(who, what, nonce)),
+        5 => (0..3_usize, 0..6_u8, 1..1000_u128)
+            .prop_map(|(proposer, kind, nonce)| Step::Propose(proposer, kind, nonce)),
         3 => (1..4_usize).prop_map(Step::Apply),
         1 => Just(Step::Crash),
         1 => Just(Step::Checkpoint),
@@ -344,6 +345,7 @@ proptest! {
         };
         log.change(0, create(trio));
         store.apply(&log.records).unwrap();
+
         let mut applied = 1;
         let mut seen = vec![recorded(&store); 3];
         let mut history = BTreeMap::new();
@@ -392,15 +394,18 @@ proptest! {
                 }
             }
         }
+
         for (version, config) in &history {
             prop_assert!(config.is_in_sync(config.primary), "{version:?}");
             prop_assert!(config.version >= ConfigVersion(5));
             let epoch = epochs.entry(config.epoch.number).or_insert(config.epoch);
             prop_assert_eq!(*epoch, config.epoch, "one epoch number has two nonces");
         }
+
         let by_version: Vec<_> = history.values().collect();
         for pair in by_version.windows(2) {
-            let (old, new) = (pair[0], pair[1]);
+            let old = pair[0];
+            let new = pair[1];
             prop_assert_eq!(new.version, old.version.next());
             prop_assert!(new.epoch.number >= old.epoch.number);
             if new.primary != old.primary {

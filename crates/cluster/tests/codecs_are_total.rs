@@ -37,7 +37,7 @@ fn an_lsn() -> impl Strategy<Value = Lsn> {
     any::<u64>().prop_map(Lsn)
 }
 
-fn a_promise() -> impl Strategy<Value = DurableMark> {
+fn a_durable_mark() -> impl Strategy<Value = DurableMark> {
     (any::<u64>(), an_lsn()).prop_map(|(epoch, lsn)| DurableMark { epoch, lsn })
 }
 
@@ -50,12 +50,12 @@ fn addresses() -> impl Strategy<Value = Vec<String>> {
 }
 
 fn a_config() -> impl Strategy<Value = ShardConfig> {
-    let replica = (an_instance(), addresses(), any::<(bool, bool)>(), a_promise()).prop_map(
-        |(instance, addresses, (in_sync, held), durable)| ReplicaInfo {
+    let replica = (an_instance(), addresses(), any::<(bool, bool)>(), a_durable_mark()).prop_map(
+        |(instance, addresses, (in_sync, excluded), durable)| ReplicaInfo {
             instance,
             addresses,
             in_sync,
-            excluded: held,
+            excluded,
             kind: ReplicaKind::Full,
             durable,
         },
@@ -144,7 +144,7 @@ fn a_row() -> impl Strategy<Value = Instance> {
     )
 }
 
-fn an_up() -> impl Strategy<Value = ClusterRunState> {
+fn a_run_state() -> impl Strategy<Value = ClusterRunState> {
     prop_oneof![
         Just(ClusterRunState::Creating),
         Just(ClusterRunState::Running),
@@ -168,7 +168,7 @@ fn a_host() -> impl Strategy<Value = Host> {
     )
 }
 
-fn a_founding() -> impl Strategy<Value = ClusterSpec> {
+fn a_cluster_spec() -> impl Strategy<Value = ClusterSpec> {
     let row = (any::<u16>(), a_row()).prop_map(|(dbid, row)| (Dbid(dbid), row));
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
     (vec(a_host(), 0..4), vec(row, 0..4), any::<u64>(), settings).prop_map(
@@ -191,7 +191,7 @@ fn a_table_change() -> impl Strategy<Value = Change> {
             .prop_map(|(dbid, row)| Change::PutInstance { dbid: Dbid(dbid), row }),
         any::<u16>().prop_map(|dbid| Change::RemoveInstance { dbid: Dbid(dbid) }),
         (name, any::<u64>()).prop_map(|(key, value)| Change::Set { key, value }),
-        an_up().prop_map(Change::SetRunState),
+        a_run_state().prop_map(Change::SetRunState),
         (any::<u16>(), name).prop_map(|(dbid, text)| Change::Note { dbid: Dbid(dbid), text }),
     ]
 }
@@ -213,13 +213,14 @@ fn a_request() -> impl Strategy<Value = Request> {
     prop_oneof![
         (shard.clone(), a_loss()).prop_map(|(shard, loss)| Request::Promote { shard, loss }),
         Just(Request::State),
-        a_founding().prop_map(Request::CreateCluster),
-        a_founding().prop_map(|spec| Request::Submit(Task::Expand(spec))),
+        a_cluster_spec().prop_map(Request::CreateCluster),
+        a_cluster_spec().prop_map(|spec| Request::Submit(Task::Expand(spec))),
         any::<bool>().prop_map(|force| Request::Activate { force }),
         any::<u128>().prop_map(|key| Request::HeartbeatKey { key }),
         a_recover_mode().prop_map(|mode| Request::Submit(Task::Recover(mode))),
         "\\PC{0,20}".prop_map(|host| Request::Submit(Task::StopHost(host))),
-        a_founding().prop_map(|spec| crate::support::operations::addition(spec.hosts, spec.rows)),
+        a_cluster_spec()
+            .prop_map(|spec| crate::support::operations::addition(spec.hosts, spec.rows)),
         Just(Request::CheckVotes),
         Just(Request::Diagnostics),
         any::<u32>().prop_map(|limit| Request::History { limit }),
@@ -235,7 +236,7 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
         |(
             instance,
             addresses,
-            (primary, in_sync, held, in_touch),
+            (primary, in_sync, excluded, is_reachable),
             (durable, commit, applied, (lag_bytes, slot_left_ms)),
         )| {
             let role = if primary { Role::Primary } else { Role::Mirror };
@@ -244,8 +245,8 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
                 addresses,
                 role,
                 in_sync,
-                excluded: held,
-                is_reachable: in_touch,
+                excluded,
+                is_reachable,
                 durable,
                 commit,
                 applied,
@@ -288,7 +289,11 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
         ];
 
         Diagnostics {
-            incidents: subjects.into_iter().take(count).map(|it| (it, incident.clone())).collect(),
+            incidents: subjects
+                .into_iter()
+                .take(count)
+                .map(|subject| (subject, incident.clone()))
+                .collect(),
             certificates: vec![(
                 text.clone(),
                 CertificateEnd { at_seconds: at.into(), name: text },
@@ -348,28 +353,28 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         unreachable_addresses: silent_at,
     });
 
-    let host = (a_host(), any::<bool>()).prop_map(|(host, agent_here)| HostState {
-        refusal: agent_here.then(|| host.name.clone()),
+    let host = (a_host(), any::<bool>()).prop_map(|(host, agent_connected)| HostState {
+        refusal: agent_connected.then(|| host.name.clone()),
         host,
-        agent_connected: agent_here,
+        agent_connected,
     });
 
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
     let expanding = proptest::option::of(any::<(u32, u32)>());
-    let ids = (any::<u128>(), any::<u64>(), an_up(), expanding);
+    let ids = (any::<u128>(), any::<u64>(), a_run_state(), expanding);
     (ids, vec(a_shard(), 0..4), vec(host, 0..4), vec(row, 0..4), settings).prop_map(
         |(ids, shards, hosts, instances, settings)| {
             let (cluster, coordinator_epoch, up, expanding) = ids;
-            let vote = |at: &HostState| VoteState {
-                host: at.host.name.clone(),
-                status: if at.agent_connected { VoteStatus::Voting } else { VoteStatus::Lost },
+            let vote = |entry: &HostState| VoteState {
+                host: entry.host.name.clone(),
+                status: if entry.agent_connected { VoteStatus::Voting } else { VoteStatus::Lost },
             };
 
-            let caveat = |at: &InstanceState| Caveat {
+            let caveat = |instance: &InstanceState| Caveat {
                 kind: CaveatKind::EpochConflict,
-                dbid: at.dbid,
+                dbid: instance.dbid,
                 since_micros: coordinator_epoch,
-                text: at.health_text.clone(),
+                text: instance.health_text.clone(),
             };
 
             ClusterState {

@@ -4,6 +4,7 @@ use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::AgentResponse;
 use outrigger_cluster::catalog::tables::{ClusterRunState, DesiredState};
 use outrigger_cluster::coordinator::{Action, Event, Input};
+use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_wal::InstanceId;
 
 use crate::support;
@@ -11,7 +12,7 @@ use crate::support::fleet::{Fleet, cluster_spec, dbid_of, host_of};
 
 #[test]
 fn a_created_cluster_has_its_hosts_instances_and_shards_and_runs() {
-    let mut fleet = Fleet::with_cluster(4, 4, true);
+    let mut fleet = Fleet::mirrored(4, 4);
     let state = fleet.state();
     assert_eq!(state.run_state, ClusterRunState::Running);
     assert_eq!(state.name, "fleet");
@@ -19,11 +20,11 @@ fn a_created_cluster_has_its_hosts_instances_and_shards_and_runs() {
 
     for shard in 0..4 {
         assert_eq!(fleet.note(shard), "ok");
-        assert_eq!(fleet.primary(shard), support::fleet::instance_of(shard, false));
-        for mirror in [false, true] {
-            assert!(fleet.running(dbid_of(shard, mirror)));
-            assert_eq!(fleet.fake(shard, mirror).starts, 1);
-            let row = fleet.row(dbid_of(shard, mirror));
+        assert_eq!(fleet.primary(shard), support::fleet::instance_of(shard, Primary));
+        for role in [Primary, Mirror] {
+            assert!(fleet.running(dbid_of(shard, role)));
+            assert_eq!(fleet.fake(shard, role).starts, 1);
+            let row = fleet.row(dbid_of(shard, role));
             assert_eq!(
                 row.desired_state,
                 DesiredState::Up,
@@ -38,15 +39,19 @@ fn the_coordinator_that_created_an_unmirrored_cluster_can_shut_it_down() {
     // The coordinator once believed that it had already shut the cluster down, because the cluster
     // was not up when its epoch started. It ignored the dead primary, and the other shards kept
     // serving.
-    let mut fleet = Fleet::with_cluster(2, 2, false);
-    fleet.kill(dbid_of(0, false));
+    let mut fleet = Fleet::unmirrored(2, 2);
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(3_000);
-    assert!(matches!(fleet.up(), ClusterRunState::ShutDown { .. }), "{:?}", fleet.up());
+    assert!(
+        matches!(fleet.run_state(), ClusterRunState::ShutDown { .. }),
+        "{:?}",
+        fleet.run_state()
+    );
 }
 
 #[test]
 fn creating_the_same_cluster_again_changes_nothing_and_another_is_refused() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     let before = fleet.world.catalog.read(Clone::clone);
     let text = fleet.done(&Request::CreateCluster(cluster_spec(2, 2, true)));
     assert!(text.contains("exists already"), "{text}");
@@ -83,14 +88,14 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
     fleet.restart(4, false);
     fleet.applies = true;
     fleet.run(100);
-    assert_eq!(fleet.up(), ClusterRunState::Creating);
+    assert_eq!(fleet.run_state(), ClusterRunState::Creating);
 
     let mut other = cluster_spec(2, 2, true);
     other.rows[1].1.instance = InstanceId(0xDEAD);
     assert!(fleet.denied(&Request::CreateCluster(other)).contains("partly created"));
 
     fleet.done(&Request::CreateCluster(cluster_spec(2, 2, true)));
-    assert_eq!(fleet.up(), ClusterRunState::Running);
+    assert_eq!(fleet.run_state(), ClusterRunState::Running);
     assert_eq!(fleet.state().instances.len(), 5);
 }
 
@@ -119,16 +124,16 @@ fn an_invalid_cluster_spec_is_refused_before_anything_is_recorded() {
 
 #[test]
 fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
-    let told = |fleet: &Fleet| fleet.wants.iter().filter(|(host, _)| host == "sdw1").count();
-    let before = told(&fleet);
+    let mut fleet = Fleet::mirrored(2, 2);
+    let orders_sent = |fleet: &Fleet| fleet.wants.iter().filter(|(host, _)| host == "sdw1").count();
+    let before = orders_sent(&fleet);
     fleet.run(3_000);
-    assert_eq!(told(&fleet), before, "confirmed orders are not sent again");
+    assert_eq!(orders_sent(&fleet), before, "confirmed orders are not sent again");
 
     fleet.unconfirming.insert("sdw1".to_owned());
     fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 700 });
     fleet.run(3_500);
-    assert_eq!(told(&fleet), before + 4, "at once, and then every second");
+    assert_eq!(orders_sent(&fleet), before + 4, "at once, and then every second");
 
     let number = fleet.wants.iter().rev().find(|(host, _)| host == "sdw1").unwrap().1;
     fleet.unconfirming.clear();
@@ -137,17 +142,17 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
         response: AgentResponse::Accepted { number },
     });
     fleet.run(3_000);
-    assert_eq!(told(&fleet), before + 4);
+    assert_eq!(orders_sent(&fleet), before + 4);
 
     fleet.world.step(Input::AgentConnection { host: "sdw1".to_owned(), connected: false });
     fleet.restore_host("sdw1");
-    assert_eq!(told(&fleet), before + 5);
+    assert_eq!(orders_sent(&fleet), before + 5);
 }
 
 #[test]
 fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
     // Two orders are in flight. The agent confirms the first one, and the second is lost.
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.unconfirming.insert("sdw1".to_owned());
 
     let last = |fleet: &Fleet| fleet.wants.iter().rev().find(|(host, _)| host == "sdw1").unwrap().1;
@@ -169,7 +174,7 @@ fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
 
 #[test]
 fn a_refusing_agent_raises_one_alarm() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     for _ in 0..3 {
         let reply = AgentResponse::Denied(("heard one of epoch 9".to_owned()).into());
         fleet.world.step(Input::AgentResponse { host: "sdw1".to_owned(), response: reply });
@@ -179,18 +184,18 @@ fn a_refusing_agent_raises_one_alarm() {
 
 #[test]
 fn history_uses_warehousepg_wording_and_wall_clock_time() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     let rows = fleet.world.catalog.read(|state| state.history.clone());
-    let of = |text: &str| rows.iter().find(|row| row.description == text).cloned();
+    let find_row = |text: &str| rows.iter().find(|row| row.description == text).cloned();
     let text = "FTS: update role, status, and mode for dbid 11 with contentid 0 to m, u, and s";
-    let row = of(text).unwrap_or_else(|| panic!("{rows:?}"));
-    assert_eq!(row.dbid, dbid_of(0, true));
+    let row = find_row(text).unwrap_or_else(|| panic!("{rows:?}"));
+    assert_eq!(row.dbid, dbid_of(0, Mirror));
 
     let now = fleet.world.now.0;
     assert!(row.at <= now && row.at + 10_000_000 > now);
-    assert!(of("added for contentid 0 on host sdw1").is_some());
+    assert!(find_row("added for contentid 0 on host sdw1").is_some());
 
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(2_000);
     for text in ["dbid 11 with contentid 0 to p, u, and", "dbid 10 with contentid 0 to m, d, and n"]
     {
@@ -200,9 +205,9 @@ fn history_uses_warehousepg_wording_and_wall_clock_time() {
 
 #[test]
 fn a_step_evaluates_only_the_affected_shard() {
-    let mut fleet = Fleet::with_cluster(64, 8, true);
-    let judged = fleet.world.coordinator.counters().evaluations;
-    let told = fleet.wants.len();
+    let mut fleet = Fleet::mirrored(64, 8);
+    let evaluations = fleet.world.coordinator.counters().evaluations;
+    let orders_sent = fleet.wants.len();
     let pings = count_pings(&fleet);
     let beats = 20;
     for _ in 0..beats {
@@ -211,13 +216,16 @@ fn a_step_evaluates_only_the_affected_shard() {
 
     let asked = count_pings(&fleet) - pings;
     fleet.carry_out();
-    let judged = fleet.world.coordinator.counters().evaluations - judged;
+    let evaluations = fleet.world.coordinator.counters().evaluations - evaluations;
 
     // Each heartbeat, and each tick without one, evaluates at most one shard. The recorded reports
     // of the replicas have all 64 evaluated, once a second.
     assert!(asked >= 128, "{asked} questions");
-    assert!(judged <= u64::try_from(asked).unwrap() + beats + 64, "{judged} for {asked} beats");
-    assert_eq!(fleet.wants.len(), told, "agents get no new orders");
+    assert!(
+        evaluations <= u64::try_from(asked).unwrap() + beats + 64,
+        "{evaluations} for {asked} beats"
+    );
+    assert_eq!(fleet.wants.len(), orders_sent, "agents get no new orders");
 }
 
 fn count_pings(fleet: &Fleet) -> usize {
@@ -226,7 +234,7 @@ fn count_pings(fleet: &Fleet) -> usize {
 
 #[test]
 fn a_healthy_cluster_raises_no_alarm() {
-    let fleet = Fleet::with_cluster(4, 4, true);
+    let fleet = Fleet::mirrored(4, 4);
     let alarms: Vec<_> = fleet
         .world
         .out

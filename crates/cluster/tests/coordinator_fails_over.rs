@@ -3,6 +3,7 @@
 use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
 use outrigger_cluster::catalog::Change;
 use outrigger_cluster::coordinator::{Action, Input};
+use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_net::message::{Envelope, Message, Role};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::Denial;
@@ -26,7 +27,7 @@ fn forced_in(number: u64) -> ShardConfig {
 }
 
 fn pair() -> Fleet {
-    Fleet::with_cluster(1, 2, true)
+    Fleet::mirrored(1, 2)
 }
 
 fn count_appends(fleet: &Fleet) -> usize {
@@ -37,44 +38,50 @@ fn count_appends(fleet: &Fleet) -> usize {
 fn a_primary_whose_process_exited_is_failed_over_at_once() {
     let mut fleet = pair();
     let before = fleet.world.now;
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     assert_eq!(fleet.world.now, before, "it does not wait");
 
     let config = fleet.config(0);
-    assert_eq!((config.primary, config.epoch.number), (instance_of(0, true), 2));
-    assert!(config.is_in_sync(instance_of(0, false)), "the old primary leaves the set later (S2)");
+    assert_eq!((config.primary, config.epoch.number), (instance_of(0, Mirror), 2));
+    assert!(
+        config.is_in_sync(instance_of(0, Primary)),
+        "the old primary leaves the set later (S2)"
+    );
 
-    let link = fleet.fake(0, true).link.unwrap();
+    let link = fleet.fake(0, Mirror).link.unwrap();
     assert_eq!(fleet.world.pushed(link).last(), Some(&config.version.0));
     fleet.run(2_000);
-    assert!(fleet.config(0).replica(instance_of(0, false)).unwrap().excluded, "it stays excluded");
+    assert!(
+        fleet.config(0).replica(instance_of(0, Primary)).unwrap().excluded,
+        "it stays excluded"
+    );
     assert_eq!(fleet.world.coordinator.counters().promotions, 1);
 }
 
 #[test]
 fn a_silent_primary_is_failed_over_after_the_timeout_and_not_before() {
     let mut fleet = pair();
-    fleet.fake(0, false).silent = true;
-    fleet.fake(0, true).stream_age = None;
+    fleet.fake(0, Primary).silent = true;
+    fleet.fake(0, Mirror).stream_age = None;
     fleet.shrinks = false;
     fleet.run(400);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
     fleet.run(400);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     assert!(fleet.switchovers.is_empty());
 }
 
 #[test]
 fn a_primary_reachable_by_its_mirror_is_switched_over_through_it() {
     let mut fleet = pair();
-    fleet.fake(0, false).silent = true;
-    fleet.fake(0, true).stream_age = Some(0);
+    fleet.fake(0, Primary).silent = true;
+    fleet.fake(0, Mirror).stream_age = Some(0);
     fleet.run(900);
-    assert_eq!(fleet.switchovers.first(), Some(&(instance_of(0, true), instance_of(0, true))));
+    assert_eq!(fleet.switchovers.first(), Some(&(instance_of(0, Mirror), instance_of(0, Mirror))));
     assert_eq!(
         fleet.primary(0),
-        instance_of(0, true),
+        instance_of(0, Mirror),
         "it stepped down, so the mirror is promoted before twice the timeout"
     );
 }
@@ -84,15 +91,15 @@ fn a_primary_that_does_not_step_down_is_failed_over_after_twice_the_timeout() {
     let mut fleet = pair();
     fleet.steps_down = false;
     fleet.shrinks = false;
-    fleet.fake(0, false).silent = true;
-    fleet.fake(0, true).stream_age = Some(0);
+    fleet.fake(0, Primary).silent = true;
+    fleet.fake(0, Mirror).stream_age = Some(0);
     fleet.run(900);
     assert!(!fleet.switchovers.is_empty());
-    assert_eq!(fleet.primary(0), instance_of(0, false), "the coordinator waits for its answer");
+    assert_eq!(fleet.primary(0), instance_of(0, Primary), "the coordinator waits for its answer");
     assert!(fleet.note(0).contains("switching over"), "{}", fleet.note(0));
 
     fleet.run(400);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
@@ -102,11 +109,11 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
     let mut fleet = pair();
     fleet.steps_down = false;
     fleet.shrinks = false;
-    fleet.fake(0, false).silent = true;
+    fleet.fake(0, Primary).silent = true;
     fleet.run(700);
     fleet.applies = false;
-    fleet.step_down(instance_of(0, true));
-    fleet.fake(0, false).silent = false;
+    fleet.step_down(instance_of(0, Mirror));
+    fleet.fake(0, Primary).silent = false;
 
     let lost = std::mem::take(&mut fleet.world.waiting);
     drop(lost);
@@ -125,7 +132,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
     let log = fleet.world.log.records.clone();
     outrigger_replica::store::StateStore::apply(&*fleet.world.catalog, &log).unwrap();
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
 }
 
@@ -136,7 +143,7 @@ fn recover_request(mode: RecoverMode) -> Request {
 /// A mirror that fell behind was readmitted, and does not come in sync.
 fn with_readmitted_mirror() -> Fleet {
     let mut fleet = pair();
-    fleet.kill(dbid_of(0, true));
+    fleet.kill(dbid_of(0, Mirror));
     fleet.run(2_000);
     fleet.grows = false;
     fleet.done(&recover_request(RecoverMode::Auto));
@@ -147,13 +154,13 @@ fn with_readmitted_mirror() -> Fleet {
 /// The primary is lost while its mirror is not in sync.
 fn with_double_fault() -> Fleet {
     let mut fleet = pair();
-    fleet.kill(dbid_of(0, true));
+    fleet.kill(dbid_of(0, Mirror));
     fleet.run(2_000);
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 
-    fleet.fake(0, false).durable = 90_000;
+    fleet.fake(0, Primary).durable = 90_000;
     fleet.run(1_500);
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(3_000);
     fleet
 }
@@ -161,7 +168,7 @@ fn with_double_fault() -> Fleet {
 #[test]
 fn a_double_fault_promotes_nobody_and_is_reported_once_with_both_lsns() {
     let mut fleet = with_double_fault();
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
     let note = fleet.note(0);
     assert!(note.contains("0/15F90") && note.contains("0/1000"), "{note}");
     assert!(note.contains("dbid 10 in sync") && note.contains("dbid 11 not in sync"), "{note}");
@@ -179,7 +186,7 @@ fn a_double_fault_keeps_its_lsns_over_a_restart_of_the_coordinator() {
     fleet.run(6_000);
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
     assert!(!fleet.note(0).contains("unknown"), "{} was {text}", fleet.note(0));
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
 }
 
 #[test]
@@ -188,10 +195,10 @@ fn a_double_fault_heals_when_the_primary_returns() {
     let answer = fleet.done(&recover_request(RecoverMode::Full));
     fleet.run(4_000);
     assert_eq!(fleet.note(0), "ok", "{answer}");
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert!(
         fleet.orders.iter().all(|(dbid, wanted, _)| {
-            *dbid != dbid_of(0, false)
+            *dbid != dbid_of(0, Primary)
                 || !matches!(wanted, outrigger_cluster::catalog::tables::DesiredState::Rebuild(_))
         }),
         "the last replica is never rebuilt: {:?}",
@@ -203,8 +210,8 @@ fn a_double_fault_heals_when_the_primary_returns() {
 fn a_double_fault_heals_when_an_in_sync_mirror_returns() {
     let mut fleet = pair();
     fleet.shrinks = false;
-    fleet.kill(dbid_of(0, true));
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Mirror));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(3_000);
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
 
@@ -212,7 +219,7 @@ fn a_double_fault_heals_when_an_in_sync_mirror_returns() {
     fleet.lose_host("sdw1");
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(2_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
@@ -223,31 +230,31 @@ fn a_mirror_whose_report_runs_ahead_of_its_heartbeats_is_promoted_without_a_doub
     let mut fleet = pair();
 
     for round in 0..20_u64 {
-        fleet.fake(0, false).durable = 100_000 * (round + 1);
-        fleet.fake(0, true).durable = 100_000 * (round + 1);
+        fleet.fake(0, Primary).durable = 100_000 * (round + 1);
+        fleet.fake(0, Mirror).durable = 100_000 * (round + 1);
         fleet.run(1_000);
     }
 
-    fleet.fake(0, true).durable += 5_000;
-    let mirror = fleet.fake(0, true).clone();
-    fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().durable += 1;
+    fleet.fake(0, Mirror).durable += 5_000;
+    let mirror = fleet.fake(0, Mirror).clone();
+    fleet.fakes.get_mut(&dbid_of(0, Mirror)).unwrap().durable += 1;
     fleet.world.report_on(mirror.link.unwrap(), SHARD, &fleet.config(0), mirror.durable);
-    fleet.kill(dbid_of(0, false));
-    assert_eq!(fleet.primary(0), instance_of(0, true), "{}", fleet.note(0));
+    fleet.kill(dbid_of(0, Primary));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror), "{}", fleet.note(0));
     assert_eq!(fleet.history("double fault"), 0);
 }
 
 #[test]
 fn a_mirror_that_lost_durable_records_is_not_promoted() {
     let mut fleet = pair();
-    fleet.fake(0, true).durable = 500_000;
+    fleet.fake(0, Mirror).durable = 500_000;
     fleet.run(2_000);
     fleet.shrinks = false;
-    fleet.fake(0, true).durable = 300_000;
+    fleet.fake(0, Mirror).durable = 300_000;
     fleet.run(500);
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
 }
 
@@ -257,7 +264,7 @@ fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
     let mut fleet = pair();
     fleet.applies = false;
     fleet.shrinks = false;
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
 
     let config = fleet.config(0);
     let new = next(&config, |new| new.replicas[1].in_sync = false);
@@ -273,7 +280,7 @@ fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
     let before = count_appends(&fleet);
     fleet.applies = true;
     fleet.run(2_000);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
     assert!(count_appends(&fleet) <= before + 2, "one history row, and nothing else");
 }
@@ -283,7 +290,7 @@ fn a_failover_that_failed_to_append_is_retried_after_a_delay() {
     let mut fleet = pair();
     fleet.applies = false;
     fleet.shrinks = false;
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
 
     for round in 0..3 {
         let asked: Vec<_> = fleet
@@ -311,7 +318,7 @@ fn a_failover_that_failed_to_append_is_retried_after_a_delay() {
 
     fleet.applies = true;
     fleet.run(100);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
@@ -321,7 +328,7 @@ fn a_coordinator_that_takes_over_finishes_a_failover() {
         let mut fleet = pair();
         fleet.shrinks = false;
         fleet.applies = false;
-        fleet.kill(dbid_of(0, false));
+        fleet.kill(dbid_of(0, Primary));
         if committed {
             fleet.world.apply();
         }
@@ -329,7 +336,7 @@ fn a_coordinator_that_takes_over_finishes_a_failover() {
         fleet.restart(4, false);
         fleet.applies = true;
         fleet.run(4_000);
-        assert_eq!(fleet.primary(0), instance_of(0, true), "{}", fleet.note(0));
+        assert_eq!(fleet.primary(0), instance_of(0, Mirror), "{}", fleet.note(0));
         assert_eq!(fleet.config(0).epoch.number, 2, "once");
     }
 }
@@ -340,7 +347,7 @@ fn a_deposed_coordinator_does_nothing_more() {
     fleet.world.step(Input::Serving(None));
     fleet.world.out.clear();
 
-    let beat = Input::ConnectionRefused { instance: instance_of(0, false) };
+    let beat = Input::ConnectionRefused { instance: instance_of(0, Primary) };
     for event in
         [beat, Input::Tick, Input::AgentConnection { host: "sdw1".to_owned(), connected: true }]
     {
@@ -360,11 +367,11 @@ fn a_deposed_coordinator_does_nothing_more() {
 
 #[test]
 fn instances_stopped_on_purpose_are_not_failed_over() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.shrinks = false;
     fleet.done(&Request::Submit(Task::Stop));
     fleet.run(5_000);
-    assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, false))));
+    assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, Primary))));
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
     assert_eq!(fleet.history("double fault"), 0);
 }
@@ -374,13 +381,13 @@ fn a_changed_timeout_applies_immediately() {
     let mut fleet = pair();
     fleet.shrinks = false;
     fleet.done(&Request::Set { key: "fts_probe_timeout".to_owned(), value: 5_000 });
-    fleet.fake(0, true).stream_age = None;
-    fleet.fake(0, false).silent = true;
+    fleet.fake(0, Mirror).stream_age = None;
+    fleet.fake(0, Primary).silent = true;
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 // S8.
@@ -392,78 +399,78 @@ fn after_a_forced_activation_nothing_fails_over_before_each_replica_has_reported
         fleet.shrinks = false;
 
         // The new coordinator does not hear the mirror. Only the primary reports, and then dies.
-        fleet.fake(0, true).silent = true;
+        fleet.fake(0, Mirror).silent = true;
         if before_serving {
             fleet.restart(4, true);
         } else {
             // The coordinator's replica is primary before the coordinator learns the voters' value.
             fleet.begin_epoch(4, own_config_in(3));
             fleet.run(500);
-            assert!(!fleet.is_unproved());
-            assert_eq!(fleet.primary(0), instance_of(0, false));
+            assert!(!fleet.is_unverified());
+            assert_eq!(fleet.primary(0), instance_of(0, Primary));
             fleet.world.step(Input::CatalogConfig { config: forced_in(4) });
         }
 
         fleet.run(1_000);
-        assert!(fleet.is_unproved());
-        fleet.kill(dbid_of(0, false));
-        fleet.fake(0, true).silent = false;
-        fleet.fake(0, true).fails = None;
+        assert!(fleet.is_unverified());
+        fleet.kill(dbid_of(0, Primary));
+        fleet.fake(0, Mirror).silent = false;
+        fleet.fake(0, Mirror).fails = None;
         fleet.run(200);
         fleet.applies = true;
         fleet.run(3_000);
 
         // The mirror has reported now, so the shard fails over.
-        assert_eq!(fleet.primary(0), instance_of(0, true), "before: {before_serving}");
-        assert!(!fleet.is_unproved(), "every shard is verified");
+        assert_eq!(fleet.primary(0), instance_of(0, Mirror), "before: {before_serving}");
+        assert!(!fleet.is_unverified(), "every shard is verified");
     }
 }
 
 #[test]
 fn an_instance_that_knows_a_newer_catalog_stops_unproved_failovers() {
     // Voters that were restored from a disk snapshot let an old coordinator start again.
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.shrinks = false;
-    fleet.fake(0, true).forgets = true;
+    fleet.fake(0, Mirror).forgets = true;
     fleet.restart(4, false);
     fleet.run(1_000);
-    assert!(!fleet.is_unproved());
+    assert!(!fleet.is_unverified());
 
     let link = LinkId(999);
-    let instance = instance_of(1, false);
+    let instance = instance_of(1, Primary);
     let version = ConfigVersion(99);
     let ahead = Envelope { shard: ShardId(1), version, ..fleet.world.envelope(link) };
     fleet.world.frame(link, ahead, hello(Role::Instance, instance));
     fleet.run(500);
-    assert!(fleet.is_unproved());
+    assert!(fleet.is_unverified());
 
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, false), "no failover");
+    assert_eq!(fleet.primary(0), instance_of(0, Primary), "no failover");
 
-    fleet.fake(0, true).forgets = false;
+    fleet.fake(0, Mirror).forgets = false;
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
 fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.shrinks = false;
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(100);
 
     // Shard 0: B is primary and A is dead. The new coordinator never hears A.
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     fleet.restart(4, true);
     fleet.run(5_000);
-    assert!(fleet.is_unproved());
+    assert!(fleet.is_unverified());
     assert!(fleet.note(0).starts_with("unverified: dbid"), "{}", fleet.note(0));
     assert_eq!(fleet.note(1), "ok");
 
-    fleet.kill(dbid_of(1, false));
+    fleet.kill(dbid_of(1, Primary));
     fleet.run(100);
-    assert_eq!(fleet.primary(1), instance_of(1, true), "the other shard is verified");
+    assert_eq!(fleet.primary(1), instance_of(1, Mirror), "the other shard is verified");
 
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::None });
     assert!(text.contains("every replica"), "{text}");
@@ -471,14 +478,14 @@ fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
     // The next coordinator, which started without force, remembers it.
     fleet.restart(5, false);
     fleet.run(3_000);
-    assert!(fleet.is_unproved());
+    assert!(fleet.is_unverified());
 }
 
 #[test]
 fn reports_from_before_the_force_do_not_verify_the_catalog_of_a_living_coordinator() {
     let mut fleet = pair();
     fleet.shrinks = false;
-    fleet.fake(0, true).silent = true;
+    fleet.fake(0, Mirror).silent = true;
 
     // The coordinator hears from the voters before its replica has left the old epoch.
     let forced = ShardConfig { accepted_loss: Some(loss_in(4)), ..own_config_in(4) };
@@ -486,7 +493,7 @@ fn reports_from_before_the_force_do_not_verify_the_catalog_of_a_living_coordinat
     fleet.run(100);
     fleet.begin_epoch(4, forced);
     fleet.run(5_000);
-    assert!(fleet.is_unproved());
+    assert!(fleet.is_unverified());
 }
 
 #[test]
@@ -495,18 +502,18 @@ fn a_report_counts_only_once_the_coordinator_epoch_is_durable() {
     // be active.
     let mut fleet = pair();
     fleet.shrinks = false;
-    fleet.fake(0, true).forgets = true;
+    fleet.fake(0, Mirror).forgets = true;
     fleet.restart(4, true);
     fleet.run(3_000);
-    assert!(fleet.is_unproved());
+    assert!(fleet.is_unverified());
 
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, false), "no failover");
+    assert_eq!(fleet.primary(0), instance_of(0, Primary), "no failover");
 
-    fleet.fake(0, true).forgets = false;
+    fleet.fake(0, Mirror).forgets = false;
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
@@ -515,9 +522,9 @@ fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration()
     // records.
     let mut fleet = pair();
     fleet.grows = false;
-    fleet.kill(dbid_of(0, true));
+    fleet.kill(dbid_of(0, Mirror));
     fleet.run(2_000);
-    assert!(fleet.config(0).is_excluded(instance_of(0, true)));
+    assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
 
     fleet.restart(4, true);
     fleet.run(2_000);
@@ -526,24 +533,23 @@ fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration()
     assert_eq!(
         fleet.config(0),
         before,
-        "a new version would hide that a replica knows of a \
-                                         newer one"
+        "a new version would hide that a replica knows of a newer one"
     );
 
     fleet.run(3_000);
-    assert!(!fleet.is_unproved(), "it was started, and has reported");
-    assert!(!fleet.config(0).is_excluded(instance_of(0, true)), "it is readmitted now");
+    assert!(!fleet.is_unverified(), "it was started, and has reported");
+    assert!(!fleet.config(0).is_excluded(instance_of(0, Mirror)), "it is readmitted now");
 }
 
 #[test]
 fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     // The mirror is lost, together with everything it had accepted, when the catalog loses records.
     fleet.shrinks = false;
-    fleet.fake(0, true).silent = true;
+    fleet.fake(0, Mirror).silent = true;
     fleet.restart(4, true);
     fleet.run(5_000);
-    assert!(fleet.is_unproved());
+    assert!(fleet.is_unverified());
 
     let promote = |loss| Request::Promote { shard: SHARD, loss };
     let text = fleet.denied(&promote(LossPolicy::Accepted));
@@ -551,14 +557,16 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
 
     let before = fleet.config(0);
     let answer = fleet.ask(&promote(LossPolicy::AcceptedAndFenced));
-    assert!(matches!(answer, Answer::Promoted { primary, .. } if primary == instance_of(0, false)));
+    assert!(
+        matches!(answer, Answer::Promoted { primary, .. } if primary == instance_of(0, Primary))
+    );
 
     let settled = fleet.config(0);
     assert!(settled.epoch.number > before.epoch.number && settled.accepted_loss.is_some());
-    assert_eq!(settled.in_sync_set().collect::<Vec<_>>(), [instance_of(0, false)]);
+    assert_eq!(settled.in_sync_set().collect::<Vec<_>>(), [instance_of(0, Primary)]);
 
     fleet.run(3_000);
-    assert!(!fleet.is_unproved(), "every shard is verified");
+    assert!(!fleet.is_unverified(), "every shard is verified");
     assert!(fleet.history("data loss is accepted") > 0);
 }
 
@@ -567,7 +575,7 @@ fn a_repeated_notice_of_a_forced_activation_counts_once() {
     let mut fleet = pair();
     fleet.restart(4, true);
     fleet.run(5_000);
-    assert!(!fleet.is_unproved(), "both have reported");
+    assert!(!fleet.is_unverified(), "both have reported");
 
     // The voters' value keeps the forced activation: through a repetition, a change in the same
     // epoch and a later start.
@@ -581,13 +589,13 @@ fn a_repeated_notice_of_a_forced_activation_counts_once() {
         ShardConfig { accepted_loss: forced_in(4).accepted_loss, ..own_config_in(5) },
     );
     fleet.run(3_000);
-    assert!(!fleet.is_unproved());
+    assert!(!fleet.is_unverified());
     assert_eq!(fleet.history("activated by force"), 1);
 
     // A second forced activation counts again.
     fleet.restart(6, true);
     fleet.run(5_000);
-    assert!(!fleet.is_unproved());
+    assert!(!fleet.is_unverified());
     assert_eq!(fleet.history("activated by force"), 2);
 }
 
@@ -599,11 +607,11 @@ fn a_forced_activation_is_known_to_the_next_coordinator_after_an_early_crash() {
     // still lists the mirror as in sync, but the mirror lacks commits.
     let mut fleet = pair();
     fleet.shrinks = false;
-    fleet.fake(0, true).silent = true;
+    fleet.fake(0, Mirror).silent = true;
     fleet.applies = false;
     fleet.restart(4, true);
     fleet.run(1_000);
-    assert!(!fleet.is_unproved(), "the catalog has no record of it");
+    assert!(!fleet.is_unverified(), "the catalog has no record of it");
 
     fleet.applies = true;
     fleet.begin_epoch(
@@ -611,30 +619,30 @@ fn a_forced_activation_is_known_to_the_next_coordinator_after_an_early_crash() {
         ShardConfig { accepted_loss: forced_in(4).accepted_loss, ..own_config_in(5) },
     );
     fleet.run(1_000);
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(3_000);
-    assert!(fleet.is_unproved());
-    assert_eq!(fleet.primary(0), instance_of(0, false), "nothing fails over");
+    assert!(fleet.is_unverified());
+    assert_eq!(fleet.primary(0), instance_of(0, Primary), "nothing fails over");
 
-    fleet.fake(0, true).silent = false;
-    fleet.fake(0, true).fails = None;
+    fleet.fake(0, Mirror).silent = false;
+    fleet.fake(0, Mirror).fails = None;
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true), "{}", fleet.note(0));
-    assert!(!fleet.is_unproved());
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror), "{}", fleet.note(0));
+    assert!(!fleet.is_unverified());
 }
 
 #[test]
 fn a_coordinator_without_its_own_configuration_fails_over_nothing() {
     let mut fleet = pair();
     fleet.begin_epoch(4, own_config_in(3));
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(3_000);
 
     let before = fleet.config(0);
-    assert_eq!(before.primary, instance_of(0, false));
+    assert_eq!(before.primary, instance_of(0, Primary));
     fleet.world.step(Input::CatalogConfig { config: own_config_in(4) });
     fleet.run(200);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 // S10.
@@ -653,8 +661,8 @@ fn a_loss_is_not_accepted_while_a_replica_runs_that_is_ahead_of_the_catalog() {
     for datagrams_are_blocked in [false, true] {
         let mut fleet = pair();
         fleet.shrinks = false;
-        fleet.fake(0, true).connects = false;
-        fleet.fake(0, true).silent = datagrams_are_blocked;
+        fleet.fake(0, Mirror).connects = false;
+        fleet.fake(0, Mirror).silent = datagrams_are_blocked;
         fleet.restart(4, true);
         fleet.settle();
 
@@ -662,14 +670,14 @@ fn a_loss_is_not_accepted_while_a_replica_runs_that_is_ahead_of_the_catalog() {
         let before = fleet.config(0);
         let link = LinkId(9_000);
         let envelope = Envelope { version: before.version.next(), ..fleet.world.envelope(link) };
-        fleet.world.frame(link, envelope, hello(Role::Instance, instance_of(0, true)));
+        fleet.world.frame(link, envelope, hello(Role::Instance, instance_of(0, Mirror)));
 
         let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
         let text = fleet.denied(&promote);
         assert!(text.contains("dbid 11") && text.contains("rebuild-catalog"), "{text}");
         assert_eq!(fleet.config(0), before);
 
-        fleet.kill(dbid_of(0, true));
+        fleet.kill(dbid_of(0, Mirror));
         let answer = fleet.ask(&promote);
         assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
     }
@@ -679,8 +687,8 @@ fn a_loss_is_not_accepted_while_a_replica_runs_that_is_ahead_of_the_catalog() {
 fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reported() {
     for is_forced in [false, true] {
         let mut fleet = if is_forced { pair() } else { with_readmitted_mirror() };
-        fleet.fake(0, false).connects = false;
-        fleet.fake(0, false).disk_hangs = true;
+        fleet.fake(0, Primary).connects = false;
+        fleet.fake(0, Primary).disk_hangs = true;
         fleet.restart(4, is_forced);
         fleet.settle();
 
@@ -688,7 +696,7 @@ fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reporte
         let text = fleet.denied(&promote);
         assert!(text.contains("dbid 10") && text.contains("where its log"), "{text}");
 
-        fleet.kill(dbid_of(0, false));
+        fleet.kill(dbid_of(0, Primary));
         let answer = fleet.ask(&promote);
         assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
     }
@@ -697,21 +705,21 @@ fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reporte
 #[test]
 fn accepting_a_loss_needs_a_fenced_primary_and_is_recorded() {
     let mut fleet = with_readmitted_mirror();
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(2_000);
 
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
     assert!(text.contains("--old-primary-is-fenced"), "{text}");
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
     let loss = LossPolicy::AcceptedAndFenced;
     let answer = fleet.ask(&Request::Promote { shard: SHARD, loss });
     assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
 
     let config = fleet.config(0);
-    assert_eq!(config.primary, instance_of(0, true));
-    assert_eq!(config.accepted_loss.unwrap().instance, instance_of(0, true));
-    assert!(config.is_excluded(instance_of(0, false)));
+    assert_eq!(config.primary, instance_of(0, Mirror));
+    assert_eq!(config.accepted_loss.unwrap().instance, instance_of(0, Mirror));
+    assert!(config.is_excluded(instance_of(0, Primary)));
     assert_eq!(fleet.history("data loss is accepted"), 1);
     assert!(fleet.note(0).contains("loss"), "{}", fleet.note(0));
 }
@@ -719,7 +727,7 @@ fn accepting_a_loss_needs_a_fenced_primary_and_is_recorded() {
 #[test]
 fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover() {
     let mut fleet = with_readmitted_mirror();
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(2_000);
     fleet.ask(&Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced });
     fleet.grows = true;
@@ -729,15 +737,17 @@ fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover
         fleet.run(10_000);
     }
 
-    assert_eq!(fleet.primary(0), instance_of(0, false));
-    fleet.fake(0, false).quiet = true;
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
+    fleet.fake(0, Primary).quiet = true;
     fleet.submit(Task::Switchover(SHARD));
     fleet.run(3_000);
 
     let config @ ShardConfig { version: seen, primary, .. } = fleet.config(0);
     assert_eq!(config.accepted_loss.unwrap().instance, primary);
     let new = next(&config, |new| {
-        new.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == primary);
+        for replica in &mut new.replicas {
+            replica.in_sync = replica.instance == primary;
+        }
     });
     let exclusion = new.version;
     let proposer = Initiator::Instance(primary);
@@ -746,7 +756,7 @@ fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover
     fleet.append(Change::SwapConfig { shard: SHARD, seen, new, proposer, reports: Vec::new() });
     fleet.run(3_000);
     assert_eq!(fleet.config(0).version, exclusion.next());
-    assert!(!fleet.config(0).is_excluded(instance_of(0, false)));
+    assert!(!fleet.config(0).is_excluded(instance_of(0, Primary)));
 }
 
 #[test]
@@ -754,14 +764,17 @@ fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
     for steps_down in [true, false] {
         let mut fleet = with_readmitted_mirror();
         // Its heartbeats report a disk that does not accept writes, but its connection works.
-        fleet.fake(0, false).disk_hangs = true;
+        fleet.fake(0, Primary).disk_hangs = true;
         fleet.steps_down = steps_down;
         fleet.run(1_000);
 
         let answer = fleet.ask(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
-        assert_eq!(fleet.switchovers.first(), Some(&(instance_of(0, false), instance_of(0, true))));
+        assert_eq!(
+            fleet.switchovers.first(),
+            Some(&(instance_of(0, Primary), instance_of(0, Mirror)))
+        );
         assert_eq!(matches!(answer, Answer::Promoted { .. }), steps_down, "{answer:?}");
-        assert_eq!(fleet.primary(0), instance_of(0, steps_down));
+        assert_eq!(fleet.primary(0), instance_of(0, if steps_down { Mirror } else { Primary }));
 
         let message =
             "the commits after LSN 0/1000, up to LSN 0/1000, where the old primary stepped down";
@@ -779,9 +792,9 @@ fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
 #[test]
 fn a_late_step_down_accepts_no_loss() {
     let mut fleet = pair();
-    fleet.kill(dbid_of(0, true));
+    fleet.kill(dbid_of(0, Mirror));
     fleet.run(2_000);
-    fleet.fake(0, false).disk_hangs = true;
+    fleet.fake(0, Primary).disk_hangs = true;
     fleet.grows = false;
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(2_000);
@@ -789,9 +802,9 @@ fn a_late_step_down_accepts_no_loss() {
 
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
     assert!(text.contains("has not answered"), "{text}");
-    fleet.step_down(instance_of(0, false));
+    fleet.step_down(instance_of(0, Primary));
     fleet.run(5_000);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert_eq!(fleet.history("data loss is accepted"), 0);
 }
 
@@ -809,7 +822,9 @@ fn instances_that_are_slow_to_start_for_the_first_time_are_no_double_fault_in_th
     fleet.ask(&Request::CreateCluster(cluster_spec(1, 2, true)));
     for _ in 0..100 {
         fleet.world.pass(50);
-        fleet.fakes.values_mut().for_each(|fake| fake.silent = true);
+        for fake in fleet.fakes.values_mut() {
+            fake.silent = true;
+        }
         fleet.carry_out();
     }
 
@@ -823,7 +838,8 @@ fn instances_that_are_slow_to_start_for_the_first_time_are_no_double_fault_in_th
 fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reported() {
     let mut fleet = pair();
     fleet.shrinks = false;
-    [false, true].into_iter().for_each(|mirror| fleet.fake(0, mirror).silent = true);
+    fleet.fake(0, Primary).silent = true;
+    fleet.fake(0, Mirror).silent = true;
     fleet.restart(4, true);
     fleet.run(100);
 
@@ -834,7 +850,7 @@ fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reporte
     let at = Lsn(4096);
 
     for message in [
-        hello(Role::Instance, instance_of(0, true)),
+        hello(Role::Instance, instance_of(0, Mirror)),
         Message::ReadConfig { op: 0 },
         Message::CompareAndSwap { op: 1, expected: version, new: config.clone() },
         Message::Report { durable: at, commit: at, applied: at, truncated_to: None },
@@ -844,7 +860,7 @@ fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reporte
 
     assert_eq!(fleet.world.pushed(link), [0]);
     assert_eq!(fleet.world.swapped(link, 1).unwrap().1.version, ConfigVersion(0));
-    fleet.fake(0, false).silent = false;
+    fleet.fake(0, Primary).silent = false;
     fleet.run(100);
     assert_eq!(fleet.world.pushed(link), [0, config.version.0]);
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::coordinator::{Action, Input};
+use outrigger_cluster::placement::Role::Mirror;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
 
@@ -28,10 +29,12 @@ impl Cluster {
         let voters = VoterList::new(names.map(|name| host(name).agent_addresses));
         let value = RegisterValue { config: own(), voters };
         let file = |id| Acceptor::create(CLUSTER, VoterId(id), value.clone()).unwrap().encode();
-        let files =
-            names.into_iter().zip(0..).map(|(at, id)| (at.to_owned(), file(id).unwrap())).collect();
-        let mut cluster =
-            Self { fleet: Fleet::with_cluster(1, hosts - 1, true), value, files, seen: 0 };
+        let files = names
+            .into_iter()
+            .zip(0..)
+            .map(|(name, id)| (name.to_owned(), file(id).unwrap()))
+            .collect();
+        let mut cluster = Self { fleet: Fleet::mirrored(1, hosts - 1), value, files, seen: 0 };
         cluster.record(cluster.value.voters.clone());
         cluster.voters();
         cluster
@@ -59,7 +62,7 @@ impl Cluster {
             if let Some(change) = proposed {
                 let joint = self.value.voters.change(change).unwrap();
                 self.record(joint.clone());
-                self.record(joint.iter().map(|(id, at)| (id, at.to_vec())).collect());
+                self.record(joint.iter().map(|(id, addresses)| (id, addresses.to_vec())).collect());
             }
         }
 
@@ -178,7 +181,7 @@ fn a_host_is_removed_with_its_vote_once_it_has_no_replica() {
     cluster.fleet.lose_host("sdw2");
     assert!(cluster.fleet.denied(&remove).contains("still has dbid 11"));
 
-    cluster.fleet.done(&removal(instance_of(0, true)));
+    cluster.fleet.done(&removal(instance_of(0, Mirror)));
     cluster.voters();
     cluster.fleet.done(&remove);
     assert_eq!(cluster.voters(), "cdw sdw1");

@@ -7,6 +7,7 @@ use outrigger_cluster::admin::{
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance};
 use outrigger_cluster::coordinator::Input;
+use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_net::message::Message;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -16,14 +17,14 @@ const NEW: InstanceId = InstanceId(0x3333);
 const RECOVER: Task = Task::Recover(RecoverMode::Auto);
 
 fn mirror_move() -> Task {
-    let rows = vec![(Dbid(100), Instance { instance: NEW, ..row(0, true, "sdw3") })];
+    let rows = vec![(Dbid(100), Instance { instance: NEW, ..row(0, Mirror, "sdw3") })];
     let added = ClusterSpec { hosts: vec![host("sdw3")], rows, ..ClusterSpec::default() };
-    let replaced = vec![Replacement { old: instance_of(0, true), new: NEW }];
+    let replaced = vec![Replacement { old: instance_of(0, Mirror), new: NEW }];
     ReplicaPlan { added, replaced, ..ReplicaPlan::default() }.into()
 }
 
 fn rolling_restart() -> Task {
-    Task::RollingRestart(vec![instance_of(0, false), instance_of(0, true)])
+    Task::RollingRestart(vec![instance_of(0, Primary), instance_of(0, Mirror)])
 }
 
 fn replicas(fleet: &Fleet) -> Vec<InstanceId> {
@@ -33,7 +34,7 @@ fn replicas(fleet: &Fleet) -> Vec<InstanceId> {
 /// Carries out a task again and again, and replaces the coordinator one record later each time.
 fn with_a_crash_after_each_record(task: &Task, check: impl Fn(&mut Fleet)) {
     for crash_at in 0.. {
-        let mut fleet = Fleet::with_cluster(2, 2, true);
+        let mut fleet = Fleet::mirrored(2, 2);
         fleet.applies = false;
         fleet.begin(&Request::Submit(task.clone()));
 
@@ -43,7 +44,9 @@ fn with_a_crash_after_each_record(task: &Task, check: impl Fn(&mut Fleet)) {
         while !is_recorded(&fleet) || (applied < crash_at && !is_finished(&fleet)) {
             fleet.run(50);
             if !fleet.world.waiting.is_empty() {
-                applied += u32::from(is_recorded(&fleet));
+                if is_recorded(&fleet) {
+                    applied += 1;
+                }
                 let later = fleet.world.waiting.split_off(1);
                 fleet.world.apply_waiting();
                 fleet.world.waiting.splice(..0, later);
@@ -65,24 +68,24 @@ fn with_a_crash_after_each_record(task: &Task, check: impl Fn(&mut Fleet)) {
 #[test]
 fn a_move_is_completed_whenever_the_coordinator_is_lost() {
     with_a_crash_after_each_record(&mirror_move(), |fleet| {
-        assert_eq!(replicas(fleet), [instance_of(0, false), NEW]);
-        assert!(fleet.state().instances.iter().all(|it| it.dbid != dbid_of(0, true)));
+        assert_eq!(replicas(fleet), [instance_of(0, Primary), NEW]);
+        assert!(fleet.state().instances.iter().all(|instance| instance.dbid != dbid_of(0, Mirror)));
     });
 }
 
 #[test]
 fn a_rolling_restart_restarts_each_process_once_whenever_the_coordinator_is_lost() {
     with_a_crash_after_each_record(&rolling_restart(), |fleet| {
-        assert_eq!([false, true].map(|mirror| fleet.fake(0, mirror).starts), [2, 2]);
-        assert_eq!(fleet.primary(0), instance_of(0, false));
+        assert_eq!([Primary, Mirror].map(|role| fleet.fake(0, role).starts), [2, 2]);
+        assert_eq!(fleet.primary(0), instance_of(0, Primary));
     });
 }
 
 #[test]
 fn an_expansion_is_completed_whenever_the_coordinator_is_lost() {
-    let places = [(false, "sdw3"), (true, "sdw4")];
-    let rows = places.map(|(mirror, at)| (dbid_of(2, mirror), row(2, mirror, at))).to_vec();
-    let hosts = places.map(|(_, at)| host(at)).to_vec();
+    let places = [(Primary, "sdw3"), (Mirror, "sdw4")];
+    let rows = places.map(|(role, name)| (dbid_of(2, role), row(2, role, name))).to_vec();
+    let hosts = places.map(|(_, name)| host(name)).to_vec();
     let task = Task::Expand(ClusterSpec { hosts, rows, ..ClusterSpec::default() });
     with_a_crash_after_each_record(&task, |fleet| {
         fleet.settle();
@@ -101,19 +104,19 @@ fn a_stop_is_completed_whenever_the_coordinator_is_lost() {
 #[test]
 fn a_host_is_maintained_whenever_the_coordinator_is_lost() {
     with_a_crash_after_each_record(&Task::StopHost("sdw1".to_owned()), |fleet| {
-        assert!(!fleet.running(dbid_of(0, false)) && !fleet.running(dbid_of(1, true)));
+        assert!(!fleet.running(dbid_of(0, Primary)) && !fleet.running(dbid_of(1, Mirror)));
         assert_eq!(fleet.failures_of(Task::StartHost("sdw1".to_owned())), "");
         assert_eq!([fleet.note(0), fleet.note(1)], ["ok", "ok"]);
-        assert_eq!(fleet.primary(0), instance_of(0, false));
+        assert_eq!(fleet.primary(0), instance_of(0, Primary));
     });
 }
 
 #[test]
 fn a_restarted_mirror_is_not_excluded_by_a_late_request_of_its_primary() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     let before = fleet.config(0);
-    let primary = fleet.fake(0, false).clone();
-    assert_eq!(fleet.failures_of(Task::RollingRestart(vec![instance_of(0, true)])), "");
+    let primary = fleet.fake(0, Primary).clone();
+    assert_eq!(fleet.failures_of(Task::RollingRestart(vec![instance_of(0, Mirror)])), "");
 
     let new = crate::support::next(&before, |new| new.replicas[1].in_sync = false);
     fleet.send_message(&primary, Message::CompareAndSwap { op: 1, expected: before.version, new });
@@ -123,7 +126,7 @@ fn a_restarted_mirror_is_not_excluded_by_a_late_request_of_its_primary() {
 
 #[test]
 fn a_cancelled_move_keeps_the_old_mirror_and_removes_the_incomplete_one() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.grows = false;
     let id = fleet.submit(mirror_move());
     fleet.run(60_000);
@@ -133,34 +136,34 @@ fn a_cancelled_move_keeps_the_old_mirror_and_removes_the_incomplete_one() {
     fleet.grows = true;
     fleet.settle();
     assert_eq!(fleet.operation(id).outcome, Some(Outcome::Cancelled));
-    assert_eq!(replicas(&fleet), [instance_of(0, false), instance_of(0, true)]);
+    assert_eq!(replicas(&fleet), [instance_of(0, Primary), instance_of(0, Mirror)]);
     assert!(fleet.denied(&Request::Cancel(id)).contains("not running"));
 }
 
 #[test]
 fn a_mirror_that_has_become_the_primary_during_its_move_is_kept() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.grows = false;
     let id = fleet.submit(mirror_move());
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.settle();
     fleet.grows = true;
     assert!(fleet.finish(id).failures[0].contains("is primary"));
-    assert_eq!(fleet.row(dbid_of(0, true)).desired_state, DesiredState::Up);
+    assert_eq!(fleet.row(dbid_of(0, Mirror)).desired_state, DesiredState::Up);
 }
 
 #[test]
 fn a_rolling_restart_ends_at_the_first_replica_that_does_not_come_back() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
-    fleet.fake(0, true).fails = Some((ExitCause::Failed, "a bad release".to_owned()));
-    let mirrors = Task::RollingRestart(vec![instance_of(0, true), instance_of(1, true)]);
+    let mut fleet = Fleet::mirrored(2, 2);
+    fleet.fake(0, Mirror).fails = Some((ExitCause::Failed, "a bad release".to_owned()));
+    let mirrors = Task::RollingRestart(vec![instance_of(0, Mirror), instance_of(1, Mirror)]);
     assert!(fleet.failures_of(mirrors).contains("is not recovered"));
-    assert_eq!(fleet.fake(1, true).starts, 1);
+    assert_eq!(fleet.fake(1, Mirror).starts, 1);
 }
 
 #[test]
 fn repeated_recoveries_of_a_lost_host_are_one_operation_that_says_what_it_waits_for() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.lose_host("sdw2");
     fleet.settle();
 
@@ -175,8 +178,8 @@ fn repeated_recoveries_of_a_lost_host_are_one_operation_that_says_what_it_waits_
 
 #[test]
 fn a_recovery_from_before_a_loss_was_accepted_leaves_the_old_primary_alone() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    fleet.kill(dbid_of(0, true));
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.kill(dbid_of(0, Mirror));
     fleet.settle();
     fleet.lose_host("sdw1");
     fleet.settle();
@@ -185,7 +188,7 @@ fn a_recovery_from_before_a_loss_was_accepted_leaves_the_old_primary_alone() {
     fleet.settle();
     fleet.ask(&Request::Promote { shard: ShardId(0), loss: LossPolicy::AcceptedAndFenced });
     assert!(fleet.finish(id).failures[0].contains("data loss was accepted"));
-    assert!(fleet.config(0).is_excluded(instance_of(0, false)));
+    assert!(fleet.config(0).is_excluded(instance_of(0, Primary)));
 
     let start = Request::Submit(Task::StartHost("sdw1".to_owned()));
     assert!(fleet.denied(&start).contains("commits that its primary lacks"));
@@ -193,7 +196,7 @@ fn a_recovery_from_before_a_loss_was_accepted_leaves_the_old_primary_alone() {
 
 #[test]
 fn a_move_keeps_the_old_mirror_if_the_new_one_was_promoted_with_a_loss() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.grows = false;
     let id = fleet.submit(mirror_move());
     fleet.settle();
@@ -202,43 +205,43 @@ fn a_move_keeps_the_old_mirror_if_the_new_one_was_promoted_with_a_loss() {
     fleet.run(30_000);
     fleet.ask(&Request::Promote { shard: ShardId(0), loss: LossPolicy::AcceptedAndFenced });
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Failed));
-    assert_eq!(fleet.row(dbid_of(0, true)).desired_state, DesiredState::Up);
+    assert_eq!(fleet.row(dbid_of(0, Mirror)).desired_state, DesiredState::Up);
 }
 
 #[test]
 fn a_replica_that_had_every_commit_is_not_rebuilt_by_a_recovery_that_still_waits() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.lose_host("sdw1");
     fleet.lose_host("sdw2");
     fleet.run(30_000);
     fleet.submit(Task::Recover(RecoverMode::Full));
     fleet.restore_host("sdw1");
     fleet.run(30_000);
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
-    assert_eq!(fleet.row(dbid_of(0, true)).desired_state, DesiredState::Up);
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+    assert_eq!(fleet.row(dbid_of(0, Mirror)).desired_state, DesiredState::Up);
 }
 
 #[test]
 fn a_stopped_mirror_is_started_again_if_its_primary_fails_while_it_is_in_sync() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.shrinks = false;
     let id = fleet.submit(Task::StopHost("sdw2".to_owned()));
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Failed));
     fleet.settle();
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
 fn neither_a_start_nor_a_switchover_comes_true_when_a_host_returns_much_later() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.lose_host("sdw1");
     fleet.settle();
     fleet.submit(Task::StartHost("sdw1".to_owned()));
     fleet.run(601_000);
     fleet.restore_host("sdw1");
     fleet.settle();
-    assert_eq!((fleet.note(0), fleet.primary(0)), ("ok".to_owned(), instance_of(0, true)));
+    assert_eq!((fleet.note(0), fleet.primary(0)), ("ok".to_owned(), instance_of(0, Mirror)));
 
     fleet.failures_of(Task::Stop);
     fleet.lose_host("sdw1");
@@ -248,17 +251,17 @@ fn neither_a_start_nor_a_switchover_comes_true_when_a_host_returns_much_later() 
 
 #[test]
 fn a_running_rebuild_is_restarted_only_for_another_rate() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    let dbid = dbid_of(0, true);
+    let mut fleet = Fleet::mirrored(1, 2);
+    let dbid = dbid_of(0, Mirror);
     fleet.kill(dbid);
     fleet.settle();
     fleet.grows = false;
 
     let mut recover = |mode, max_rate_bytes| {
-        let recovered = vec![(instance_of(0, true), mode)];
+        let recovered = vec![(instance_of(0, Mirror), mode)];
         fleet.submit(ReplicaPlan { recovered, max_rate_bytes, ..ReplicaPlan::default() }.into());
         fleet.run(200);
-        fleet.fake(0, true).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 9 };
+        fleet.fake(0, Mirror).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 9 };
         fleet.status(&fleet.host_of(dbid));
         fleet.row(dbid)
     };
@@ -273,8 +276,8 @@ fn a_running_rebuild_is_restarted_only_for_another_rate() {
 
 #[test]
 fn the_stop_of_a_host_names_the_agent_that_it_waits_for() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    let host = fleet.host_of(dbid_of(0, true));
+    let mut fleet = Fleet::mirrored(1, 2);
+    let host = fleet.host_of(dbid_of(0, Mirror));
     fleet.hosts.insert(host.clone(), false);
     fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
 
@@ -289,46 +292,46 @@ fn the_stop_of_a_host_names_the_agent_that_it_waits_for() {
 
 #[test]
 fn a_replica_that_is_to_be_rebuilt_does_not_rejoin_with_its_old_data() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    let dbid = dbid_of(0, true);
+    let mut fleet = Fleet::mirrored(1, 2);
+    let dbid = dbid_of(0, Mirror);
     fleet.kill(dbid);
     fleet.settle();
 
     let host = fleet.host_of(dbid);
-    fleet.fake(0, true).process = ProcessState::Running { pid: 7 };
+    fleet.fake(0, Mirror).process = ProcessState::Running { pid: 7 };
     fleet.status(&host);
 
     // The agent stays connected, but is slow to carry out its orders.
     fleet.hosts.insert(host.clone(), false);
     let id = fleet.submit(Task::Recover(RecoverMode::Full));
     fleet.run(1000);
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 
     fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
     fleet.run(1000);
-    assert!(fleet.config(0).is_excluded(instance_of(0, true)), "without its agent");
+    assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)), "without its agent");
 
     fleet.restore_host(&host);
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
-    assert!(fleet.orders.iter().any(|it| matches!(it.1, DesiredState::Rebuild(_))));
+    assert!(fleet.orders.iter().any(|(_, wanted, _)| matches!(wanted, DesiredState::Rebuild(_))));
 }
 
 #[test]
 fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_moment() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    let dbid = dbid_of(0, true);
+    let mut fleet = Fleet::mirrored(1, 2);
+    let dbid = dbid_of(0, Mirror);
     fleet.kill(dbid);
     fleet.settle();
 
-    let mirror = fleet.fake(0, true);
+    let mirror = fleet.fake(0, Mirror);
     mirror.process = ProcessState::Running { pid: mirror.starts };
     mirror.silent = true;
     mirror.connects = false;
     fleet.status(&fleet.host_of(dbid));
 
-    let recovered = [false, true].map(|mirror| (instance_of(0, mirror), RecoverMode::Auto));
+    let recovered = [Primary, Mirror].map(|role| (instance_of(0, role), RecoverMode::Auto));
     let recovered = recovered.to_vec();
-    let hung = vec![instance_of(0, true)];
+    let hung = vec![instance_of(0, Mirror)];
 
     // The primary is heard and the mirror restarts while the catalog records the first step.
     fleet.applies = false;
@@ -339,7 +342,7 @@ fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_momen
         fleet.world.apply_waiting();
     }
 
-    let mirror = fleet.fake(0, true);
+    let mirror = fleet.fake(0, Mirror);
     mirror.silent = false;
     mirror.connects = true;
     fleet.applies = true;
@@ -350,21 +353,26 @@ fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_momen
 fn a_mirror_that_is_promoted_during_its_removal_is_still_replaced_when_it_fails() {
     let mut races = 0;
     for records in 0..6 {
-        let mut fleet = Fleet::with_cluster(1, 2, true);
-        let mirror = dbid_of(0, true);
-        fleet.add(&[(Dbid(100), Instance { instance: NEW, ..row(0, true, "sdw3") })]);
+        let mut fleet = Fleet::mirrored(1, 2);
+        let mirror = dbid_of(0, Mirror);
+        fleet.add(&[(Dbid(100), Instance { instance: NEW, ..row(0, Mirror, "sdw3") })]);
         fleet.settle();
 
         let run = fleet.row(mirror).run;
         fleet.applies = false;
-        fleet.begin(&crate::support::operations::removal(instance_of(0, true)));
-        (0..records).for_each(|_| fleet.world.apply_waiting());
-        fleet.kill(dbid_of(0, false));
+        fleet.begin(&crate::support::operations::removal(instance_of(0, Mirror)));
+        for _ in 0..records {
+            fleet.world.apply_waiting();
+        }
+        fleet.kill(dbid_of(0, Primary));
         fleet.applies = true;
         fleet.settle();
 
-        let is_promoted = fleet.primary(0) == instance_of(0, true);
-        races += u32::from(is_promoted && fleet.row(mirror).run > run);
+        let is_promoted = fleet.primary(0) == instance_of(0, Mirror);
+        if is_promoted && fleet.row(mirror).run > run {
+            races += 1;
+        }
+
         fleet.lose_host("sdw2");
         fleet.settle();
         assert_eq!(fleet.primary(0), NEW, "after {records} records");

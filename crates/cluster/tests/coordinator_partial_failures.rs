@@ -4,6 +4,7 @@ use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::coordinator::Action;
 use outrigger_cluster::detect::DiskVerdict;
 use outrigger_cluster::heartbeat::FlappingReplica;
+use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_net::message::Message;
 use outrigger_net::rpc::Encoding;
 
@@ -14,24 +15,24 @@ const RECOVER: Request = Request::Submit(Task::Recover(RecoverMode::Auto));
 
 #[test]
 fn the_primary_is_told_that_the_disk_of_its_mirror_hangs() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    let link = fleet.fake(0, false).link.unwrap();
+    let mut fleet = Fleet::mirrored(1, 2);
+    let link = fleet.fake(0, Primary).link.unwrap();
     let verdict = Message::Request {
         op: 0,
         service: outrigger_net::rpc::Service::DiskVerdict,
-        body: DiskVerdict(instance_of(0, true)).encode().unwrap(),
+        body: DiskVerdict(instance_of(0, Mirror)).encode().unwrap(),
     };
     assert!(!fleet.world.sent(link).contains(&verdict));
 
-    fleet.fake(0, true).disk_hangs = true;
+    fleet.fake(0, Mirror).disk_hangs = true;
     fleet.run(200);
     assert!(fleet.world.sent(link).contains(&verdict));
 }
 
 /// Lets the time pass while the mirror answers only over its connection.
 fn run_without_datagrams(fleet: &mut Fleet, millis: u64) {
-    let mirror = fleet.fake(0, true).clone();
-    fleet.fake(0, true).silent = true;
+    let mirror = fleet.fake(0, Mirror).clone();
+    fleet.fake(0, Mirror).silent = true;
     for _ in 0..millis / 50 {
         let known = fleet.world.out.len();
         fleet.run(50);
@@ -46,30 +47,33 @@ fn run_without_datagrams(fleet: &mut Fleet, millis: u64) {
         }
     }
 
-    fleet.fake(0, true).silent = false;
+    fleet.fake(0, Mirror).silent = false;
 }
 
 #[test]
 fn a_mirror_that_answers_only_on_tcp_is_named_and_takes_over() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.shrinks = false;
     run_without_datagrams(&mut fleet, 3_000);
 
-    let mirror = fleet.state().instances.into_iter().find(|at| at.dbid == dbid_of(0, true));
+    let mirror =
+        fleet.state().instances.into_iter().find(|instance| instance.dbid == dbid_of(0, Mirror));
     let silent = mirror.unwrap().unreachable_addresses.concat();
     assert!(silent.contains("UDP") && silent.contains("TCP"), "{silent}");
 
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     run_without_datagrams(&mut fleet, 1_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 /// Lets the primary ask for a configuration without its mirror.
 fn remove_mirror(fleet: &mut Fleet) {
     let config = fleet.config(0);
-    let primary = fleet.fake(0, false).clone();
+    let primary = fleet.fake(0, Primary).clone();
     let new = next(&config, |new| {
-        new.replicas.iter_mut().for_each(|at| at.in_sync = at.instance == primary.instance);
+        for replica in &mut new.replicas {
+            replica.in_sync = replica.instance == primary.instance;
+        }
     });
     fleet.send_message(&primary, Message::CompareAndSwap { op: 1, expected: config.version, new });
     fleet.carry_out();
@@ -77,54 +81,54 @@ fn remove_mirror(fleet: &mut Fleet) {
 
 #[test]
 fn a_primary_that_sends_and_hears_nothing_cannot_remove_the_mirror_that_replaces_it() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    fleet.fake(0, false).quiet = true;
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.fake(0, Primary).quiet = true;
     remove_mirror(&mut fleet);
-    fleet.fake(0, false).silent = true;
-    fleet.fake(0, true).stream_age = None;
+    fleet.fake(0, Primary).silent = true;
+    fleet.fake(0, Mirror).stream_age = None;
     fleet.run(1_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
 fn a_primary_that_hears_only_datagrams_is_replaced_while_its_connection_is_open() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    fleet.fake(0, false).quiet = true;
-    fleet.fake(0, true).stream_age = Some(700_000);
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.fake(0, Primary).quiet = true;
+    fleet.fake(0, Mirror).stream_age = Some(700_000);
     remove_mirror(&mut fleet);
     fleet.run(1_400);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
 fn a_primary_that_answers_removes_a_healthy_mirror_without_a_pause() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     remove_mirror(&mut fleet);
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 }
 
 #[test]
 fn a_primary_that_answers_only_datagrams_is_replaced_once_its_mirror_has_no_stream() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     // The coordinator closes its silent connection, and no new one comes about.
-    fleet.fake(0, false).quiet = true;
-    fleet.fake(0, false).connects = false;
+    fleet.fake(0, Primary).quiet = true;
+    fleet.fake(0, Primary).connects = false;
     fleet.run(10_000);
-    assert_eq!(fleet.primary(0), instance_of(0, false), "it still commits");
+    assert_eq!(fleet.primary(0), instance_of(0, Primary), "it still commits");
 
-    fleet.fake(0, true).stream_age = None;
+    fleet.fake(0, Mirror).stream_age = None;
     fleet.run(800);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
     fleet.run(600);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 #[test]
 fn recover_begins_a_new_count_for_a_flapping_mirror() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    let replica = instance_of(0, true);
-    fleet.kill(dbid_of(0, true));
+    let mut fleet = Fleet::mirrored(1, 2);
+    let replica = instance_of(0, Mirror);
+    fleet.kill(dbid_of(0, Mirror));
     fleet.run(2_000);
     fleet.grows = false;
     fleet.done(&RECOVER);
@@ -132,7 +136,7 @@ fn recover_begins_a_new_count_for_a_flapping_mirror() {
     for attempts in [11, 22] {
         fleet.run(20_000);
         assert!(!fleet.config(0).is_excluded(replica));
-        fleet.fake(0, false).flapping = Some(FlappingReplica { replica, attempts });
+        fleet.fake(0, Primary).flapping = Some(FlappingReplica { replica, attempts });
         fleet.run(1_000);
         assert!(fleet.config(0).is_excluded(replica));
         fleet.done(&RECOVER);
@@ -142,25 +146,25 @@ fn recover_begins_a_new_count_for_a_flapping_mirror() {
 
 /// Recovers a mirror that is down and still counts as in sync.
 fn assert_recovers_before_its_removal(fleet: &mut Fleet) {
-    fleet.fake(0, true).silent = true;
+    fleet.fake(0, Mirror).silent = true;
     fleet.done(&RECOVER);
 
     // Only now does the primary give up on the mirror, which is still starting.
     fleet.shrinks = true;
-    fleet.fake(0, true).silent = true;
+    fleet.fake(0, Mirror).silent = true;
     fleet.run(200);
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 
-    fleet.fake(0, true).silent = false;
+    fleet.fake(0, Mirror).silent = false;
     fleet.run(2_000);
-    assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
+    assert!(fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 }
 
 #[test]
 fn recover_right_after_the_stop_of_a_host_brings_its_mirror_back() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.shrinks = false;
-    fleet.done(&Request::Submit(Task::StopHost(fleet.host_of(dbid_of(0, true)))));
+    fleet.done(&Request::Submit(Task::StopHost(fleet.host_of(dbid_of(0, Mirror)))));
     fleet.run(100);
     assert_recovers_before_its_removal(&mut fleet);
 }
@@ -168,14 +172,14 @@ fn recover_right_after_the_stop_of_a_host_brings_its_mirror_back() {
 #[test]
 fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
     for (pause_millis, loses_host) in [(0, false), (2_000, false), (2_000, true)] {
-        let mut fleet = Fleet::with_cluster(1, 2, true);
-        let mirror = dbid_of(0, true);
+        let mut fleet = Fleet::mirrored(1, 2);
+        let mirror = dbid_of(0, Mirror);
         let host = fleet.host_of(mirror);
         fleet.kill(mirror);
         fleet.run(pause_millis);
         fleet.done(&RECOVER);
         fleet.run(2_000);
-        assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
+        assert!(fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 
         if loses_host {
             fleet.lose_host(&host)
@@ -184,22 +188,22 @@ fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
         }
 
         fleet.run(2_000);
-        assert!(fleet.config(0).is_excluded(instance_of(0, true)), "{pause_millis} {loses_host}");
+        assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)), "{pause_millis} {loses_host}");
     }
 }
 
 #[test]
 fn recover_right_after_the_crash_of_a_mirror_brings_it_back() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.shrinks = false;
-    fleet.kill(dbid_of(0, true));
+    fleet.kill(dbid_of(0, Mirror));
     assert_recovers_before_its_removal(&mut fleet);
 }
 
 #[test]
 fn a_mirror_that_is_stopped_soon_after_its_recovery_stays_stopped() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    let dbid = dbid_of(0, true);
+    let mut fleet = Fleet::mirrored(1, 2);
+    let dbid = dbid_of(0, Mirror);
     fleet.shrinks = false;
     fleet.kill(dbid);
     fleet.done(&RECOVER);

@@ -5,7 +5,7 @@ use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
 use outrigger_cluster::coordinator::{CATALOG, Input};
-use outrigger_cluster::placement::Role;
+use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, ShardId};
@@ -24,35 +24,37 @@ fn recover_request(mode: RecoverMode) -> Request {
 
 /// A pair whose mirror was killed and excluded.
 fn with_excluded_mirror() -> Fleet {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
-    fleet.kill(dbid_of(0, true));
+    let mut fleet = Fleet::mirrored(2, 2);
+    fleet.kill(dbid_of(0, Mirror));
     fleet.run(2_000);
-    assert!(fleet.config(0).is_excluded(instance_of(0, true)));
+    assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
     fleet
 }
 
 fn orders_of(fleet: &Fleet, dbid: Dbid) -> Vec<DesiredState> {
-    fleet.orders.iter().filter(|(of, ..)| *of == dbid).map(|(_, wanted, _)| *wanted).collect()
+    fleet
+        .orders
+        .iter()
+        .filter(|(ordered, ..)| *ordered == dbid)
+        .map(|(_, wanted, _)| *wanted)
+        .collect()
 }
 
 #[test]
 fn an_excluded_replica_stays_out_until_it_is_recovered() {
     let mut fleet = with_excluded_mirror();
     fleet.run(60_000);
-    assert!(fleet.config(0).is_excluded(instance_of(0, true)));
-    assert_eq!(fleet.fake(0, true).starts, 1);
+    assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
+    assert_eq!(fleet.fake(0, Mirror).starts, 1);
 
-    let before: Vec<u64> = [(0, false), (1, false), (1, true)]
-        .map(|(shard, mirror)| fleet.row(dbid_of(shard, mirror)).run)
-        .to_vec();
+    let others = [dbid_of(0, Primary), dbid_of(1, Primary), dbid_of(1, Mirror)];
+    let before = others.map(|dbid| fleet.row(dbid).run);
     let text = fleet.done(&recover_request(RecoverMode::Auto));
     assert!(text == "recover dbid 11", "{text}");
 
     fleet.run(2_000);
-    assert_eq!((fleet.note(0), fleet.fake(0, true).starts), ("ok".to_owned(), 2));
-    let after: Vec<u64> = [(0, false), (1, false), (1, true)]
-        .map(|(shard, mirror)| fleet.row(dbid_of(shard, mirror)).run)
-        .to_vec();
+    assert_eq!((fleet.note(0), fleet.fake(0, Mirror).starts), ("ok".to_owned(), 2));
+    let after = others.map(|dbid| fleet.row(dbid).run);
     assert_eq!(before, after, "no other instance is restarted");
     assert!(fleet.done(&recover_request(RecoverMode::Auto)).contains("nothing has to be done"));
 }
@@ -62,11 +64,11 @@ fn the_remaining_retention_time_follows_the_slot_budget_and_the_disk() {
     let mut fleet = with_excluded_mirror();
     let left = |fleet: &mut Fleet| {
         for _ in 0..20 {
-            fleet.fake(0, false).durable += 10 << 20;
+            fleet.fake(0, Primary).durable += 10 << 20;
             fleet.run(1_000);
         }
 
-        let shard = fleet.state().shards.into_iter().find(|at| at.shard == ShardId(0));
+        let shard = fleet.state().shards.into_iter().find(|state| state.shard == ShardId(0));
         let replicas = shard.unwrap().replicas;
         assert_eq!(replicas.iter().find(|replica| replica.in_sync).unwrap().slot_left_ms, None);
         replicas.iter().find(|replica| !replica.in_sync).unwrap().slot_left_ms.unwrap() / 1_000
@@ -77,26 +79,26 @@ fn the_remaining_retention_time_follows_the_slot_budget_and_the_disk() {
     assert!((6_000..7_200).contains(&budget), "{budget} s");
 
     // 300 MiB above the reserve.
-    fleet.fake(0, false).free_mib = Some(1_324);
+    fleet.fake(0, Primary).free_mib = Some(1_324);
     let room = left(&mut fleet);
     assert!((28..=33).contains(&room), "{room} s");
 
-    fleet.fake(0, false).free_mib = Some(7);
+    fleet.fake(0, Primary).free_mib = Some(7);
     assert_eq!(left(&mut fleet), 0);
 }
 
 #[test]
 fn a_running_excluded_replica_is_readmitted_without_a_restart() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    fleet.fake(0, true).silent = true;
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.fake(0, Mirror).silent = true;
     fleet.run(2_000);
-    fleet.fake(0, true).silent = false;
-    assert!(fleet.config(0).is_excluded(instance_of(0, true)));
+    fleet.fake(0, Mirror).silent = false;
+    assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
 
     let text = fleet.done(&recover_request(RecoverMode::Auto));
     assert!(text == "recover dbid 11", "{text}");
     fleet.run(2_000);
-    assert_eq!((fleet.note(0), fleet.fake(0, true).starts), ("ok".to_owned(), 1));
+    assert_eq!((fleet.note(0), fleet.fake(0, Mirror).starts), ("ok".to_owned(), 1));
 }
 
 #[test]
@@ -104,7 +106,7 @@ fn recovery_includes_in_sync_replicas_on_disconnected_hosts() {
     // Both hosts of a pair were back, but their agents not yet connected, when an administrator
     // asked for a recovery. The coordinator took in-sync replicas without a process for starting
     // ones. It reported success, and both stayed down.
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.lose_host("sdw1");
     fleet.lose_host("sdw2");
     fleet.run(30_000);
@@ -116,7 +118,7 @@ fn recovery_includes_in_sync_replicas_on_disconnected_hosts() {
     fleet.restore_host("sdw2");
     fleet.run(3_000);
     assert_eq!(fleet.note(0), "ok");
-    assert!(fleet.running(dbid_of(0, false)) && fleet.running(dbid_of(0, true)));
+    assert!(fleet.running(dbid_of(0, Primary)) && fleet.running(dbid_of(0, Mirror)));
 }
 
 #[test]
@@ -124,10 +126,10 @@ fn recovery_is_refused_while_the_cluster_is_down() {
     let mut fleet = with_excluded_mirror();
     fleet.ask(&Request::Submit(Task::Stop));
     fleet.run(2_000);
-    let before = fleet.row(dbid_of(0, true)).run;
+    let before = fleet.row(dbid_of(0, Mirror)).run;
     let text = fleet.denied(&recover_request(RecoverMode::Auto));
     assert!(text.contains("`outrigger start` brings it up"), "{text}");
-    assert_eq!(fleet.row(dbid_of(0, true)).run, before);
+    assert_eq!(fleet.row(dbid_of(0, Mirror)).run, before);
 }
 
 #[test]
@@ -136,13 +138,13 @@ fn a_repeated_rebuild_request_starts_one_rebuild() {
     fleet.grows = false;
     for _ in 0..3 {
         fleet.done(&recover_request(RecoverMode::Full));
-        fleet.fake(0, true).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 2 };
+        fleet.fake(0, Mirror).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 2 };
         fleet.status("sdw2");
     }
 
     fleet.done(&recover_request(RecoverMode::Auto));
-    assert_eq!(fleet.fake(0, true).starts, 2);
-    assert_eq!(fleet.row(dbid_of(0, true)).desired_state, FULL);
+    assert_eq!(fleet.fake(0, Mirror).starts, 2);
+    assert_eq!(fleet.row(dbid_of(0, Mirror)).desired_state, FULL);
 }
 
 #[test]
@@ -161,35 +163,35 @@ fn a_replica_that_came_in_sync_meanwhile_is_not_rebuilt() {
     fleet.applies = true;
     fleet.run(1_000);
     assert_eq!(fleet.note(0), "ok");
-    assert!(!orders_of(&fleet, dbid_of(0, true)).contains(&FULL));
+    assert!(!orders_of(&fleet, dbid_of(0, Mirror)).contains(&FULL));
 }
 
 #[test]
 fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
     let mut fleet = with_excluded_mirror();
-    fleet.fake(0, true).fails =
+    fleet.fake(0, Mirror).fails =
         Some((ExitCause::Failed, "exit code 2: the log has a gap".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(120_000);
 
-    let dbid = dbid_of(0, true);
+    let dbid = dbid_of(0, Mirror);
     let asked = orders_of(&fleet, dbid);
     assert!(
         asked.ends_with(&[DesiredState::Up, DIFFERENTIAL, FULL, FULL, FULL, DesiredState::Down]),
         "{asked:?}"
     );
     assert_eq!(fleet.history("could not be rebuilt 3 times"), 1);
-    assert!(fleet.config(0).is_excluded(instance_of(0, true)));
+    assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
 
-    let starts = fleet.fake(0, true).starts;
+    let starts = fleet.fake(0, Mirror).starts;
 
     // Neither the rejoin policy nor a new coordinator restarts it.
     fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
     fleet.restart(4, false);
     fleet.run(120_000);
-    assert_eq!(fleet.fake(0, true).starts, starts);
+    assert_eq!(fleet.fake(0, Mirror).starts, starts);
 
-    fleet.fake(0, true).fails = None;
+    fleet.fake(0, Mirror).fails = None;
     fleet.done(&recover_request(RecoverMode::Full));
     fleet.run(3_000);
     assert_eq!(fleet.note(0), "ok");
@@ -197,45 +199,48 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
 
 #[test]
 fn a_rebuild_waits_for_its_primary_and_keeps_its_mode() {
-    for (mode, way) in [(RecoverMode::Differential, DIFFERENTIAL), (RecoverMode::Full, FULL)] {
+    for (mode, rebuild) in [(RecoverMode::Differential, DIFFERENTIAL), (RecoverMode::Full, FULL)] {
         let mut fleet = with_excluded_mirror();
-        let dbid = dbid_of(0, true);
-        fleet.fake(0, false).silent = true;
+        let dbid = dbid_of(0, Mirror);
+        fleet.fake(0, Primary).silent = true;
         fleet.run(5_000);
 
         let reason = "sdw1:6000: no greeting within 3 s".to_owned();
-        fleet.fake(0, true).fails = Some((ExitCause::SourceUnavailable, reason.clone()));
+        fleet.fake(0, Mirror).fails = Some((ExitCause::SourceUnavailable, reason.clone()));
         fleet.done(&recover_request(mode));
         fleet.run(45_000);
-        assert_eq!(fleet.fake(0, true).starts, 2, "no base backup was available");
+        assert_eq!(fleet.fake(0, Mirror).starts, 2, "no base backup was available");
 
         let state = fleet.state();
-        let seen =
-            state.instances.iter().find(|at| at.dbid == dbid).map(|at| at.health_text.clone());
+        let seen = state
+            .instances
+            .iter()
+            .find(|instance| instance.dbid == dbid)
+            .map(|instance| instance.health_text.clone());
         assert_eq!(seen, Some(format!("waiting: {reason}")));
 
-        fleet.fake(0, true).fails = None;
-        fleet.fake(0, false).silent = false;
+        fleet.fake(0, Mirror).fails = None;
+        fleet.fake(0, Primary).silent = false;
         fleet.run(5_000);
         assert_eq!(fleet.note(0), "ok");
 
-        let mut ways = orders_of(&fleet, dbid);
-        ways.retain(|wanted| matches!(wanted, DesiredState::Rebuild(_)));
-        assert_eq!(ways, [way, way]);
+        let mut rebuilds = orders_of(&fleet, dbid);
+        rebuilds.retain(|wanted| matches!(wanted, DesiredState::Rebuild(_)));
+        assert_eq!(rebuilds, [rebuild, rebuild]);
     }
 }
 
 #[test]
 fn a_rebuild_without_a_base_backup_is_retried_forever() {
     let mut fleet = with_excluded_mirror();
-    fleet.fake(0, true).fails =
+    fleet.fake(0, Mirror).fails =
         Some((ExitCause::SourceUnavailable, "sdw1:6000: no greeting within 3 s".to_owned()));
     fleet.done(&recover_request(RecoverMode::Differential));
     fleet.run(120_000);
-    assert!(!fleet.config(0).is_excluded(instance_of(0, true)));
-    assert!(!orders_of(&fleet, dbid_of(0, true)).contains(&FULL));
+    assert!(!fleet.config(0).is_excluded(instance_of(0, Mirror)));
+    assert!(!orders_of(&fleet, dbid_of(0, Mirror)).contains(&FULL));
 
-    fleet.fake(0, true).fails = None;
+    fleet.fake(0, Mirror).fails = None;
     fleet.run(3_000);
     assert_eq!(fleet.note(0), "ok");
 }
@@ -244,34 +249,34 @@ fn a_rebuild_without_a_base_backup_is_retried_forever() {
 fn a_rebuild_with_an_unknown_result_is_repeated_in_the_same_mode() {
     // The agent was killed, and restarted before the rebuild ended on its closed output.
     let mut fleet = with_excluded_mirror();
-    fleet.fake(0, true).fails = Some((ExitCause::Unobserved, "ended".to_owned()));
+    fleet.fake(0, Mirror).fails = Some((ExitCause::Unobserved, "ended".to_owned()));
     fleet.done(&recover_request(RecoverMode::Differential));
     fleet.run(1_000);
-    fleet.fake(0, true).fails = None;
+    fleet.fake(0, Mirror).fails = None;
     fleet.run(10_000);
     assert_eq!(fleet.note(0), "ok");
-    assert!(!orders_of(&fleet, dbid_of(0, true)).contains(&FULL));
+    assert!(!orders_of(&fleet, dbid_of(0, Mirror)).contains(&FULL));
 }
 
 #[test]
 fn restarts_of_a_repeatedly_killed_replica_back_off() {
     let mut fleet = with_excluded_mirror();
-    fleet.fake(0, true).fails = Some((ExitCause::Interrupted, "signal 9".to_owned()));
+    fleet.fake(0, Mirror).fails = Some((ExitCause::Interrupted, "signal 9".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(10_000);
 
-    let soon = fleet.fake(0, true).starts;
+    let soon = fleet.fake(0, Mirror).starts;
     assert!((4..=8).contains(&soon), "{soon}");
     fleet.run(600_000);
 
-    let late = fleet.fake(0, true).starts - soon;
+    let late = fleet.fake(0, Mirror).starts - soon;
     assert!((8..=20).contains(&late), "{late}: once a minute");
     assert!(
-        !orders_of(&fleet, dbid_of(0, true)).contains(&DIFFERENTIAL),
+        !orders_of(&fleet, dbid_of(0, Mirror)).contains(&DIFFERENTIAL),
         "its data is not the cause"
     );
 
-    fleet.fake(0, true).fails = None;
+    fleet.fake(0, Mirror).fails = None;
     fleet.run(70_000);
     assert_eq!(fleet.note(0), "ok");
 }
@@ -279,7 +284,7 @@ fn restarts_of_a_repeatedly_killed_replica_back_off() {
 #[test]
 fn a_replica_that_is_excluded_again_is_not_restarted() {
     let mut fleet = with_excluded_mirror();
-    fleet.fake(0, true).fails = Some((ExitCause::Interrupted, "signal 9".to_owned()));
+    fleet.fake(0, Mirror).fails = Some((ExitCause::Interrupted, "signal 9".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(3_000);
 
@@ -288,24 +293,24 @@ fn a_replica_that_is_excluded_again_is_not_restarted() {
     fleet.change(0, &config, new);
     fleet.run(1_000);
 
-    let starts = fleet.fake(0, true).starts;
+    let starts = fleet.fake(0, Mirror).starts;
     fleet.run(120_000);
-    assert_eq!(fleet.fake(0, true).starts, starts);
+    assert_eq!(fleet.fake(0, Mirror).starts, starts);
 }
 
 #[test]
 fn the_rejoin_policy_readmits_replicas_at_once_or_after_a_delay() {
     for (millis, early) in [(0_u64, true), (30_000, false)] {
-        let mut fleet = Fleet::with_cluster(1, 2, true);
+        let mut fleet = Fleet::mirrored(1, 2);
         fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: millis });
-        fleet.kill(dbid_of(0, true));
+        fleet.kill(dbid_of(0, Mirror));
         fleet.run(5_000);
         assert_eq!(fleet.note(0) == "ok", early, "{millis}: {}", fleet.note(0));
 
         fleet.run(millis);
         assert_eq!(fleet.note(0), "ok");
-        assert_eq!(fleet.fake(0, true).starts, 2, "started once");
-        assert!(fleet.row(dbid_of(0, true)).run <= 3);
+        assert_eq!(fleet.fake(0, Mirror).starts, 2, "started once");
+        assert!(fleet.row(dbid_of(0, Mirror)).run <= 3);
     }
 }
 
@@ -321,18 +326,21 @@ proptest! {
         ended in prop::array::uniform3(0..4_u8),
         modes in prop::collection::vec(0..3_u8, 1..4),
     ) {
-        let mut fleet = Fleet::with_cluster(1, 2, true);
+        let mut fleet = Fleet::mirrored(1, 2);
         fleet.add(&[third_replica()]);
         fleet.settle();
-        (fleet.grows, fleet.shrinks) = (false, false);
+        fleet.grows = false;
+        fleet.shrinks = false;
+
         let config = fleet.config(0);
         let replicas: Vec<ReplicaInfo> = config.replicas.iter().enumerate().map(|(at, replica)| {
             let in_sync = in_sync[at] || at == primary;
             ReplicaInfo { in_sync, excluded: held[at] && !in_sync, ..replica.clone() }
         }).collect();
-        let dbids = [dbid_of(0, false), dbid_of(0, true), Dbid(100)];
+        let dbids = [dbid_of(0, Primary), dbid_of(0, Mirror), Dbid(100)];
         let instance = config.replicas[primary].instance;
         fleet.force_config(0, ShardConfig { primary: instance, replicas, ..config });
+
         for (at, how) in ended.iter().enumerate() {
             let fake = fleet.fakes.get_mut(&dbids[at]).unwrap();
             match how {
@@ -344,23 +352,27 @@ proptest! {
                 fleet.kill(dbids[at]);
             }
         }
+
         for mode in modes {
-            let mode = [RecoverMode::Auto, RecoverMode::Differential, RecoverMode::Full][usize::from(mode)];
+            let all = [RecoverMode::Auto, RecoverMode::Differential, RecoverMode::Full];
+            let mode = all[usize::from(mode)];
             fleet.ask(&recover_request(mode));
             fleet.run(3_000);
         }
+
         // The in-sync set does not change, so these replicas are in sync all the time.
         for (at, dbid) in dbids.iter().enumerate() {
             if in_sync[at] || at == primary {
                 let asked = orders_of(&fleet, *dbid);
-                prop_assert!(!asked.iter().any(|wanted| matches!(wanted, DesiredState::Rebuild(_))), "{asked:?}");
+                let is_rebuild = |wanted| matches!(wanted, &DesiredState::Rebuild(_));
+                prop_assert!(!asked.iter().any(is_rebuild), "{asked:?}");
             }
         }
     }
 }
 
 fn third_replica() -> (Dbid, outrigger_cluster::catalog::tables::Instance) {
-    let mut third = row(0, true, "sdw3");
+    let mut third = row(0, Mirror, "sdw3");
     third.instance = InstanceId(0x3333);
     third.data_dir = "/data/third".to_owned();
     (Dbid(100), third)
@@ -368,7 +380,7 @@ fn third_replica() -> (Dbid, outrigger_cluster::catalog::tables::Instance) {
 
 #[test]
 fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.add(&[third_replica()]);
     fleet.run(3_000);
     assert_eq!(fleet.config(0).in_sync_set().count(), 3);
@@ -383,10 +395,10 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
     assert!(text.contains("more than 3 replicas"), "{text}");
     assert!(fleet.orders.iter().all(|(dbid, ..)| *dbid != Dbid(101)));
 
-    let dbid = dbid_of(0, true);
+    let dbid = dbid_of(0, Mirror);
     fleet.orders.clear();
     fleet.shrinks = false;
-    fleet.done(&removal(instance_of(0, true)));
+    fleet.done(&removal(instance_of(0, Mirror)));
     fleet.run(3_000);
     assert_eq!(
         orders_of(&fleet, dbid),
@@ -398,7 +410,10 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
     fleet.run(4_000);
     assert_eq!(orders_of(&fleet, dbid), [DesiredState::Down, DesiredState::Removed]);
     assert_eq!(fleet.config(0).replicas.len(), 2);
-    assert!(fleet.state().instances.iter().all(|at| at.dbid != dbid), "its row is gone");
+    assert!(
+        fleet.state().instances.iter().all(|instance| instance.dbid != dbid),
+        "its row is gone"
+    );
     assert_eq!(fleet.history("removed, was for contentid 0"), 1);
     assert_eq!(fleet.note(0), "ok");
 }
@@ -407,19 +422,19 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
 fn the_replacement_of_a_lost_primary_takes_over_its_role() {
     // `recover -p` had replaced a primary whose host was lost. `recover -r` then waited for the
     // lost instance, whose row stays until its host is back.
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.lose_host("sdw1");
     fleet.run(3_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 
     let (dbid, mut third) = third_replica();
-    third.preferred_role = Role::Primary;
+    third.preferred_role = Primary;
     let third = (dbid, third);
     fleet.add(std::slice::from_ref(&third));
     fleet.run(3_000);
-    fleet.done(&removal(instance_of(0, false)));
+    fleet.done(&removal(instance_of(0, Primary)));
     fleet.run(3_000);
-    assert_eq!(fleet.row(dbid_of(0, false)).desired_state, DesiredState::Removed);
+    assert_eq!(fleet.row(dbid_of(0, Primary)).desired_state, DesiredState::Removed);
 
     fleet.done(&Request::Submit(Task::Rebalance));
     fleet.run(3_000);
@@ -428,31 +443,31 @@ fn the_replacement_of_a_lost_primary_takes_over_its_role() {
 
 #[test]
 fn a_replica_that_waits_for_its_removal_is_not_recovered() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.add(&[third_replica()]);
     fleet.run(3_000);
     fleet.lose_host("sdw2");
     fleet.run(2_000);
-    fleet.done(&removal(instance_of(0, true)));
+    fleet.done(&removal(instance_of(0, Mirror)));
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(2_000);
     assert_eq!(fleet.config(0).replicas.len(), 2);
     assert_eq!(
-        fleet.row(dbid_of(0, true)).desired_state,
+        fleet.row(dbid_of(0, Mirror)).desired_state,
         DesiredState::Removed,
         "until its host is back"
     );
 
     fleet.restore_host("sdw2");
     fleet.run(2_000);
-    assert!(fleet.state().instances.iter().all(|at| at.dbid != dbid_of(0, true)));
+    assert!(fleet.state().instances.iter().all(|instance| instance.dbid != dbid_of(0, Mirror)));
 }
 
 #[test]
 fn replicas_that_cannot_be_added_or_removed_are_refused() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     let before = fleet.world.catalog.read(Clone::clone);
-    let text = fleet.denied(&removal(instance_of(0, false)));
+    let text = fleet.denied(&removal(instance_of(0, Primary)));
     assert!(text.contains("is primary"), "{text}");
     assert!(fleet.denied(&removal(InstanceId(77))).contains("no instance"));
 
@@ -467,18 +482,18 @@ fn replicas_that_cannot_be_added_or_removed_are_refused() {
     assert!(add(on("sdw9")).contains("no host"));
 
     let (_, third) = third_replica();
-    assert!(add(vec![(dbid_of(0, true), third)]).contains("already"));
+    assert!(add(vec![(dbid_of(0, Mirror), third)]).contains("already"));
     assert_eq!(fleet.world.catalog.read(Clone::clone), before);
 }
 
 #[test]
 fn mirrors_are_added_to_an_unmirrored_cluster() {
-    let mut fleet = Fleet::with_cluster(4, 4, false);
+    let mut fleet = Fleet::unmirrored(4, 4);
     let rows: Vec<_> = (0..4)
         .map(|shard| {
             (
-                dbid_of(shard, true),
-                row(shard, true, ["sdw2", "sdw3", "sdw4", "sdw1"][shard as usize]),
+                dbid_of(shard, Mirror),
+                row(shard, Mirror, ["sdw2", "sdw3", "sdw4", "sdw1"][shard as usize]),
             )
         })
         .collect();
@@ -505,7 +520,7 @@ fn record_own_config(fleet: &mut Fleet) {
 
 #[test]
 fn a_standby_is_added_through_the_voters_and_removed_again() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&add_standby_request("smdw"));
     fleet.run(100);
 
@@ -549,12 +564,12 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     record_own_config(&mut fleet);
     fleet.run(2_000);
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Removed));
-    assert!(fleet.state().instances.iter().all(|at| at.dbid != Dbid(2)));
+    assert!(fleet.state().instances.iter().all(|instance| instance.dbid != Dbid(2)));
 }
 
 /// The standby was in sync, and its host is lost.
 fn with_lost_standby() -> Fleet {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.done(&add_standby_request("smdw"));
     fleet.run(100);
     record_own_config(&mut fleet);
@@ -598,7 +613,7 @@ fn a_new_standby_is_created_while_the_host_of_the_old_one_is_lost() {
     // The lost host is back, and removes its data.
     fleet.restore_host("smdw");
     fleet.run(2_000);
-    assert!(fleet.state().instances.iter().all(|at| at.dbid != Dbid(2)));
+    assert!(fleet.state().instances.iter().all(|instance| instance.dbid != Dbid(2)));
 }
 
 #[test]
@@ -618,12 +633,12 @@ fn a_manually_started_standby_is_removed_when_its_host_returns() {
     fleet.restore_host("smdw");
     fleet.run(3_000);
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Removed));
-    assert!(fleet.state().instances.iter().all(|at| at.dbid != Dbid(2)));
+    assert!(fleet.state().instances.iter().all(|instance| instance.dbid != Dbid(2)));
 }
 
 #[test]
 fn an_invalid_standby_is_refused() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     assert!(fleet.denied(&add_standby_request("cdw")).contains("has the coordinator"));
     let mut other_port = catalog_row(STANDBY, "sdw1");
     other_port.desired_state = DesiredState::New;
@@ -645,7 +660,7 @@ fn an_invalid_standby_is_refused() {
 
 #[test]
 fn a_new_coordinator_continues_adding_a_standby() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.done(&add_standby_request("smdw"));
     fleet.swaps.clear();
     fleet.restart(4, false);

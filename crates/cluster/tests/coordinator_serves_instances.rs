@@ -198,7 +198,7 @@ fn a_late_or_duplicate_truncation_report_lowers_no_floor() {
 #[test]
 fn a_connection_with_a_wrong_envelope_is_refused_with_the_reason() {
     let link = LinkId(50);
-    let at = |change: fn(&mut Envelope)| {
+    let outcome_with = |change: fn(&mut Envelope)| {
         let mut world = World::with_pair();
         let mut envelope = world.envelope(link);
         change(&mut envelope);
@@ -208,25 +208,34 @@ fn a_connection_with_a_wrong_envelope_is_refused_with_the_reason() {
 
     let refused = |reason, alarms| (Some(reason), true, alarms);
     assert_eq!(
-        at(|envelope| envelope.cluster = ClusterId(9)),
+        outcome_with(|envelope| envelope.cluster = ClusterId(9)),
         refused(RefusalReason::WrongCluster, 0)
     );
     assert_eq!(
-        at(|envelope| envelope.cluster = ClusterId::default()),
+        outcome_with(|envelope| envelope.cluster = ClusterId::default()),
         refused(RefusalReason::WrongCluster, 0)
     );
-    assert_eq!(at(|envelope| envelope.shard = ShardId(9)), refused(RefusalReason::WrongShard, 0));
     assert_eq!(
-        at(|envelope| envelope.coordinator_epoch = 4),
+        outcome_with(|envelope| envelope.shard = ShardId(9)),
+        refused(RefusalReason::WrongShard, 0)
+    );
+    assert_eq!(
+        outcome_with(|envelope| envelope.coordinator_epoch = 4),
         refused(RefusalReason::StaleCoordinator, 1)
     );
-    assert_eq!(at(|envelope| envelope.version.0 = 6), refused(RefusalReason::StaleVersion, 1));
-    assert_eq!(at(|envelope| envelope.epoch = epoch(2)), refused(RefusalReason::StaleEpoch, 1));
+    assert_eq!(
+        outcome_with(|envelope| envelope.version.0 = 6),
+        refused(RefusalReason::StaleVersion, 1)
+    );
+    assert_eq!(
+        outcome_with(|envelope| envelope.epoch = epoch(2)),
+        refused(RefusalReason::StaleEpoch, 1)
+    );
 
     let foreign = |envelope: &mut Envelope| envelope.epoch = Epoch { number: 1, nonce: 1 };
-    assert_eq!(at(foreign), refused(RefusalReason::EpochConflict, 1));
-    assert_eq!(at(|envelope| envelope.epoch = epoch(1)), (None, false, 0));
-    assert_eq!(at(|envelope| envelope.coordinator_epoch = 2), (None, false, 0));
+    assert_eq!(outcome_with(foreign), refused(RefusalReason::EpochConflict, 1));
+    assert_eq!(outcome_with(|envelope| envelope.epoch = epoch(1)), (None, false, 0));
+    assert_eq!(outcome_with(|envelope| envelope.coordinator_epoch = 2), (None, false, 0));
 }
 
 #[test]
@@ -242,17 +251,17 @@ fn an_invalid_handshake_is_refused_with_the_reason() {
     assert_eq!(greet(hello(Role::Operator, A)), Some(RefusalReason::WrongShard));
 
     let other_log = match hello(Role::Instance, A) {
-        Message::Hello { role, from, to, capabilities: abilities, history, .. } => {
-            Message::Hello { role, from, to, log: LogId(5), capabilities: abilities, history }
+        Message::Hello { role, from, to, capabilities, history, .. } => {
+            Message::Hello { role, from, to, log: LogId(5), capabilities, history }
         }
         other => other,
     };
     assert_eq!(greet(other_log), Some(RefusalReason::WrongLog));
 
     let newer = match hello(Role::Instance, A) {
-        Message::Hello { role, from, to, log, capabilities: mut abilities, history } => {
-            abilities.protocols = (7, 9);
-            Message::Hello { role, from, to, log, capabilities: abilities, history }
+        Message::Hello { role, from, to, log, mut capabilities, history } => {
+            capabilities.protocols = (7, 9);
+            Message::Hello { role, from, to, log, capabilities, history }
         }
         other => other,
     };

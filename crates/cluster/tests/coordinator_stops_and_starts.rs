@@ -4,6 +4,7 @@ use outrigger_cluster::admin::{LossPolicy, Request, ShardCondition, Task};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState};
 use outrigger_cluster::coordinator::{Action, Input};
+use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_wal::ShardId;
 
 use crate::support::OPERATOR;
@@ -30,13 +31,15 @@ fn stop_order(fleet: &Fleet) -> Vec<Dbid> {
 
 #[test]
 fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
-    let mut fleet = Fleet::with_cluster(4, 4, false);
-    fleet.kill(dbid_of(2, false));
+    let mut fleet = Fleet::unmirrored(4, 4);
+    fleet.kill(dbid_of(2, Primary));
     fleet.run(1_000);
 
-    let ClusterRunState::ShutDown { reason } = fleet.up() else { panic!("{:?}", fleet.up()) };
+    let ClusterRunState::ShutDown { reason } = fleet.run_state() else {
+        panic!("{:?}", fleet.run_state())
+    };
     assert!(reason.contains("content 2") && reason.contains("its process exited"), "{reason}");
-    assert!((0..4).all(|shard| !fleet.running(dbid_of(shard, false))));
+    assert!((0..4).all(|shard| !fleet.running(dbid_of(shard, Primary))));
     assert!(
         !stop_order(&fleet).contains(&Dbid(1)),
         "the coordinator keeps running to report the state"
@@ -49,25 +52,25 @@ fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
 
 #[test]
 fn without_mirrors_a_short_silence_shuts_nothing_down() {
-    let mut fleet = Fleet::with_cluster(2, 2, false);
-    fleet.fake(0, false).silent = true;
+    let mut fleet = Fleet::unmirrored(2, 2);
+    fleet.fake(0, Primary).silent = true;
     fleet.run(800);
-    assert_eq!(fleet.up(), ClusterRunState::Running);
+    assert_eq!(fleet.run_state(), ClusterRunState::Running);
 
-    fleet.fake(0, false).silent = false;
+    fleet.fake(0, Primary).silent = false;
     fleet.run(3_000);
-    assert_eq!(fleet.up(), ClusterRunState::Running);
+    assert_eq!(fleet.run_state(), ClusterRunState::Running);
 
-    fleet.fake(0, false).silent = true;
+    fleet.fake(0, Primary).silent = true;
     fleet.run(1_500);
-    assert!(matches!(fleet.up(), ClusterRunState::ShutDown { .. }));
+    assert!(matches!(fleet.run_state(), ClusterRunState::ShutDown { .. }));
 }
 
 #[test]
 fn a_shutdown_that_failed_to_append_is_retried() {
-    let mut fleet = Fleet::with_cluster(2, 2, false);
+    let mut fleet = Fleet::unmirrored(2, 2);
     fleet.applies = false;
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     assert_eq!(fleet.world.waiting.len(), 1);
 
     fleet.world.waiting.clear();
@@ -80,15 +83,15 @@ fn a_shutdown_that_failed_to_append_is_retried() {
 
     fleet.applies = true;
     fleet.run(500);
-    assert!(matches!(fleet.up(), ClusterRunState::ShutDown { .. }));
+    assert!(matches!(fleet.run_state(), ClusterRunState::ShutDown { .. }));
 }
 
 #[test]
 fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
-    let mut fleet = Fleet::with_cluster(2, 2, false);
-    fleet.kill(dbid_of(0, false));
+    let mut fleet = Fleet::unmirrored(2, 2);
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(1_000);
-    fleet.bad = vec![(dbid_of(0, false), "the data directory is missing".to_owned())];
+    fleet.bad = vec![(dbid_of(0, Primary), "the data directory is missing".to_owned())];
 
     let text = fleet.failures_of(Task::Start);
     assert!(text.contains("content 0") && text.contains("directory is missing"), "{text}");
@@ -97,19 +100,19 @@ fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
 
     let text = waiting_start(&mut fleet);
     assert!(text.contains("content 1") && text.contains("the agent of host sdw2"), "{text}");
-    assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, false))), "nothing is served");
+    assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, Primary))), "nothing is served");
 
     fleet.restore_host("sdw2");
     fleet.settle();
-    assert_eq!(fleet.up(), ClusterRunState::Running);
-    assert!((0..2).all(|shard| fleet.running(dbid_of(shard, false))));
+    assert_eq!(fleet.run_state(), ClusterRunState::Running);
+    assert!((0..2).all(|shard| fleet.running(dbid_of(shard, Primary))));
     assert_eq!(fleet.failures_of(Task::Start), "");
 }
 
 #[test]
 fn a_start_of_a_running_cluster_starts_the_instances_that_are_missing() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
-    let mirror = dbid_of(0, true);
+    let mut fleet = Fleet::mirrored(2, 2);
+    let mirror = dbid_of(0, Mirror);
     fleet.kill(mirror);
     fleet.run(2_000);
     assert!(!fleet.running(mirror));
@@ -123,24 +126,24 @@ fn a_start_of_a_running_cluster_starts_the_instances_that_are_missing() {
 fn a_start_waits_while_instances_are_still_stopping() {
     // An unmirrored cluster was started right after its shutdown. An instance that was still
     // stopping reported in its heartbeats that it was down, which shut the cluster down again.
-    let mut fleet = Fleet::with_cluster(2, 2, false);
-    fleet.kill(dbid_of(0, false));
+    let mut fleet = Fleet::unmirrored(2, 2);
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(2_000);
-    assert!(!fleet.up().is_running());
+    assert!(!fleet.run_state().is_running());
 
-    fleet.fake(1, false).process = ProcessState::Running { pid: 7 };
+    fleet.fake(1, Primary).process = ProcessState::Running { pid: 7 };
     fleet.status("sdw2");
     assert!(waiting_start(&mut fleet).contains("is still going down"));
 
-    fleet.fake(1, false).process = ProcessState::Stopped;
+    fleet.fake(1, Primary).process = ProcessState::Stopped;
     fleet.status("sdw2");
     fleet.run(2_000);
-    assert!(fleet.up().is_running());
+    assert!(fleet.run_state().is_running());
 }
 
 #[test]
 fn a_start_asks_an_agent_again_that_disconnects_before_it_answers() {
-    let mut fleet = Fleet::with_cluster(2, 2, false);
+    let mut fleet = Fleet::unmirrored(2, 2);
     fleet.done(&STOP);
     fleet.run(1_000);
     fleet.unresponsive.insert("sdw2".to_owned());
@@ -150,12 +153,12 @@ fn a_start_asks_an_agent_again_that_disconnects_before_it_answers() {
     fleet.unresponsive.clear();
     fleet.restore_host("sdw2");
     fleet.settle();
-    assert!(fleet.up().is_running());
+    assert!(fleet.run_state().is_running());
 }
 
 #[test]
 fn a_stop_stops_primaries_then_mirrors_then_the_coordinator() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&STOP);
     fleet.run(2_000);
 
@@ -163,21 +166,21 @@ fn a_stop_stops_primaries_then_mirrors_then_the_coordinator() {
     assert_eq!(downs.len(), 5, "{downs:?}");
     let mut primaries = downs[..2].to_vec();
     primaries.sort();
-    assert_eq!(primaries, [dbid_of(0, false), dbid_of(1, false)]);
+    assert_eq!(primaries, [dbid_of(0, Primary), dbid_of(1, Primary)]);
     assert_eq!(downs[4], Dbid(1), "the coordinator last");
-    assert_eq!(fleet.up(), ClusterRunState::Stopped);
+    assert_eq!(fleet.run_state(), ClusterRunState::Stopped);
 }
 
 #[test]
 fn a_stop_waits_for_a_lost_host_for_a_limited_time() {
-    let mut fleet = Fleet::with_cluster(2, 3, true);
+    let mut fleet = Fleet::mirrored(2, 3);
     disconnect_agent(&mut fleet, "sdw1");
     fleet.done(&STOP);
     fleet.run(2_000);
-    assert!(fleet.running(dbid_of(1, true)), "the lost host may still have a primary");
+    assert!(fleet.running(dbid_of(1, Mirror)), "the lost host may still have a primary");
 
     fleet.run(10_000);
-    assert!(!fleet.running(dbid_of(1, true)));
+    assert!(!fleet.running(dbid_of(1, Mirror)));
     assert!(stop_order(&fleet).contains(&Dbid(1)), "the coordinator stops, too");
 }
 
@@ -190,7 +193,7 @@ fn disconnect_agent(fleet: &mut Fleet, host: &str) {
 #[test]
 fn a_stop_reaches_a_host_that_reconnects() {
     // The coordinator stopped itself first, and the instances of that host ran on.
-    let mut fleet = Fleet::with_cluster(2, 3, true);
+    let mut fleet = Fleet::mirrored(2, 3);
     disconnect_agent(&mut fleet, "sdw1");
     fleet.done(&STOP);
     fleet.run(3_000);
@@ -205,7 +208,7 @@ fn a_stop_reaches_a_host_that_reconnects() {
 
 #[test]
 fn a_new_coordinator_stops_no_cluster_before_it_knows_all_processes() {
-    let mut fleet = Fleet::with_cluster(2, 3, true);
+    let mut fleet = Fleet::mirrored(2, 3);
     fleet.unreachable.insert("sdw1".to_owned());
     fleet.restart(4, false);
     fleet.done(&STOP);
@@ -221,7 +224,7 @@ fn a_new_coordinator_stops_no_cluster_before_it_knows_all_processes() {
 
 #[test]
 fn a_coordinator_started_in_a_stopped_cluster_keeps_running() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&STOP);
     fleet.run(2_000);
     fleet.restart(4, false);
@@ -237,14 +240,14 @@ fn a_coordinator_started_in_a_stopped_cluster_keeps_running() {
 
 #[test]
 fn a_host_is_stopped_after_its_primaries_were_switched_over() {
-    let mut fleet = Fleet::with_cluster(4, 4, true);
+    let mut fleet = Fleet::mirrored(4, 4);
     fleet.done(&stop_host("sdw1"));
     fleet.run(3_000);
-    assert_eq!(fleet.switchovers, [(instance_of(0, false), instance_of(0, true))]);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
-    assert!(!fleet.running(dbid_of(0, false)) && !fleet.running(dbid_of(3, true)));
+    assert_eq!(fleet.switchovers, [(instance_of(0, Primary), instance_of(0, Mirror))]);
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
+    assert!(!fleet.running(dbid_of(0, Primary)) && !fleet.running(dbid_of(3, Mirror)));
 
-    let others = [dbid_of(0, true), dbid_of(1, false), dbid_of(3, false)];
+    let others = [dbid_of(0, Mirror), dbid_of(1, Primary), dbid_of(3, Primary)];
     assert!(others.into_iter().all(|dbid| fleet.running(dbid)));
     assert_eq!(fleet.history("double fault"), 0);
     assert_eq!(fleet.world.coordinator.counters().promotions, 1, "by the switchover alone");
@@ -252,25 +255,25 @@ fn a_host_is_stopped_after_its_primaries_were_switched_over() {
     // It stays down until an administrator recovers it.
     fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
     fleet.run(3_000);
-    assert!(!fleet.running(dbid_of(0, false)));
+    assert!(!fleet.running(dbid_of(0, Primary)));
 }
 
 #[test]
 fn a_host_that_is_still_needed_is_not_stopped() {
-    let mut fleet = Fleet::with_cluster(4, 4, true);
+    let mut fleet = Fleet::mirrored(4, 4);
     assert!(fleet.denied(&stop_host("nowhere")).contains("no host"));
     assert!(fleet.denied(&stop_host("cdw")).contains("no standby is in sync"));
 
-    fleet.kill(dbid_of(0, true));
+    fleet.kill(dbid_of(0, Mirror));
     fleet.run(2_000);
     let text = fleet.denied(&stop_host("sdw1"));
     assert!(text.contains("content 0 would have no in-sync replica"), "{text}");
-    assert!(fleet.running(dbid_of(0, false)) && fleet.running(dbid_of(3, true)));
+    assert!(fleet.running(dbid_of(0, Primary)) && fleet.running(dbid_of(3, Mirror)));
 }
 
 #[test]
 fn a_host_whose_primary_does_not_switch_over_is_not_stopped() {
-    let mut fleet = Fleet::with_cluster(4, 4, true);
+    let mut fleet = Fleet::mirrored(4, 4);
     fleet.steps_down = false;
     let id = fleet.submit(Task::StopHost("sdw1".to_owned()));
     fleet.run(1_000);
@@ -283,41 +286,41 @@ fn a_host_whose_primary_does_not_switch_over_is_not_stopped() {
 
     let text = fleet.finish(id).failures.remove(0);
     assert!(text.contains("content 0 could not switch over"), "{text}");
-    assert!(fleet.running(dbid_of(0, false)));
+    assert!(fleet.running(dbid_of(0, Primary)));
 }
 
 #[test]
 fn a_host_stop_goes_on_without_its_command() {
-    let mut fleet = Fleet::with_cluster(4, 4, true);
+    let mut fleet = Fleet::mirrored(4, 4);
     fleet.begin(&stop_host("sdw1"));
     fleet.world.step(Input::Closed(OPERATOR));
     fleet.run(3_000);
-    assert!(!fleet.running(dbid_of(0, false)));
+    assert!(!fleet.running(dbid_of(0, Primary)));
 }
 
 #[test]
 fn a_stop_that_has_failed_does_not_come_true_later() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     // Without a majority the catalog commits nothing, and the command gives up.
     fleet.applies = false;
     fleet.begin(&Request::Submit(Task::Stop));
     fleet.world.step(Input::Closed(OPERATOR));
     fleet.applies = true;
     fleet.settle();
-    assert!(fleet.up().is_running());
-    assert!(fleet.running(dbid_of(0, false)) && fleet.running(Dbid(1)));
+    assert!(fleet.run_state().is_running());
+    assert!(fleet.running(dbid_of(0, Primary)) && fleet.running(Dbid(1)));
 }
 
 /// With a hanging disk under the catalog, `state -e` once found nothing wrong while writes stood.
 #[test]
 fn a_failover_that_the_catalog_does_not_commit_stays_visible() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.applies = false;
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
 
     for _ in 0..30 {
         fleet.run(100);
-        let shard = fleet.state().shards.into_iter().find(|at| at.shard == ShardId(0)).unwrap();
+        let shard = fleet.state().shards.into_iter().find(|row| row.shard == ShardId(0)).unwrap();
         assert_eq!(shard.condition, ShardCondition::Changing, "{}", shard.note);
     }
 }
@@ -326,16 +329,16 @@ fn a_failover_that_the_catalog_does_not_commit_stays_visible() {
 
 /// Four pairs in sync; 0 and 1 have swapped their roles.
 fn unbalanced() -> Fleet {
-    let mut fleet = Fleet::with_cluster(4, 4, true);
+    let mut fleet = Fleet::mirrored(4, 4);
     for shard in [0, 1] {
-        fleet.kill(dbid_of(shard, false));
+        fleet.kill(dbid_of(shard, Primary));
     }
 
     fleet.run(2_000);
     fleet.done(&Request::Submit(Task::Recover(outrigger_cluster::admin::RecoverMode::Auto)));
     fleet.run(3_000);
     assert!((0..4).all(|shard| fleet.note(shard) == "ok"));
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     fleet
 }
 
@@ -343,28 +346,28 @@ fn unbalanced() -> Fleet {
 fn a_rebalance_switches_one_pair_at_a_time() {
     let mut fleet = unbalanced();
     // The first pair cannot come in sync again while its old primary sends nothing.
-    fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().quiet = true;
+    fleet.fakes.get_mut(&dbid_of(0, Mirror)).unwrap().quiet = true;
     assert_eq!(fleet.submit(Task::Rebalance), fleet.submit(Task::Rebalance));
 
     fleet.run(3_000);
     assert_eq!(fleet.switchovers.len(), 1, "{:?}", fleet.switchovers);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
-    fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().quiet = false;
+    fleet.fakes.get_mut(&dbid_of(0, Mirror)).unwrap().quiet = false;
     fleet.run(3_000);
     assert_eq!(fleet.switchovers.len(), 2, "{:?}", fleet.switchovers);
-    assert!((0..4).all(|shard| fleet.primary(shard) == instance_of(shard, false)));
+    assert!((0..4).all(|shard| fleet.primary(shard) == instance_of(shard, Primary)));
     assert!(fleet.done(&Request::Submit(Task::Rebalance)).contains("nothing has to be done"));
 }
 
 #[test]
 fn a_rebalance_skips_a_pair_that_is_not_in_sync_with_the_reason() {
     let mut fleet = unbalanced();
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.run(2_000);
     let text = fleet.failures_of(Task::Rebalance);
     assert!(text.contains("0 could not switch over: the replicas are not in sync"), "{text}");
-    assert_eq!(fleet.primary(1), instance_of(1, false));
+    assert_eq!(fleet.primary(1), instance_of(1, Primary));
 }
 
 #[test]
@@ -373,38 +376,38 @@ fn a_rebalance_waits_for_the_first_heartbeat_of_a_returned_replica() {
     // rebalance at that moment once reported that a replica was down.
     let mut fleet = unbalanced();
     fleet.shrinks = false;
-    fleet.fakes.get_mut(&dbid_of(0, false)).unwrap().silent = true;
+    fleet.fakes.get_mut(&dbid_of(0, Primary)).unwrap().silent = true;
     fleet.run(1_000);
     fleet.submit(Task::Rebalance);
     fleet.run(500);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 
-    fleet.fakes.get_mut(&dbid_of(0, false)).unwrap().silent = false;
+    fleet.fakes.get_mut(&dbid_of(0, Primary)).unwrap().silent = false;
     fleet.run(3_000);
-    assert!((0..4).all(|shard| fleet.primary(shard) == instance_of(shard, false)));
+    assert!((0..4).all(|shard| fleet.primary(shard) == instance_of(shard, Primary)));
 }
 
 #[test]
 fn a_rebalance_skips_a_pair_that_stays_incomplete_and_continues() {
     let mut fleet = unbalanced();
     fleet.shrinks = false;
-    fleet.fakes.get_mut(&dbid_of(0, false)).unwrap().silent = true;
+    fleet.fakes.get_mut(&dbid_of(0, Primary)).unwrap().silent = true;
     fleet.run(1_000);
     fleet.done(&Request::Submit(Task::Rebalance));
     fleet.run(25_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
-    assert_eq!(fleet.primary(1), instance_of(1, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
+    assert_eq!(fleet.primary(1), instance_of(1, Primary));
     assert_eq!(fleet.history("0 could not switch over: not both replicas are up"), 1);
 }
 
 #[test]
 fn an_unresponsive_primary_delays_a_rebalance_only_for_a_while() {
     let mut fleet = unbalanced();
-    fleet.refusing.insert(instance_of(0, true));
+    fleet.refusing.insert(instance_of(0, Mirror));
     fleet.done(&Request::Submit(Task::Rebalance));
     fleet.run(30_000);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
-    assert_eq!(fleet.primary(1), instance_of(1, false));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
+    assert_eq!(fleet.primary(1), instance_of(1, Primary));
     assert_eq!(fleet.history("the primary has not stepped down"), 1);
 }
 
@@ -412,37 +415,41 @@ fn an_unresponsive_primary_delays_a_rebalance_only_for_a_while() {
 fn a_rebalance_stops_while_a_switched_pair_is_not_in_sync() {
     // The first pair never comes in sync again, so the second one keeps its roles.
     let mut fleet = unbalanced();
-    fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().quiet = true;
+    fleet.fakes.get_mut(&dbid_of(0, Mirror)).unwrap().quiet = true;
     fleet.done(&Request::Submit(Task::Rebalance));
     fleet.run(45_000);
-    assert_eq!(fleet.primary(1), instance_of(1, true));
+    assert_eq!(fleet.primary(1), instance_of(1, Mirror));
     assert_eq!(fleet.history("is not in sync again"), 1);
 }
 
 #[test]
 fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_time() {
     let mut fleet = unbalanced();
-    fleet.fake(0, true).quiet = true;
+    fleet.fake(0, Mirror).quiet = true;
     fleet.submit(Task::Rebalance);
     fleet.run(3_000);
 
     let mut alone = fleet.config(0);
-    alone.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == alone.primary);
+    for replica in &mut alone.replicas {
+        replica.in_sync = replica.instance == alone.primary;
+    }
     fleet.force_config(0, alone);
 
     let seen = fleet.config(0);
     let mut excluding = fleet.config(0);
     excluding.version = seen.version.next();
-    excluding.replicas.iter_mut().for_each(|it| it.excluded = !it.in_sync);
+    for replica in &mut excluding.replicas {
+        replica.excluded = !replica.in_sync;
+    }
     fleet.change(0, &seen, excluding);
     fleet.run(3_000);
     assert!(fleet.config(0).version > seen.version.next());
-    assert!(!fleet.config(0).is_excluded(instance_of(0, true)));
+    assert!(!fleet.config(0).is_excluded(instance_of(0, Mirror)));
 }
 
 #[test]
 fn a_stopped_cluster_is_neither_probed_nor_failed_over() {
-    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&STOP);
     fleet.run(3_000);
 
@@ -455,6 +462,6 @@ fn a_stopped_cluster_is_neither_probed_nor_failed_over() {
 
     let promote = Request::Promote { shard: ShardId(0), loss: LossPolicy::None };
     fleet.denied(&promote);
-    assert!(matches!(fleet.fake(0, false).process, ProcessState::Stopped));
+    assert!(matches!(fleet.fake(0, Primary).process, ProcessState::Stopped));
     assert!(fleet.denied(&stop_host("sdw1")).contains("not up"));
 }

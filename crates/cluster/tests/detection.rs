@@ -157,7 +157,7 @@ fn silence_means_suspect_at_half_the_timeout_and_dead_at_the_timeout() {
     world.run(1_000);
 
     let changes: Vec<_> =
-        world.changes.iter().map(|(at, _, health)| (at - heard.0, *health)).collect();
+        world.changes.iter().map(|(time, _, health)| (time - heard.0, *health)).collect();
     let silent = Health::Dead { reason: FailureReason::Silent, since: heard };
     assert_eq!(changes, [(250_000, Health::Suspect { since: heard }), (500_000, silent)]);
 
@@ -389,10 +389,10 @@ fn a_restart_between_two_probes_is_detected() {
 #[test]
 fn recovery_that_advances_is_not_dead_however_long_it_takes() {
     let mut world = World::of(1);
-    for at in 1..100_u64 {
-        world.set(0, Answers::With(recovering(A, 2, Some(at * 4096))));
+    for block in 1..100_u64 {
+        world.set(0, Answers::With(recovering(A, 2, Some(block * 4096))));
         world.run(900);
-        let at = Some(Lsn(at * 4096));
+        let at = Some(Lsn(block * 4096));
         assert_eq!(world.health(A), Health::Recovering { at, advancing: true });
     }
 
@@ -433,8 +433,8 @@ fn recovery_that_restarts_repeatedly_counts_as_stalled() {
     // It crashes at the same block each time, before a connection is refused.
     let mut world = World::of(1);
     for incarnation in 2..40 {
-        for at in 1..4_u64 {
-            world.set(0, Answers::With(recovering(A, incarnation, Some(at * 4096))));
+        for block in 1..4_u64 {
+            world.set(0, Answers::With(recovering(A, incarnation, Some(block * 4096))));
             world.run(50);
         }
     }
@@ -444,8 +444,8 @@ fn recovery_that_restarts_repeatedly_counts_as_stalled() {
 #[test]
 fn recovery_that_briefly_reports_zero_is_not_dead() {
     let mut world = World::of(1);
-    for at in [8192, 0, 0, 16_384, 0, 20_480] {
-        world.set(0, Answers::With(recovering(A, 2, Some(at))));
+    for lsn in [8192, 0, 0, 16_384, 0, 20_480] {
+        world.set(0, Answers::With(recovering(A, 2, Some(lsn))));
         world.run(300);
     }
     assert!(world.dead().is_empty());
@@ -478,8 +478,8 @@ fn a_hanging_disk_fails_the_instance() {
 /// The instance responds in each interval, with these progress counters.
 fn run_with_progress(world: &mut World, answers: u64, turns: impl Fn(u64) -> u64) -> Vec<bool> {
     let mut dead = Vec::new();
-    for at in 0..answers {
-        world.set(0, Answers::With(Heartbeat { liveness_counter: turns(at), ..beat(A, 1) }));
+    for round in 0..answers {
+        world.set(0, Answers::With(Heartbeat { liveness_counter: turns(round), ..beat(A, 1) }));
         world.run(100);
         dead.push(world.health(A).is_dead());
     }
@@ -489,7 +489,7 @@ fn run_with_progress(world: &mut World, answers: u64, turns: impl Fn(u64) -> u64
 #[test]
 fn an_instance_with_stalled_threads_is_stuck_until_they_progress() {
     let mut world = World::of(1);
-    assert!(run_with_progress(&mut world, 20, |at| 5 + at).iter().all(|dead| !dead));
+    assert!(run_with_progress(&mut world, 20, |round| 5 + round).iter().all(|dead| !dead));
     let dead = run_with_progress(&mut world, 40, |_| 30);
 
     // The first response is the baseline for the others.
@@ -515,14 +515,14 @@ fn a_resumed_process_is_not_stuck() {
     let mut options = DetectOptions::default();
     options.fts_probe_timeout_millis = 60_000;
     let mut world = World::with(1, options);
-    assert!(run_with_progress(&mut world, 5, |at| 5 + at).iter().all(|dead| !dead));
+    assert!(run_with_progress(&mut world, 5, |round| 5 + round).iter().all(|dead| !dead));
 
     world.set(0, Answers::Silent);
     world.run(20_000);
 
     // The thread that responds resumes first.
     assert!(run_with_progress(&mut world, 10, |_| 9).iter().all(|dead| !dead));
-    assert!(run_with_progress(&mut world, 10, |at| 10 + at).iter().all(|dead| !dead));
+    assert!(run_with_progress(&mut world, 10, |round| 10 + round).iter().all(|dead| !dead));
 }
 
 #[test]

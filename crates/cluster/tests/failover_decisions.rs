@@ -51,7 +51,7 @@ fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
 struct Case {
     config: ShardConfig,
     replicas: Vec<ReplicaView>,
-    under_way: Option<PrimaryChange>,
+    pending_change: Option<PrimaryChange>,
     mirrors: Mirrors,
     proof: CatalogTrust,
 }
@@ -62,7 +62,7 @@ impl Case {
         Self {
             config: pair(),
             replicas: vec![replica_view(A, primary), replica_view(B, mirror)],
-            under_way: None,
+            pending_change: None,
             mirrors: Mirrors::Configured,
             proof: CatalogTrust::Verified,
         }
@@ -80,17 +80,17 @@ impl Case {
     }
 
     fn decide(&self) -> Decision {
-        let sight = ShardView {
+        let shard_view = ShardView {
             config: &self.config,
             replicas: &self.replicas,
-            pending_change: self.under_way,
+            pending_change: self.pending_change,
             mirrors: self.mirrors,
             catalog_trust: self.proof,
             now: NOW,
         };
 
-        let decision = decide(&sight, &DetectOptions::default());
-        assert_eq!(decision, decide(&sight, &DetectOptions::default()));
+        let decision = decide(&shard_view, &DetectOptions::default());
+        assert_eq!(decision, decide(&shard_view, &DetectOptions::default()));
         decision
     }
 }
@@ -128,7 +128,7 @@ fn the_mirror_of_a_primary_that_answers_and_never_serves_is_promoted() {
     assert_eq!(case(u64::MAX).decide(), PROMOTE_B);
 
     // S9: a switchover through the mirror is only for a primary that the coordinator cannot reach.
-    let hears = case(10_000_000).mirror(|it| it.primary_last_heard = Some(ago(1)));
+    let hears = case(10_000_000).mirror(|mirror| mirror.primary_last_heard = Some(ago(1)));
     assert_eq!(hears.decide(), PROMOTE_B);
 
     // S3, S6 and S8 still apply.
@@ -136,7 +136,7 @@ fn the_mirror_of_a_primary_that_answers_and_never_serves_is_promoted() {
     lacks.replicas[0].idle_micros = 10_000_000;
     assert!(matches!(lacks.decide(), Decision::DoubleFault { .. }));
 
-    let below = case(10_000_000).mirror(|it| it.below_floor = true);
+    let below = case(10_000_000).mirror(|mirror| mirror.below_floor = true);
     assert!(matches!(below.decide(), Decision::DoubleFault { .. }));
     let mut unproved = case(10_000_000);
     unproved.proof = CatalogTrust::Unverified;
@@ -155,7 +155,7 @@ fn without_mirrors_a_primary_that_does_not_serve_yet_takes_nothing_down() {
 
 #[test]
 fn an_idle_mirror_is_healthy() {
-    let idle = Case::of(UP, UP).mirror(|it| it.idle_micros = u64::MAX);
+    let idle = Case::of(UP, UP).mirror(|mirror| mirror.idle_micros = u64::MAX);
     assert_eq!(idle.decide(), Decision::Nothing);
 }
 
@@ -172,7 +172,8 @@ fn the_mirror_of_a_primary_that_answers_and_is_stuck_is_promoted() {
 #[test]
 fn the_mirror_of_a_silent_host_is_promoted_at_the_timeout() {
     // The mirror and the coordinator heard the primary last at the same time.
-    let case = Case::of(silent(500), UP).mirror(|it| it.primary_last_heard = Some(ago(480)));
+    let case =
+        Case::of(silent(500), UP).mirror(|mirror| mirror.primary_last_heard = Some(ago(480)));
     assert_eq!(case.decide(), PROMOTE_B);
     assert_eq!(Case::of(silent(500), UP).decide(), PROMOTE_B);
 }
@@ -180,28 +181,31 @@ fn the_mirror_of_a_silent_host_is_promoted_at_the_timeout() {
 #[test]
 fn a_primary_only_its_mirror_hears_is_asked_through_it_to_switch_over() {
     for millis in [500, 700, 999] {
-        let case = Case::of(silent(millis), UP).mirror(|it| it.primary_last_heard = Some(ago(200)));
+        let case = Case::of(silent(millis), UP)
+            .mirror(|mirror| mirror.primary_last_heard = Some(ago(200)));
         assert_eq!(case.decide(), Decision::SwitchoverThrough { mirror: B });
     }
 }
 
 #[test]
 fn a_switchover_request_is_repeated_after_a_pause() {
-    let mut case = Case::of(silent(800), UP).mirror(|it| it.primary_last_heard = Some(ago(200)));
+    let mut case =
+        Case::of(silent(800), UP).mirror(|mirror| mirror.primary_last_heard = Some(ago(200)));
     let asked =
         |since| Some(PrimaryChange::Switchover { to: B, since, answer: SwitchoverAnswer::Awaited });
-    case.under_way = asked(ago(50));
+    case.pending_change = asked(ago(50));
     assert_eq!(case.decide(), Decision::Nothing);
-    case.under_way = asked(ago(150));
+    case.pending_change = asked(ago(150));
     assert_eq!(case.decide(), Decision::SwitchoverThrough { mirror: B });
 }
 
 #[test]
 fn a_primary_is_failed_over_regardless_after_twice_the_timeout() {
-    let mut case = Case::of(silent(1_000), UP).mirror(|it| it.primary_last_heard = Some(ago(100)));
+    let mut case =
+        Case::of(silent(1_000), UP).mirror(|mirror| mirror.primary_last_heard = Some(ago(100)));
     assert_eq!(case.decide(), PROMOTE_B);
     let since = ago(50);
-    case.under_way =
+    case.pending_change =
         Some(PrimaryChange::Switchover { to: B, since, answer: SwitchoverAnswer::Awaited });
     assert_eq!(case.decide(), PROMOTE_B);
 }
@@ -211,7 +215,7 @@ fn the_switchover_target_becomes_the_next_primary() {
     let mut case = Case::of(UP, UP);
     let stepped_down =
         PrimaryChange::Switchover { to: B, since: ago(10), answer: SwitchoverAnswer::SteppedDown };
-    case.under_way = Some(stepped_down);
+    case.pending_change = Some(stepped_down);
     assert_eq!(case.decide(), PROMOTE_B);
 
     // The target died meanwhile, so the old primary takes a new epoch by itself.
@@ -219,7 +223,7 @@ fn the_switchover_target_becomes_the_next_primary() {
     assert_eq!(case.decide(), Decision::MirrorDown { mirrors: vec![B] });
 
     case = Case::out_of_sync(UP, UP);
-    case.under_way = Some(stepped_down);
+    case.pending_change = Some(stepped_down);
     assert_eq!(case.decide(), Decision::Nothing);
 }
 
@@ -227,7 +231,7 @@ fn the_switchover_target_becomes_the_next_primary() {
 fn a_planned_switchover_is_left_alone() {
     let mut case = Case::of(UP, UP);
     let since = ago(400);
-    case.under_way =
+    case.pending_change =
         Some(PrimaryChange::Switchover { to: B, since, answer: SwitchoverAnswer::Awaited });
     assert_eq!(case.decide(), Decision::Nothing);
 
@@ -239,9 +243,9 @@ fn a_planned_switchover_is_left_alone() {
 #[test]
 fn a_promotion_is_repeated_after_the_timeout() {
     let mut case = Case::of(dead(FailureReason::Exited), UP);
-    case.under_way = Some(PrimaryChange::Promotion { to: B, since: ago(499) });
+    case.pending_change = Some(PrimaryChange::Promotion { to: B, since: ago(499) });
     assert_eq!(case.decide(), Decision::Nothing);
-    case.under_way = Some(PrimaryChange::Promotion { to: B, since: ago(500) });
+    case.pending_change = Some(PrimaryChange::Promotion { to: B, since: ago(500) });
     assert_eq!(case.decide(), PROMOTE_B);
 }
 
@@ -256,9 +260,12 @@ fn a_promoted_mirror_that_dies_early_is_followed_by_the_old_primary() {
 #[test]
 fn losing_both_replicas_is_a_double_fault_with_both_lsns() {
     let case = Case::of(dead(FailureReason::Exited), silent(900))
-        .mirror(|it| it.durable = Some(Lsn(4096)));
+        .mirror(|mirror| mirror.durable = Some(Lsn(4096)));
     let Decision::DoubleFault { replicas } = case.decide() else { panic!("{:?}", case.decide()) };
-    let shown: Vec<_> = replicas.iter().map(|it| (it.instance, it.in_sync, it.durable)).collect();
+    let shown: Vec<_> = replicas
+        .iter()
+        .map(|replica| (replica.instance, replica.in_sync, replica.durable))
+        .collect();
     assert_eq!(shown, [(A, true, Some(Lsn(8192))), (B, true, Some(Lsn(4096)))]);
 }
 
@@ -279,7 +286,7 @@ fn a_mirror_that_may_lack_commits_is_never_promoted() {
 
 #[test]
 fn a_mirror_below_its_floor_is_never_promoted() {
-    let case = Case::of(dead(FailureReason::Exited), UP).mirror(|it| it.below_floor = true);
+    let case = Case::of(dead(FailureReason::Exited), UP).mirror(|mirror| mirror.below_floor = true);
     let Decision::DoubleFault { replicas } = case.decide() else { panic!("{:?}", case.decide()) };
     assert!(replicas[1].below_floor);
 }
@@ -321,7 +328,8 @@ fn the_mirror_of_a_primary_with_stalled_recovery_is_promoted() {
 
 #[test]
 fn a_mirror_that_was_never_heard_is_waited_for() {
-    let case = Case::of(dead(FailureReason::Exited), suspect()).mirror(|it| it.was_heard = false);
+    let case =
+        Case::of(dead(FailureReason::Exited), suspect()).mirror(|mirror| mirror.was_heard = false);
     assert_eq!(case.decide(), Decision::WaitFor { replica: B });
 }
 
@@ -329,9 +337,9 @@ fn a_mirror_that_was_never_heard_is_waited_for() {
 fn silence_of_both_replicas_points_to_the_coordinator() {
     assert_eq!(Case::of(silent(500), suspect()).decide(), Decision::WaitFor { replica: B });
     // The coordinator's own network recovered a moment ago, and the mirror answered first.
-    let case = Case::of(silent(5_000), UP).mirror(|it| it.health_since = ago(1));
+    let case = Case::of(silent(5_000), UP).mirror(|mirror| mirror.health_since = ago(1));
     assert_eq!(case.decide(), Decision::WaitFor { replica: B });
-    let case = Case::of(silent(5_000), UP).mirror(|it| it.health_since = ago(151));
+    let case = Case::of(silent(5_000), UP).mirror(|mirror| mirror.health_since = ago(151));
     assert_eq!(case.decide(), PROMOTE_B);
 }
 
@@ -341,7 +349,7 @@ fn nothing_is_promoted_before_a_forced_catalog_is_verified() {
     case.proof = CatalogTrust::Unverified;
     assert_eq!(case.decide(), Decision::Unverified { candidates: vec![B] });
     let since = ago(10);
-    case.under_way =
+    case.pending_change =
         Some(PrimaryChange::Switchover { to: B, since, answer: SwitchoverAnswer::SteppedDown });
     assert_eq!(case.decide(), Decision::Unverified { candidates: vec![B] });
 }
@@ -392,24 +400,25 @@ fn a_recovering_mirror_is_not_down() {
 
 #[test]
 fn a_mirror_that_hears_nothing_of_its_primary_is_down_after_the_grace_period() {
-    let case = |millis| Case::of(UP, UP).mirror(|it| it.primary_last_heard = Some(ago(millis)));
+    let case =
+        |millis| Case::of(UP, UP).mirror(|mirror| mirror.primary_last_heard = Some(ago(millis)));
     assert_eq!(case(499).decide(), Decision::Nothing);
     assert_eq!(case(500).decide(), Decision::MirrorDown { mirrors: vec![B] });
 }
 
 #[test]
 fn a_mirror_that_never_catches_up_is_dropped() {
-    let case = |attempts| Case::of(UP, UP).mirror(|it| it.attempts = attempts);
+    let case = |attempts| Case::of(UP, UP).mirror(|mirror| mirror.attempts = attempts);
     assert_eq!(case(10).decide(), Decision::Nothing);
     assert_eq!(case(11).decide(), Decision::DropMirror { mirror: B, attempts: 11 });
     // Also between two attempts.
-    let down = Case::of(UP, suspect()).mirror(|it| it.attempts = 11);
+    let down = Case::of(UP, suspect()).mirror(|mirror| mirror.attempts = 11);
     assert_eq!(down.decide(), Decision::DropMirror { mirror: B, attempts: 11 });
 }
 
 #[test]
 fn a_flapping_mirror_is_still_promoted_when_its_primary_dies() {
-    let case = Case::of(dead(FailureReason::Exited), UP).mirror(|it| it.attempts = 99);
+    let case = Case::of(dead(FailureReason::Exited), UP).mirror(|mirror| mirror.attempts = 99);
     assert_eq!(case.decide(), PROMOTE_B);
 }
 
@@ -437,7 +446,7 @@ fn a_primary_that_is_not_watched_yet_is_left_alone() {
 
 /// Combines detector and decision.
 fn decided(world: &World, config: &ShardConfig) -> Decision {
-    let sight = ShardView {
+    let shard_view = ShardView {
         config,
         replicas: &ReplicaView::of_shard(&world.detector, config),
         pending_change: None,
@@ -445,7 +454,7 @@ fn decided(world: &World, config: &ShardConfig) -> Decision {
         catalog_trust: CatalogTrust::Verified,
         now: Micros(world.now),
     };
-    decide(&sight, world.detector.options())
+    decide(&shard_view, world.detector.options())
 }
 
 /// Shard n: instance 2n is the primary, and 2n + 1 is in sync.
@@ -561,7 +570,7 @@ fn five_pairs_are_decided_independently() {
 }
 
 fn healths() -> impl Strategy<Value = Health> {
-    let whys = vec![
+    let reasons = vec![
         FailureReason::Exited,
         FailureReason::Refused,
         FailureReason::Silent,
@@ -574,7 +583,7 @@ fn healths() -> impl Strategy<Value = Health> {
         Just(UP),
         (0_u64..2_000).prop_map(|millis| Health::Suspect { since: ago(millis) }),
         any::<bool>().prop_map(|advancing| Health::Recovering { at: None, advancing }),
-        (prop::sample::select(whys), 0_u64..2_000)
+        (prop::sample::select(reasons), 0_u64..2_000)
             .prop_map(|(reason, millis)| Health::Dead { reason, since: ago(millis) }),
     ]
 }
@@ -610,9 +619,11 @@ fn begun() -> impl Strategy<Value = Option<PrimaryChange>> {
     let who = || prop::sample::select(vec![A, B, C]);
     let answers = vec![SwitchoverAnswer::Awaited, SwitchoverAnswer::SteppedDown];
     prop::option::of(prop_oneof![
-        (who(), 0_u64..2_000).prop_map(|(to, at)| PrimaryChange::Promotion { to, since: ago(at) }),
-        (who(), 0_u64..2_000, prop::sample::select(answers))
-            .prop_map(|(to, at, answer)| PrimaryChange::Switchover { to, since: ago(at), answer }),
+        (who(), 0_u64..2_000)
+            .prop_map(|(to, age)| PrimaryChange::Promotion { to, since: ago(age) }),
+        (who(), 0_u64..2_000, prop::sample::select(answers)).prop_map(|(to, age, answer)| {
+            PrimaryChange::Switchover { to, since: ago(age), answer }
+        }),
     ])
 }
 
@@ -633,10 +644,10 @@ proptest! {
         });
         let all = [seen.0, seen.1, seen.2];
         let replicas: Vec<_> =
-            all.iter().zip(watched).filter(|(_, it)| *it).map(|(replica, _)| *replica).collect();
+            all.iter().zip(watched).filter(|(_, is_watched)| *is_watched).map(|(replica, _)| *replica).collect();
         let mirrors = if configured { Mirrors::Configured } else { Mirrors::Absent };
         let catalog_trust = if proved { CatalogTrust::Verified } else { CatalogTrust::Unverified };
-        let sight = ShardView { config: &config, replicas: &replicas, pending_change, mirrors, catalog_trust, now: NOW };
+        let shard_view = ShardView { config: &config, replicas: &replicas, pending_change, mirrors, catalog_trust, now: NOW };
         let stepped_down = matches!(
             pending_change,
             Some(PrimaryChange::Switchover { answer: SwitchoverAnswer::SteppedDown, .. })
@@ -646,20 +657,20 @@ proptest! {
         let isolated = all[0].health == UP && all[0].isolated_micros >= 1_000_000;
         let stands = if idle || isolated { dead(FailureReason::NotServing) } else { all[0].health };
         let primary = watched[0].then_some(stands);
-        match decide(&sight, &DetectOptions::default()) {
+        match decide(&shard_view, &DetectOptions::default()) {
             Decision::Promote { to } => {
                 let replica = replicas.iter().find(|replica| replica.instance == to).unwrap();
                 prop_assert!(to != A && config.is_in_sync(to) && !replica.below_floor && proved);
-                prop_assert!(stepped_down || primary.is_some_and(|it| it.is_dead()));
+                prop_assert!(stepped_down || primary.is_some_and(|health| health.is_dead()));
                 prop_assert!(replica.health == UP || replica.was_heard);
             }
             Decision::SwitchoverThrough { mirror } => {
                 prop_assert!(mirror != A && config.is_in_sync(mirror) && proved);
-                prop_assert!(configured && primary.is_some_and(|it| it.is_dead()));
+                prop_assert!(configured && primary.is_some_and(|health| health.is_dead()));
             }
             Decision::Shutdown { instance, .. } => prop_assert!(!configured && instance == A),
             Decision::DoubleFault { replicas } => {
-                prop_assert!(configured && primary.is_some_and(|it| it.is_dead()));
+                prop_assert!(configured && primary.is_some_and(|health| health.is_dead()));
                 prop_assert_eq!(replicas.len(), 3);
             }
             Decision::MirrorDown { .. } | Decision::DropMirror { .. } => {

@@ -44,7 +44,7 @@ fn mirrors_added_later_match_the_initial_plan() {
 #[test]
 fn mirrors_are_not_added_to_hosts_with_unequal_numbers_of_primaries() {
     let mut bare = plan(&layout_request(4, 2, Mirroring::None)).unwrap();
-    bare.instances.retain(|one| one.shard != ShardId(3));
+    bare.instances.retain(|placed| placed.shard != ShardId(3));
     let refusal = add_mirrors(&bare, Mirroring::Group).unwrap_err();
     assert_eq!(
         refusal,
@@ -59,7 +59,7 @@ fn an_expansion_forms_its_own_ring_and_moves_nothing() {
     assert!(after.instances.starts_with(&before.instances));
 
     let as_named = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
-        pairs.iter().map(|(one, other)| ((*one).to_owned(), (*other).to_owned())).collect()
+        pairs.iter().map(|(from, to)| ((*from).to_owned(), (*to).to_owned())).collect()
     };
     let expected = as_named(&[("n0", "n1"), ("n0", "n1"), ("n1", "n0"), ("n1", "n0")]);
     assert_eq!(pairs(&after)[8..], expected);
@@ -175,11 +175,11 @@ fn an_unsafe_mirror_move_is_refused() {
 fn a_location_stays_taken_until_its_mirror_has_moved() {
     // The new mirror is built while the old one still runs, so both exist for a while.
     let before = group_layout();
-    let (one, old) = mirror(&before, 0);
+    let (moved_dbid, old) = mirror(&before, 0);
     let (other, target) = mirror(&before, 2);
     let moves = [
         MirrorMove {
-            dbid: one,
+            dbid: moved_dbid,
             to: InstanceLocation { data_dir: old.data_dir.clone(), ..target.clone() },
         },
         MirrorMove {
@@ -223,7 +223,7 @@ fn failed_mirrors_go_to_the_lowest_free_ports_of_another_host() {
     let failed = [mirror(&layout, 0).0, mirror(&layout, 1).0];
     let found = recovery_target(&layout, &failed, &host("spare")).unwrap();
     let places: Vec<_> = failed.iter().map(|dbid| found.layout.instance(*dbid).unwrap()).collect();
-    let ports: Vec<_> = places.iter().map(|one| one.location.port).collect();
+    let ports: Vec<_> = places.iter().map(|placed| placed.location.port).collect();
     assert_eq!(ports, [6000, 6001]);
     assert_eq!(places[0].location.address, "spare-b", "another network than the primary's");
     assert_eq!(places[0].location.data_dir, "/data/mirror/gpseg0");
@@ -241,8 +241,8 @@ fn failed_mirrors_go_to_the_lowest_free_ports_of_another_host() {
 fn a_failed_former_primary_can_be_relocated() {
     let mut layout = group_layout();
     let shard = ShardId(0);
-    for one in layout.instances.iter_mut().filter(|one| one.shard == shard) {
-        one.role = if one.role == Role::Primary { Role::Mirror } else { Role::Primary };
+    for placed in layout.instances.iter_mut().filter(|placed| placed.shard == shard) {
+        placed.role = if placed.role == Role::Primary { Role::Mirror } else { Role::Primary };
     }
 
     let dbid = mirror(&layout, 0).0;
@@ -262,8 +262,8 @@ fn a_failed_former_primary_can_be_relocated() {
 #[test]
 fn the_host_placeholder_keeps_directories_apart_on_one_machine() {
     let mut wanted = layout_request(3, 1, Mirroring::Group);
-    for (at, host) in wanted.hosts.iter_mut().enumerate() {
-        host.addresses = vec![format!("127.0.0.{}", at + 1)];
+    for (index, host) in wanted.hosts.iter_mut().enumerate() {
+        host.addresses = vec![format!("127.0.0.{}", index + 1)];
     }
 
     wanted.standby = None;
@@ -279,8 +279,8 @@ fn the_host_placeholder_keeps_directories_apart_on_one_machine() {
 #[test]
 fn rack_mirroring_never_puts_both_replicas_into_one_rack() {
     let mut wanted = layout_request(4, 2, Mirroring::Rack);
-    for (at, host) in wanted.hosts.iter_mut().enumerate() {
-        host.rack = Some(format!("r{}", at % 2));
+    for (index, host) in wanted.hosts.iter_mut().enumerate() {
+        host.rack = Some(format!("r{}", index % 2));
     }
 
     let layout = plan(&wanted).unwrap();

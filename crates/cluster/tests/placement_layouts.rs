@@ -13,8 +13,8 @@ use crate::placement::{host, layout_request, mirrors_on, pairs};
 fn partners(layout: &Layout, primaries: usize) -> Vec<Vec<usize>> {
     let number = |name: &str| layout.hosts.iter().position(|host| host.name == name).unwrap();
     let pairs = pairs(layout);
-    for (at, (primary, _)) in pairs.iter().enumerate() {
-        assert_eq!(number(primary), at / primaries, "content {at} is on its host");
+    for (shard, (primary, _)) in pairs.iter().enumerate() {
+        assert_eq!(number(primary), shard / primaries, "content {shard} is on its host");
     }
 
     pairs
@@ -168,7 +168,8 @@ fn hosts_without_segments_hold_only_the_catalog() {
     wanted.hosts[0].carries_segments = false;
     wanted.hosts[1].carries_segments = false;
     let layout = plan(&wanted).unwrap();
-    let on = |name: &str| layout.instances.iter().filter(|one| one.location.host == name).count();
+    let on =
+        |name: &str| layout.instances.iter().filter(|placed| placed.location.host == name).count();
     assert_eq!(["h0", "h1", "h2", "h3"].map(on), [1, 1, 4, 4]);
 }
 
@@ -178,11 +179,11 @@ fn dbids_addresses_ports_and_directories_follow_the_host_order() {
     let rows: Vec<_> = layout
         .instances
         .iter()
-        .map(|one| {
-            let place = &one.location;
-            let role = if one.role == Role::Primary { 'p' } else { 'm' };
-            let dbid = one.dbid;
-            let shard = one.shard;
+        .map(|placed| {
+            let place = &placed.location;
+            let role = if placed.role == Role::Primary { 'p' } else { 'm' };
+            let dbid = placed.dbid;
+            let shard = placed.shard;
             let port = place.port;
             format!("{dbid} {shard} {role} {} {port} {}", place.address, place.data_dir)
         })
@@ -229,8 +230,8 @@ fn directories_that_collide_are_refused() {
     };
 
     let loopback = |request: &mut LayoutRequest| {
-        for (at, host) in request.hosts.iter_mut().enumerate() {
-            host.addresses = vec![format!("127.0.0.{}", at + 1)];
+        for (index, host) in request.hosts.iter_mut().enumerate() {
+            host.addresses = vec![format!("127.0.0.{}", index + 1)];
         }
         request.standby = None;
     };
@@ -289,7 +290,7 @@ fn ambiguous_hosts_are_refused() {
     assert!(matches!(refusal, PlacementError::DuplicateAddress { .. }));
 
     let refusal = with(&|hosts| {
-        hosts.extend((0..1000).map(|at| host(&format!("x{at}"))));
+        hosts.extend((0..1000).map(|index| host(&format!("x{index}"))));
     });
     assert!(matches!(refusal, PlacementError::TooMany { what: "hosts", .. }));
 }
@@ -334,17 +335,17 @@ fn the_failure_impact_after_a_failover_counts_acting_primaries() {
     let lost: Vec<Dbid> = layout
         .instances
         .iter()
-        .filter(|one| one.location.host == "h0")
-        .map(|one| one.dbid)
+        .filter(|placed| placed.location.host == "h0")
+        .map(|placed| placed.dbid)
         .collect();
 
-    for one in &mut layout.instances {
-        if one.location.host == "h1" && one.role == Role::Mirror {
-            one.role = Role::Primary;
+    for placed in &mut layout.instances {
+        if placed.location.host == "h1" && placed.role == Role::Mirror {
+            placed.role = Role::Primary;
         }
     }
 
-    layout.instances.retain(|one| !lost.contains(&one.dbid));
+    layout.instances.retain(|placed| !lost.contains(&placed.dbid));
     let impact = failure_impact(&layout);
     let fatal: Vec<_> = impact.fatal_hosts.iter().map(|fatal| fatal.hosts.as_str()).collect();
 
@@ -386,8 +387,8 @@ fn hundreds_of_hosts_on_shared_storage_are_planned() {
     ] {
         let mut wanted = layout_request(300, 15, mirroring);
         wanted.standby = None;
-        for (at, host) in wanted.hosts.iter_mut().enumerate() {
-            host.storage = Some(format!("s{}", at * systems / 300));
+        for (index, host) in wanted.hosts.iter_mut().enumerate() {
+            host.storage = Some(format!("s{}", index * systems / 300));
         }
         let layout = plan(&wanted).unwrap();
         assert!(layout.hosts.iter().all(|host| mirrors_on(&layout, &host.name) == 15));

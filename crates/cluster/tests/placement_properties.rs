@@ -30,7 +30,7 @@ prop_compose! {
         let mut request = layout_request(hosts.len(), primaries, mirroring);
         request.standby = None;
         for (host, (addresses, rack, storage)) in request.hosts.iter_mut().zip(hosts) {
-            host.addresses = (0..addresses).map(|at| format!("{}-{at}", host.name)).collect();
+            host.addresses = (0..addresses).map(|index| format!("{}-{index}", host.name)).collect();
             host.rack = (rack > 0 || mirroring == Mirroring::Rack).then(|| format!("r{rack}"));
             host.storage = (storage < 3).then(|| format!("s{storage}"));
         }
@@ -41,26 +41,26 @@ prop_compose! {
 /// Checks every rule with independent code.
 fn assert_rules(layout: &Layout, mirrors_per_host: Option<usize>) {
     let mut ports = BTreeSet::new();
-    for one in &layout.instances {
-        let host = layout.host(&one.location.host).unwrap();
+    for placed in &layout.instances {
+        let host = layout.host(&placed.location.host).unwrap();
         assert!(
-            ports.insert((&host.name, one.location.port)),
+            ports.insert((&host.name, placed.location.port)),
             "port {} is used twice",
-            one.location.port
+            placed.location.port
         );
-        assert!(host.agent_port != Some(one.location.port));
-        assert!(host.addresses.contains(&one.location.address));
+        assert!(host.agent_port != Some(placed.location.port));
+        assert!(host.addresses.contains(&placed.location.address));
     }
 
     for mirror in layout.segments(Role::Mirror) {
         let primary = layout.replica(mirror.shard, Role::Primary).unwrap();
-        let one = layout.host(&primary.location.host).unwrap();
-        let other = layout.host(&mirror.location.host).unwrap();
-        assert_ne!(one.name, other.name);
-        assert!(one.storage.is_none() || one.storage != other.storage);
+        let primary_host = layout.host(&primary.location.host).unwrap();
+        let mirror_host = layout.host(&mirror.location.host).unwrap();
+        assert_ne!(primary_host.name, mirror_host.name);
+        assert!(primary_host.storage.is_none() || primary_host.storage != mirror_host.storage);
 
         if layout.mirroring == Mirroring::Rack {
-            assert_ne!(one.rack, other.rack);
+            assert_ne!(primary_host.rack, mirror_host.rack);
         }
     }
 
@@ -90,35 +90,35 @@ fn exists(request: &LayoutRequest, hosts: &[usize], need: usize, together: usize
         need: usize,
         together: usize,
     ) -> bool {
-        let (at, slot, from) = state;
-        if at == taken.len() {
+        let (current, slot, from) = state;
+        if current == taken.len() {
             return true;
         }
         if slot == need {
-            return search(may, (at + 1, 0, 0), taken, &mut Vec::new(), need, together);
+            return search(may, (current + 1, 0, 0), taken, &mut Vec::new(), need, together);
         }
 
         (from..taken.len()).any(|other| {
-            let count = here.iter().filter(|one| **one == other).count();
-            if !may(at, other) || taken[other] == need || count == together {
+            let count = here.iter().filter(|chosen| **chosen == other).count();
+            if !may(current, other) || taken[other] == need || count == together {
                 return false;
             }
 
             taken[other] += 1;
             here.push(other);
-            let found = search(may, (at, slot + 1, other), taken, here, need, together);
+            let found = search(may, (current, slot + 1, other), taken, here, need, together);
             here.pop();
             taken[other] -= 1;
             found
         })
     }
 
-    let may = |one: usize, other: usize| {
-        let one = &request.hosts[hosts[one]];
-        let other = &request.hosts[hosts[other]];
-        one.name != other.name
-            && (one.storage.is_none() || one.storage != other.storage)
-            && (request.mirroring != Mirroring::Rack || one.rack != other.rack)
+    let may = |primary_host: usize, mirror_host: usize| {
+        let primary_host = &request.hosts[hosts[primary_host]];
+        let mirror_host = &request.hosts[hosts[mirror_host]];
+        primary_host.name != mirror_host.name
+            && (primary_host.storage.is_none() || primary_host.storage != mirror_host.storage)
+            && (request.mirroring != Mirroring::Rack || primary_host.rack != mirror_host.rack)
     };
     search(&may, (0, 0, 0), &mut vec![0; hosts.len()], &mut Vec::new(), need, together)
 }
@@ -159,7 +159,7 @@ proptest! {
                     let block = |name: &str| {
                         layout.hosts.iter().position(|host| host.name == name).unwrap() / hosts
                     };
-                    prop_assert!(partners.iter().all(|one| block(one) == block(&host.name)));
+                    prop_assert!(partners.iter().all(|partner| block(partner) == block(&host.name)));
                 }
                 _ => {}
             }
@@ -193,7 +193,7 @@ proptest! {
         let impact = failure_impact(&layout);
         let left = |lost: &[&str], role| {
             let all = layout.segments(role);
-            all.into_iter().filter(|one| !lost.contains(&one.location.host.as_str())).collect::<Vec<_>>()
+            all.into_iter().filter(|placed| !lost.contains(&placed.location.host.as_str())).collect::<Vec<_>>()
         };
         let shards = layout.segments(Role::Primary).len();
         let mut most = 0;
@@ -202,11 +202,11 @@ proptest! {
             for load in &loss.load {
                 let own = left(&lost, Role::Primary);
                 let heirs = left(&lost, Role::Mirror);
-                let served = own.iter().filter(|one| one.location.host == load.host).count()
+                let served = own.iter().filter(|placed| placed.location.host == load.host).count()
                     + heirs
                         .iter()
-                        .filter(|one| one.location.host == load.host)
-                        .filter(|one| own.iter().all(|primary| primary.shard != one.shard))
+                        .filter(|placed| placed.location.host == load.host)
+                        .filter(|placed| own.iter().all(|primary| primary.shard != placed.shard))
                         .count();
                 prop_assert_eq!(load.after, served);
                 most = most.max(served);
@@ -215,12 +215,12 @@ proptest! {
         prop_assert_eq!(impact.most_acting_primaries, most);
         prop_assert_eq!(impact.fatal_hosts.len(), 1, "the coordinator's host, because there is no \
                                                     standby");
-        for one in &layout.hosts {
-            for other in layout.hosts.iter().filter(|other| one.name < other.name) {
-                let lost = [one.name.as_str(), other.name.as_str()];
+        for first in &layout.hosts {
+            for second in layout.hosts.iter().filter(|second| first.name < second.name) {
+                let lost = [first.name.as_str(), second.name.as_str()];
                 let mut alive: BTreeSet<_> =
-                    left(&lost, Role::Primary).iter().map(|one| one.shard).collect();
-                alive.extend(left(&lost, Role::Mirror).iter().map(|one| one.shard));
+                    left(&lost, Role::Primary).iter().map(|placed| placed.shard).collect();
+                alive.extend(left(&lost, Role::Mirror).iter().map(|placed| placed.shard));
                 let is_fatal = alive.len() < shards;
                 let is_named = impact.fatal_pairs.iter().any(|fatal| {
                     lost.contains(&fatal.hosts.0.as_str()) && lost.contains(&fatal.hosts.1.as_str())
@@ -239,16 +239,16 @@ proptest! {
         pick in any::<prop::sample::Index>(),
     ) {
         let Ok(layout) = plan(&request) else { return Ok(()) };
-        let mut hosts: Vec<_> = (0..further).map(|at| host(&format!("n{at}"))).collect();
-        for (at, host) in hosts.iter_mut().enumerate() {
-            host.rack = Some(format!("n{}", at % 2));
+        let mut hosts: Vec<_> = (0..further).map(|index| host(&format!("n{index}"))).collect();
+        for (index, host) in hosts.iter_mut().enumerate() {
+            host.rack = Some(format!("n{}", index % 2));
         }
         if let Ok(after) = expand(&layout, &hosts, mirroring) {
             assert_rules(&after, Some(request.primaries_per_host));
             prop_assert!(after.instances.starts_with(&layout.instances));
         }
         let mut bare = layout.clone();
-        bare.instances.retain(|one| one.shard == CATALOG || one.role == Role::Primary);
+        bare.instances.retain(|placed| placed.shard == CATALOG || placed.role == Role::Primary);
         if let Ok(after) = add_mirrors(&bare, mirroring) {
             assert_rules(&after, Some(request.primaries_per_host));
             prop_assert!(after.instances.starts_with(&bare.instances));
@@ -277,7 +277,8 @@ proptest! {
             .into_iter()
             .map(|(which, host, port, dir)| {
                 let host = host.get(&layout.hosts);
-                let (name, address) = (host.name.clone(), host.addresses[0].clone());
+                let name = host.name.clone();
+        let address = host.addresses[0].clone();
                 let data_dir = format!("/data/mirror/gpseg{dir}");
                 let to = InstanceLocation { host: name, address, port, data_dir };
                 MirrorMove { dbid: which.get(&mirrors).dbid, to }

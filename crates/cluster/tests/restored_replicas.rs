@@ -7,6 +7,8 @@
 use outrigger_cluster::admin::{CaveatKind, RecoverMode, Request, Task};
 use outrigger_cluster::agent::ExitCause;
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
+use outrigger_cluster::placement;
+use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_net::message::{Envelope, Message, Role, SessionId};
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{Epoch, Lsn, ShardId};
@@ -24,7 +26,7 @@ fn caveats(fleet: &mut Fleet) -> Vec<(Dbid, CaveatKind)> {
 fn report(
     fleet: &mut Fleet,
     link: u64,
-    is_mirror: bool,
+    role: placement::Role,
     epoch: Epoch,
     lsn: u64,
 ) -> Vec<(Dbid, CaveatKind)> {
@@ -38,7 +40,7 @@ fn report(
         session: SessionId(link),
         coordinator_epoch: 3,
     };
-    fleet.world.frame(LinkId(link), envelope, hello(Role::Instance, instance_of(0, is_mirror)));
+    fleet.world.frame(LinkId(link), envelope, hello(Role::Instance, instance_of(0, role)));
 
     let report = Message::Report { durable: at, commit: at, applied: at, truncated_to: None };
     fleet.world.frame(LinkId(link), Envelope { epoch, ..envelope }, report);
@@ -48,12 +50,12 @@ fn report(
 
 /// Returns a pair after a power failure. Only the mirror is back, with this much log.
 fn after_power_failure(mirror_lsn: u64) -> Fleet {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    fleet.fake(0, false).durable = WRITTEN;
-    fleet.fake(0, true).durable = WRITTEN;
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.fake(0, Primary).durable = WRITTEN;
+    fleet.fake(0, Mirror).durable = WRITTEN;
     fleet.run(2_000);
-    fleet.fake(0, false).silent = true;
-    fleet.fake(0, true).durable = mirror_lsn;
+    fleet.fake(0, Primary).silent = true;
+    fleet.fake(0, Mirror).durable = mirror_lsn;
     fleet.restart(4, false);
     fleet.settle();
     fleet
@@ -62,10 +64,10 @@ fn after_power_failure(mirror_lsn: u64) -> Fleet {
 #[test]
 fn a_rolled_back_mirror_is_not_promoted_after_a_restart_of_everything() {
     let mut fleet = after_power_failure(4_096);
-    assert_eq!(fleet.primary(0), instance_of(0, false));
-    assert_eq!(caveats(&mut fleet), [(dbid_of(0, true), CaveatKind::BelowFloor)]);
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
+    assert_eq!(caveats(&mut fleet), [(dbid_of(0, Mirror), CaveatKind::BelowFloor)]);
     assert_eq!(fleet.history("went back in time"), 1);
-    fleet.fake(0, false).silent = false;
+    fleet.fake(0, Primary).silent = false;
     fleet.settle();
     assert_eq!(caveats(&mut fleet), []);
 }
@@ -73,16 +75,16 @@ fn a_rolled_back_mirror_is_not_promoted_after_a_restart_of_everything() {
 #[test]
 fn a_promotion_that_only_the_recorded_floor_vouches_for_is_said() {
     let mut fleet = after_power_failure(WRITTEN);
-    assert_eq!(fleet.primary(0), instance_of(0, true));
-    assert_eq!(caveats(&mut fleet), [(dbid_of(0, false), CaveatKind::NotCompared)]);
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
+    assert_eq!(caveats(&mut fleet), [(dbid_of(0, Primary), CaveatKind::NotCompared)]);
     assert_eq!(fleet.history("were not compared"), 1);
 }
 
 #[test]
 fn a_replica_that_boots_later_than_the_others_rejoins_without_a_person() {
     let mut fleet = after_power_failure(WRITTEN);
-    assert!(fleet.config(0).is_excluded(instance_of(0, false)));
-    fleet.fake(0, false).silent = false;
+    assert!(fleet.config(0).is_excluded(instance_of(0, Primary)));
+    fleet.fake(0, Primary).silent = false;
     fleet.settle();
     assert_eq!((fleet.note(0), caveats(&mut fleet)), ("ok".to_owned(), Vec::new()));
 }
@@ -90,19 +92,19 @@ fn a_replica_that_boots_later_than_the_others_rejoins_without_a_person() {
 #[test]
 fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_unasked() {
     let mut fleet = after_power_failure(WRITTEN);
-    let dbid = dbid_of(0, false);
-    let found = report(&mut fleet, 501, false, Epoch { number: 1, nonce: 7 }, 2 * WRITTEN);
+    let dbid = dbid_of(0, Primary);
+    let found = report(&mut fleet, 501, Primary, Epoch { number: 1, nonce: 7 }, 2 * WRITTEN);
     assert_eq!(found, [(dbid, CaveatKind::HasLostCommits)]);
 
-    fleet.fake(0, false).fails = Some((ExitCause::Failed, "needs a base backup".to_owned()));
+    fleet.fake(0, Primary).fails = Some((ExitCause::Failed, "needs a base backup".to_owned()));
     fleet.kill(dbid);
     let recover = |mode| Request::Submit(Task::Recover(mode));
     fleet.done(&recover(RecoverMode::Auto));
     fleet.settle();
     assert_eq!(fleet.row(dbid).desired_state, DesiredState::Up);
 
-    fleet.fake(0, false).fails = None;
-    fleet.fake(0, false).silent = false;
+    fleet.fake(0, Primary).fails = None;
+    fleet.fake(0, Primary).silent = false;
     fleet.done(&recover(RecoverMode::Full));
     fleet.settle();
     assert_eq!(caveats(&mut fleet), []);
@@ -110,17 +112,17 @@ fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_un
 
 #[test]
 fn an_ordinary_failover_has_no_caveat() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     fleet.restart(4, false);
     fleet.settle();
-    fleet.kill(dbid_of(0, false));
+    fleet.kill(dbid_of(0, Primary));
     fleet.settle();
-    assert_eq!((fleet.primary(0), caveats(&mut fleet)), (instance_of(0, true), Vec::new()));
+    assert_eq!((fleet.primary(0), caveats(&mut fleet)), (instance_of(0, Mirror), Vec::new()));
 }
 
 #[test]
 fn floors_are_recorded_only_while_they_move() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     let end = fleet.world.log.end();
     fleet.settle();
     assert_eq!(fleet.world.log.end(), end);
@@ -128,13 +130,13 @@ fn floors_are_recorded_only_while_they_move() {
 
 #[test]
 fn two_epochs_with_one_number_show_in_the_state_until_the_replica_is_replaced() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let mut fleet = Fleet::mirrored(1, 2);
     let config = fleet.config(0);
     for link in [501, 502] {
-        let found = report(&mut fleet, link, true, Epoch { nonce: 99, ..config.epoch }, 4_096);
-        assert_eq!(found, [(dbid_of(0, true), CaveatKind::EpochConflict)]);
+        let found = report(&mut fleet, link, Mirror, Epoch { nonce: 99, ..config.epoch }, 4_096);
+        assert_eq!(found, [(dbid_of(0, Mirror), CaveatKind::EpochConflict)]);
     }
 
-    assert_eq!(report(&mut fleet, 503, true, config.epoch, 4_096), []);
+    assert_eq!(report(&mut fleet, 503, Mirror, config.epoch, 4_096), []);
     assert_eq!(fleet.history("two epochs have one number"), 1);
 }

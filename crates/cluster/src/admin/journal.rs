@@ -160,7 +160,7 @@ impl Journal {
                 continue;
             }
 
-            // Once a replica is readmitted, the cause of its exclusion no longer explains its state.
+            // The cause of an exclusion no longer explains the state of a readmitted replica.
             let is_excluded =
                 |index: &Index<'_>| index.replica(id).is_some_and(|replica| replica.excluded);
             if before.is_some_and(is_excluded) && !is_excluded(now) {

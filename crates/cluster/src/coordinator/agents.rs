@@ -116,7 +116,9 @@ impl Agents {
     pub(super) fn specs_accepted(&mut self, host: &str, number: u64) {
         let Some(agent) = self.hosts.get_mut(host) else { return };
         // A late response accepts earlier specifications, not the current ones.
-        if let Some(sent) = agent.sent.as_mut().filter(|sent| sent.number == number) {
+        if let Some(sent) = &mut agent.sent
+            && sent.number == number
+        {
             sent.confirmed = true;
             agent.is_refusing = false;
         }

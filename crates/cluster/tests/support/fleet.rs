@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, Request};
 use outrigger_cluster::agent::{
     AgentRequest, AgentResponse, ExitCause, InstanceSpec, InstanceStatus, ProcessState,
@@ -13,6 +12,7 @@ use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState, Ho
 use outrigger_cluster::coordinator::{Action, CATALOG, Input};
 use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 use outrigger_cluster::placement;
+use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_net::message::{Envelope, Message, Role, SessionId};
 use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ShardConfig};
 use outrigger_replica::config::Denial;
@@ -61,7 +61,7 @@ impl FakeInstance {
         self.starts += 1;
         self.incarnation += 1;
         self.process = match &self.fails {
-            Some((cause, how)) => ProcessState::Exited { cause: *cause, text: how.clone() },
+            Some((cause, text)) => ProcessState::Exited { cause: *cause, text: text.clone() },
             None => ProcessState::Running { pid: self.starts },
         };
     }
@@ -112,20 +112,29 @@ pub(crate) fn host(name: &str) -> Host {
     }
 }
 
-pub(crate) fn instance_of(shard: i32, mirror: bool) -> InstanceId {
-    InstanceId(0x1000 + u128::try_from(shard).unwrap() * 2 + u128::from(mirror))
+/// Numbers the replicas by shard and by the role that they are created with.
+fn ordinal(shard: i32, role: placement::Role) -> u16 {
+    let first = u16::try_from(shard).unwrap() * 2;
+    match role {
+        Primary => first,
+        Mirror => first + 1,
+    }
 }
 
-pub(crate) fn dbid_of(shard: i32, mirror: bool) -> Dbid {
-    Dbid(u16::try_from(10 + shard * 2 + i32::from(mirror)).unwrap())
+pub(crate) fn instance_of(shard: i32, role: placement::Role) -> InstanceId {
+    InstanceId(0x1000 + u128::from(ordinal(shard, role)))
 }
 
-pub(crate) fn row(shard: i32, mirror: bool, host: &str) -> Instance {
-    let instance = instance_of(shard, mirror);
+pub(crate) fn dbid_of(shard: i32, role: placement::Role) -> Dbid {
+    Dbid(10 + ordinal(shard, role))
+}
+
+pub(crate) fn row(shard: i32, role: placement::Role, host: &str) -> Instance {
+    let instance = instance_of(shard, role);
     Instance {
         shard: ShardId(shard),
         instance,
-        preferred_role: if mirror { placement::Role::Mirror } else { placement::Role::Primary },
+        preferred_role: role,
         host: host.to_owned(),
         addresses: vec![format!("{host}:{}", 6000 + shard)],
         data_dir: format!("/data/{instance}"),
@@ -139,7 +148,7 @@ pub(crate) fn catalog_row(instance: InstanceId, host: &str) -> Instance {
     Instance {
         shard: CATALOG,
         instance,
-        preferred_role: placement::Role::Mirror,
+        preferred_role: Mirror,
         host: host.to_owned(),
         addresses: vec![format!("{host}:5432")],
         data_dir: format!("/data/{instance}"),
@@ -153,11 +162,11 @@ pub(crate) fn catalog_row(instance: InstanceId, host: &str) -> Instance {
 pub(crate) fn cluster_spec(shards: i32, hosts: usize, mirrored: bool) -> ClusterSpec {
     let mut rows = vec![(Dbid(1), catalog_row(COORDINATOR, "cdw"))];
     for shard in 0..shards {
-        let at = usize::try_from(shard).unwrap() % hosts;
-        rows.push((dbid_of(shard, false), row(shard, false, &host_of(at + 1))));
+        let index = usize::try_from(shard).unwrap() % hosts;
+        rows.push((dbid_of(shard, Primary), row(shard, Primary, &host_of(index + 1))));
         if mirrored {
-            let other = (at + 1) % hosts;
-            rows.push((dbid_of(shard, true), row(shard, true, &host_of(other + 1))));
+            let other = (index + 1) % hosts;
+            rows.push((dbid_of(shard, Mirror), row(shard, Mirror, &host_of(other + 1))));
         }
     }
 
@@ -211,8 +220,17 @@ impl Fleet {
         fleet
     }
 
-    /// Creates a running cluster with this number of shards, all in sync.
-    pub(crate) fn with_cluster(shards: i32, hosts: usize, mirrored: bool) -> Self {
+    /// Creates a running cluster in which every shard has an in-sync mirror.
+    pub(crate) fn mirrored(shards: i32, hosts: usize) -> Self {
+        Self::with_cluster(shards, hosts, true)
+    }
+
+    /// Creates a running cluster of primaries only.
+    pub(crate) fn unmirrored(shards: i32, hosts: usize) -> Self {
+        Self::with_cluster(shards, hosts, false)
+    }
+
+    fn with_cluster(shards: i32, hosts: usize, mirrored: bool) -> Self {
         let mut fleet = Self::without_cluster();
         let answer = fleet.ask(&Request::CreateCluster(cluster_spec(shards, hosts, mirrored)));
         assert!(matches!(answer, Answer::Done { .. }), "{answer:?}");
@@ -249,7 +267,7 @@ impl Fleet {
             .read(|state| state.shards[&ShardId(shard)].register.config().cloned().unwrap())
     }
 
-    pub(crate) fn up(&self) -> ClusterRunState {
+    pub(crate) fn run_state(&self) -> ClusterRunState {
         self.world.catalog.read(|state| state.run_state.clone())
     }
 
@@ -273,7 +291,7 @@ impl Fleet {
 
     pub(crate) fn note(&mut self, shard: i32) -> String {
         let state = self.state();
-        let row = state.shards.iter().find(|at| at.shard == ShardId(shard)).unwrap();
+        let row = state.shards.iter().find(|row| row.shard == ShardId(shard)).unwrap();
         row.note.clone()
     }
 
@@ -320,8 +338,8 @@ impl Fleet {
         }
     }
 
-    pub(crate) fn fake(&mut self, shard: i32, mirror: bool) -> &mut FakeInstance {
-        self.fakes.get_mut(&dbid_of(shard, mirror)).unwrap()
+    pub(crate) fn fake(&mut self, shard: i32, role: placement::Role) -> &mut FakeInstance {
+        self.fakes.get_mut(&dbid_of(shard, role)).unwrap()
     }
 
     pub(crate) fn running(&self, dbid: Dbid) -> bool {
@@ -340,9 +358,10 @@ impl Fleet {
         self.carry_out();
     }
 
-    fn end(&mut self, dbid: Dbid, how: &str) {
+    fn end(&mut self, dbid: Dbid, text: &str) {
         let fake = self.fakes.get_mut(&dbid).unwrap();
-        fake.process = ProcessState::Exited { cause: ExitCause::Interrupted, text: how.to_owned() };
+        fake.process =
+            ProcessState::Exited { cause: ExitCause::Interrupted, text: text.to_owned() };
         if let Some(link) = fake.link.take() {
             self.world.step(Input::Closed(link));
         }
@@ -357,11 +376,11 @@ impl Fleet {
     pub(crate) fn lose_host(&mut self, host: &str) {
         let dbids: Vec<_> = self.fakes.keys().copied().collect();
         for dbid in dbids {
-            let there = self
+            let is_on_host = self
                 .world
                 .catalog
                 .read(|state| state.instances.get(&dbid).is_some_and(|row| row.host == host));
-            if there && self.running(dbid) {
+            if is_on_host && self.running(dbid) {
                 self.end(dbid, "signal 9");
             }
         }
@@ -385,11 +404,11 @@ impl Fleet {
         }
 
         let rows = self.world.catalog.read(|state| state.instances.clone());
-        let on_it = self
+        let on_host = self
             .fakes
             .iter()
             .filter(|(dbid, _)| rows.get(*dbid).is_some_and(|row| row.host == host));
-        let instances = on_it.map(|(dbid, fake)| InstanceStatus {
+        let instances = on_host.map(|(dbid, fake)| InstanceStatus {
             dbid: *dbid,
             shard: fake.shard,
             instance: fake.instance,
@@ -398,14 +417,14 @@ impl Fleet {
             last_exit: None,
         });
 
-        let say = AgentResponse::Status {
+        let response = AgentResponse::Status {
             generation: 1,
             cluster: CLUSTER,
             host: host.to_owned(),
             coordinator_epoch: 3,
             instances: instances.collect(),
         };
-        self.world.step(Input::AgentResponse { host: host.to_owned(), response: say });
+        self.world.step(Input::AgentResponse { host: host.to_owned(), response });
     }
 
     /// Carries out the coordinator's actions until there are none left.
@@ -471,11 +490,11 @@ impl Fleet {
                 message: Message::Switchover { to, .. } | Message::StepDown { to, .. },
                 ..
             } => {
-                let by = self.fakes.values().find(|fake| fake.link == Some(link));
-                let Some(by) = by.map(|fake| fake.instance) else { return };
-                self.switchovers.push((by, to));
-                if self.steps_down && !self.refusing.contains(&by) {
-                    self.step_down(by);
+                let sender = self.fakes.values().find(|fake| fake.link == Some(link));
+                let Some(sender) = sender.map(|fake| fake.instance) else { return };
+                self.switchovers.push((sender, to));
+                if self.steps_down && !self.refusing.contains(&sender) {
+                    self.step_down(sender);
                 }
             }
             // The coordinator checks whether a primary that removes a healthy mirror can hear it.
@@ -484,9 +503,10 @@ impl Fleet {
                 message: Message::Request { op: op @ u64::MAX, body, .. },
                 ..
             } => {
-                let by = self.fakes.values().find(|fake| fake.link == Some(link) && !fake.quiet);
-                if let Some(by) = by.cloned() {
-                    self.send_message(&by, Message::Response { op, body });
+                let sender =
+                    self.fakes.values().find(|fake| fake.link == Some(link) && !fake.quiet);
+                if let Some(sender) = sender.cloned() {
+                    self.send_message(&sender, Message::Response { op, body });
                 }
             }
             Action::SwapCatalogConfig { seen, new } => self.swaps.push((seen, new)),
@@ -500,8 +520,8 @@ impl Fleet {
     }
 
     /// This replica reports that its shard's primary has stepped down.
-    pub(crate) fn step_down(&mut self, by: InstanceId) {
-        let fake = self.fakes.values().find(|fake| fake.instance == by).unwrap().clone();
+    pub(crate) fn step_down(&mut self, sender: InstanceId) {
+        let fake = self.fakes.values().find(|fake| fake.instance == sender).unwrap().clone();
         let config = self.config(fake.shard.0);
         let at = Lsn(fake.durable);
         self.send_message(&fake, Message::SteppedDown { epoch: config.epoch, at });
@@ -550,12 +570,12 @@ impl Fleet {
         })
     }
 
-    fn handle_agent_request(&mut self, host: &str, ask: AgentRequest) {
+    fn handle_agent_request(&mut self, host: &str, request: AgentRequest) {
         if self.hosts.get(host) != Some(&true) {
             return;
         }
 
-        match ask {
+        match request {
             AgentRequest::SetDesiredStates { number, specs, .. } => {
                 self.wants.push((host.to_owned(), number));
                 for (dbid, order) in specs {
@@ -563,8 +583,8 @@ impl Fleet {
                 }
 
                 if !self.unconfirming.contains(host) {
-                    let say = AgentResponse::Accepted { number };
-                    self.world.step(Input::AgentResponse { host: host.to_owned(), response: say });
+                    let response = AgentResponse::Accepted { number };
+                    self.world.step(Input::AgentResponse { host: host.to_owned(), response });
                 }
                 self.status(host);
             }
@@ -576,8 +596,8 @@ impl Fleet {
             AgentRequest::CheckDataDirs if self.unresponsive.contains(host) => {}
             AgentRequest::CheckDataDirs => {
                 let bad = self.bad.clone();
-                let say = AgentResponse::DataDirsChecked { unusable: bad };
-                self.world.step(Input::AgentResponse { host: host.to_owned(), response: say });
+                let response = AgentResponse::DataDirsChecked { unusable: bad };
+                self.world.step(Input::AgentResponse { host: host.to_owned(), response });
             }
             _ => {}
         }
@@ -666,7 +686,7 @@ impl Fleet {
         let dbids: Vec<_> = self.fakes.keys().copied().collect();
         for dbid in dbids {
             let fake = self.fakes[&dbid].clone();
-            let is_known = self.world.catalog.read(|it| it.shards.contains_key(&fake.shard));
+            let is_known = self.world.catalog.read(|state| state.shards.contains_key(&fake.shard));
             if !is_known || !self.running(dbid) || fake.silent {
                 continue;
             }
@@ -718,8 +738,8 @@ impl Fleet {
             new.epoch = Epoch { number: 1, nonce: 7 };
         } else {
             for replica in &mut new.replicas {
-                let here = runs(replica.instance);
-                let known = (replica.in_sync, here);
+                let is_running = runs(replica.instance);
+                let known = (replica.in_sync, is_running);
                 replica.in_sync = match known {
                     (true, false) => !self.shrinks,
                     (false, true) => self.grows && !replica.excluded,
@@ -729,8 +749,8 @@ impl Fleet {
         }
 
         if new.replicas != config.replicas || new.epoch != config.epoch {
-            let ask = Message::CompareAndSwap { op: 1, expected: config.version, new };
-            self.send_message(fake, ask);
+            let request = Message::CompareAndSwap { op: 1, expected: config.version, new };
+            self.send_message(fake, request);
         }
     }
 
@@ -794,7 +814,7 @@ impl Fleet {
     }
 
     /// Returns whether shards are unverified after a forced activation (S8).
-    pub(crate) fn is_unproved(&self) -> bool {
+    pub(crate) fn is_unverified(&self) -> bool {
         self.world.catalog.read(|state| state.unverified_epoch().is_some())
     }
 
@@ -805,8 +825,7 @@ impl Fleet {
 
     /// Another coordinator process takes over the same catalog.
     pub(crate) fn restart(&mut self, number: u64, forced: bool) {
-        let waiting = std::mem::take(&mut self.world.waiting);
-        drop::<Vec<Bytes>>(waiting);
+        self.world.waiting.clear();
         for fake in self.fakes.values_mut() {
             fake.link = None;
         }
