@@ -37,7 +37,7 @@ fn an_lsn() -> impl Strategy<Value = Lsn> {
     any::<u64>().prop_map(Lsn)
 }
 
-fn a_promise() -> impl Strategy<Value = DurableMark> {
+fn a_durable_mark() -> impl Strategy<Value = DurableMark> {
     (any::<u64>(), an_lsn()).prop_map(|(epoch, lsn)| DurableMark { epoch, lsn })
 }
 
@@ -50,16 +50,17 @@ fn addresses() -> impl Strategy<Value = Vec<String>> {
 }
 
 fn a_config() -> impl Strategy<Value = ShardConfig> {
-    let replica = (an_instance(), addresses(), any::<(bool, bool)>(), a_promise()).prop_map(
-        |(instance, addresses, (in_sync, held), durable)| ReplicaInfo {
+    let replica = (an_instance(), addresses(), any::<(bool, bool)>(), a_durable_mark()).prop_map(
+        |(instance, addresses, (in_sync, excluded), durable)| ReplicaInfo {
             instance,
             addresses,
             in_sync,
-            excluded: held,
+            excluded,
             kind: ReplicaKind::Full,
             durable,
         },
     );
+
     let loss = (an_instance(), any::<u64>(), an_lsn())
         .prop_map(|(instance, epoch, end)| AcceptedLoss { instance, epoch, end });
     let loss = proptest::option::of(loss);
@@ -83,6 +84,7 @@ fn a_record() -> impl Strategy<Value = Record> {
         Just(Initiator::Coordinator),
         Just(Initiator::Operator),
     ];
+
     let shard = any::<i32>().prop_map(ShardId);
     let change = prop_oneof![
         any::<u128>().prop_map(|id| Change::CreateCluster { cluster: ClusterId(id) }),
@@ -104,6 +106,7 @@ fn a_record() -> impl Strategy<Value = Record> {
             }
         ),
     ];
+
     let change = prop_oneof![2 => change, 3 => a_table_change()];
     (any::<u64>(), any::<u64>(), any::<u64>(), change).prop_map(|(epoch, number, at, change)| {
         Record { ticket: Ticket { epoch, number }, at, change }
@@ -119,6 +122,7 @@ fn a_row() -> impl Strategy<Value = Instance> {
         Just(DesiredState::Rebuild(Rebuild::Full)),
         Just(DesiredState::Removed),
     ];
+
     let preferred = prop_oneof![Just(Role::Primary), Just(Role::Mirror)];
     let names = ("\\PC{0,20}", addresses(), "\\PC{0,20}");
     (any::<i32>(), an_instance(), preferred, names, wanted, any::<u64>(), any::<u64>()).prop_map(
@@ -140,7 +144,7 @@ fn a_row() -> impl Strategy<Value = Instance> {
     )
 }
 
-fn an_up() -> impl Strategy<Value = ClusterRunState> {
+fn a_run_state() -> impl Strategy<Value = ClusterRunState> {
     prop_oneof![
         Just(ClusterRunState::Creating),
         Just(ClusterRunState::Running),
@@ -164,7 +168,7 @@ fn a_host() -> impl Strategy<Value = Host> {
     )
 }
 
-fn a_founding() -> impl Strategy<Value = ClusterSpec> {
+fn a_cluster_spec() -> impl Strategy<Value = ClusterSpec> {
     let row = (any::<u16>(), a_row()).prop_map(|(dbid, row)| (Dbid(dbid), row));
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
     (vec(a_host(), 0..4), vec(row, 0..4), any::<u64>(), settings).prop_map(
@@ -187,7 +191,7 @@ fn a_table_change() -> impl Strategy<Value = Change> {
             .prop_map(|(dbid, row)| Change::PutInstance { dbid: Dbid(dbid), row }),
         any::<u16>().prop_map(|dbid| Change::RemoveInstance { dbid: Dbid(dbid) }),
         (name, any::<u64>()).prop_map(|(key, value)| Change::Set { key, value }),
-        an_up().prop_map(Change::SetRunState),
+        a_run_state().prop_map(Change::SetRunState),
         (any::<u16>(), name).prop_map(|(dbid, text)| Change::Note { dbid: Dbid(dbid), text }),
     ]
 }
@@ -209,13 +213,14 @@ fn a_request() -> impl Strategy<Value = Request> {
     prop_oneof![
         (shard.clone(), a_loss()).prop_map(|(shard, loss)| Request::Promote { shard, loss }),
         Just(Request::State),
-        a_founding().prop_map(Request::CreateCluster),
-        a_founding().prop_map(|spec| Request::Submit(Task::Expand(spec))),
+        a_cluster_spec().prop_map(Request::CreateCluster),
+        a_cluster_spec().prop_map(|spec| Request::Submit(Task::Expand(spec))),
         any::<bool>().prop_map(|force| Request::Activate { force }),
         any::<u128>().prop_map(|key| Request::HeartbeatKey { key }),
         a_recover_mode().prop_map(|mode| Request::Submit(Task::Recover(mode))),
         "\\PC{0,20}".prop_map(|host| Request::Submit(Task::StopHost(host))),
-        a_founding().prop_map(|spec| crate::support::operations::addition(spec.hosts, spec.rows)),
+        a_cluster_spec()
+            .prop_map(|spec| crate::support::operations::addition(spec.hosts, spec.rows)),
         Just(Request::CheckVotes),
         Just(Request::Diagnostics),
         any::<u32>().prop_map(|limit| Request::History { limit }),
@@ -231,7 +236,7 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
         |(
             instance,
             addresses,
-            (primary, in_sync, held, in_touch),
+            (primary, in_sync, excluded, is_reachable),
             (durable, commit, applied, (lag_bytes, slot_left_ms)),
         )| {
             let role = if primary { Role::Primary } else { Role::Mirror };
@@ -240,8 +245,8 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
                 addresses,
                 role,
                 in_sync,
-                excluded: held,
-                is_reachable: in_touch,
+                excluded,
+                is_reachable,
                 durable,
                 commit,
                 applied,
@@ -252,6 +257,7 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
             }
         },
     );
+
     let ids = (any::<i32>(), any::<u128>(), any::<u64>(), any::<u64>());
     (ids, an_epoch(), an_instance(), vec(replica, 0..4), "\\PC{0,20}").prop_map(
         |((shard, log, segment_bytes, version), epoch, primary, replicas, note)| ShardState {
@@ -281,8 +287,13 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
             Subject::Shard(ShardId(0)),
             Subject::Roles(ShardId(1)),
         ];
+
         Diagnostics {
-            incidents: subjects.into_iter().take(count).map(|it| (it, incident.clone())).collect(),
+            incidents: subjects
+                .into_iter()
+                .take(count)
+                .map(|subject| (subject, incident.clone()))
+                .collect(),
             certificates: vec![(
                 text.clone(),
                 CertificateEnd { at_seconds: at.into(), name: text },
@@ -321,6 +332,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         mode: if synced { 's' } else { 'n' },
         status: if up { 'u' } else { 'd' },
     });
+
     let row = (
         any::<u16>(),
         a_row(),
@@ -329,6 +341,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         "\\PC{0,20}",
         vec("\\PC{0,20}", 0..3),
     );
+
     let row = row.prop_map(|(dbid, row, health, process, seen, silent_at)| InstanceState {
         dbid: Dbid(dbid),
         row,
@@ -339,27 +352,31 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         health_text: seen,
         unreachable_addresses: silent_at,
     });
-    let host = (a_host(), any::<bool>()).prop_map(|(host, agent_here)| HostState {
-        refusal: agent_here.then(|| host.name.clone()),
+
+    let host = (a_host(), any::<bool>()).prop_map(|(host, agent_connected)| HostState {
+        refusal: agent_connected.then(|| host.name.clone()),
         host,
-        agent_connected: agent_here,
+        agent_connected,
     });
+
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
     let expanding = proptest::option::of(any::<(u32, u32)>());
-    let ids = (any::<u128>(), any::<u64>(), an_up(), expanding);
+    let ids = (any::<u128>(), any::<u64>(), a_run_state(), expanding);
     (ids, vec(a_shard(), 0..4), vec(host, 0..4), vec(row, 0..4), settings).prop_map(
         |(ids, shards, hosts, instances, settings)| {
             let (cluster, coordinator_epoch, up, expanding) = ids;
-            let vote = |at: &HostState| VoteState {
-                host: at.host.name.clone(),
-                status: if at.agent_connected { VoteStatus::Voting } else { VoteStatus::Lost },
+            let vote = |entry: &HostState| VoteState {
+                host: entry.host.name.clone(),
+                status: if entry.agent_connected { VoteStatus::Voting } else { VoteStatus::Lost },
             };
-            let caveat = |at: &InstanceState| Caveat {
+
+            let caveat = |instance: &InstanceState| Caveat {
                 kind: CaveatKind::EpochConflict,
-                dbid: at.dbid,
+                dbid: instance.dbid,
                 since_micros: coordinator_epoch,
-                text: at.health_text.clone(),
+                text: instance.health_text.clone(),
             };
+
             ClusterState {
                 name: "sales".to_owned(),
                 cluster: ClusterId(cluster),
@@ -390,6 +407,7 @@ fn an_answer() -> impl Strategy<Value = Answer> {
             config,
         },
     );
+
     prop_oneof![
         "\\PC{0,50}".prop_map(|text| Answer::Denied(text.into())),
         (any::<i32>(), an_instance(), an_epoch(), any::<u64>()).prop_map(
@@ -419,6 +437,7 @@ fn assert_total<T: Encoding + PartialEq + std::fmt::Debug>(
     prop_assert_eq!(&T::decode(&bytes).unwrap(), value);
     prop_assert!(T::decode(&bytes.slice(..at % bytes.len())).is_err());
     prop_assert_eq!(T::decode(&[&bytes[..], &[to]].concat().into()), Err(CodecError::Trailing));
+
     let mut other = bytes.to_vec();
     other[at % bytes.len()] = to;
     if let Ok(other) = T::decode(&other.into()) {
@@ -471,8 +490,8 @@ proptest! {
 #[test]
 fn another_version_is_refused_as_such() {
     for found in [0, VERSION + 1, 255] {
-        let (bytes, refused) =
-            (Bytes::from(vec![found, 1]), CodecError::UnknownVersion { found, known: VERSION });
+        let bytes = Bytes::from(vec![found, 1]);
+        let refused = CodecError::UnknownVersion { found, known: VERSION };
         assert_eq!(Record::decode(&bytes), Err(refused));
         assert_eq!(Request::decode(&bytes), Err(refused));
         assert_eq!(Answer::decode(&bytes), Err(refused));

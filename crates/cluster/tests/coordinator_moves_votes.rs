@@ -6,6 +6,7 @@ use bytes::Bytes;
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::coordinator::{Action, Input};
+use outrigger_cluster::placement::Role::Mirror;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
 
@@ -28,10 +29,12 @@ impl Cluster {
         let voters = VoterList::new(names.map(|name| host(name).agent_addresses));
         let value = RegisterValue { config: own(), voters };
         let file = |id| Acceptor::create(CLUSTER, VoterId(id), value.clone()).unwrap().encode();
-        let files =
-            names.into_iter().zip(0..).map(|(at, id)| (at.to_owned(), file(id).unwrap())).collect();
-        let mut cluster =
-            Self { fleet: Fleet::with_cluster(1, hosts - 1, true), value, files, seen: 0 };
+        let files = names
+            .into_iter()
+            .zip(0..)
+            .map(|(name, id)| (name.to_owned(), file(id).unwrap()))
+            .collect();
+        let mut cluster = Self { fleet: Fleet::mirrored(1, hosts - 1), value, files, seen: 0 };
         cluster.record(cluster.value.voters.clone());
         cluster.voters();
         cluster
@@ -55,12 +58,14 @@ impl Cluster {
                     _ => {}
                 }
             }
+
             if let Some(change) = proposed {
                 let joint = self.value.voters.change(change).unwrap();
                 self.record(joint.clone());
-                self.record(joint.iter().map(|(id, at)| (id, at.to_vec())).collect());
+                self.record(joint.iter().map(|(id, addresses)| (id, addresses.to_vec())).collect());
             }
         }
+
         let hosts: Vec<_> = self.fleet.state().votes.into_iter().map(|vote| vote.host).collect();
         hosts.join(" ")
     }
@@ -142,10 +147,12 @@ fn a_vote_that_was_taken_or_given_stays_so() {
     let mut cluster = Cluster::new(4);
     cluster.fleet.done(&vote("sdw1", false));
     assert_eq!(cluster.voters(), "cdw sdw2 sdw3");
+
     cluster.fleet.lose_host("sdw3");
     assert_eq!(cluster.voters(), "cdw sdw2 sdw3");
     cluster.fleet.done(&vote("sdw1", true));
     assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
+
     cluster.fleet.restore_host("sdw3");
     cluster.fleet.lose_host("sdw1");
     assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
@@ -156,6 +163,7 @@ fn no_vote_changes_without_a_majority_unless_the_coordinator_was_forced() {
     let mut cluster = Cluster::new(3);
     cluster.fleet.lose_host("sdw2");
     assert!(cluster.fleet.denied(&vote("sdw1", false)).contains("no majority would be left"));
+
     cluster.fleet.lose_host("sdw1");
     assert!(cluster.fleet.denied(&vote("sdw1", false)).contains("activate-standby --force"));
     cluster.value.config.accepted_loss = Some(loss_in(3));
@@ -172,10 +180,12 @@ fn a_host_is_removed_with_its_vote_once_it_has_no_replica() {
     let remove = Request::RemoveHost { host: "sdw2".to_owned() };
     cluster.fleet.lose_host("sdw2");
     assert!(cluster.fleet.denied(&remove).contains("still has dbid 11"));
-    cluster.fleet.done(&removal(instance_of(0, true)));
+
+    cluster.fleet.done(&removal(instance_of(0, Mirror)));
     cluster.voters();
     cluster.fleet.done(&remove);
     assert_eq!(cluster.voters(), "cdw sdw1");
+
     let state = cluster.fleet.state();
     assert_eq!((state.hosts.len(), state.instances.len()), (2, 2));
 }

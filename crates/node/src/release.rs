@@ -29,6 +29,7 @@ impl Call for ReleaseRequest {
         Service::Release
     }
 }
+
 /// The file that names the release which has used a directory last.
 const FILE_NAME: &str = "release";
 /// The version, in a form that `grep` finds in the executable.
@@ -52,7 +53,10 @@ impl Release {
             ("requests", outrigger_net::rpc::VERSION.into()),
         ];
         let version = std::hint::black_box(STAMP).rsplit(' ').next().unwrap_or_default().to_owned();
-        Self { version, protocols: protocols.map(|(name, it)| (name.to_owned(), it)).into() }
+        Self {
+            version,
+            protocols: protocols.map(|(name, version)| (name.to_owned(), version)).into(),
+        }
     }
 }
 
@@ -64,10 +68,12 @@ pub fn serve(services: Services) -> Services {
 
 /// Refuses a directory that a newer release has used.
 pub fn check(dir: &Path) -> Result<(), Error> {
-    let (own, last) = (Release::own().version, last_version(dir));
+    let own = Release::own().version;
+    let last = last_version(dir);
     if series(&last) <= series(&own) {
         return Ok(());
     }
+
     Err(Error::path(
         dir,
         format!("was used by release {last}, and this program is the older release {own}"),
@@ -77,13 +83,15 @@ pub fn check(dir: &Path) -> Result<(), Error> {
 
 /// Records that this release uses a locked directory. On a full disk, the next start does that.
 pub fn record(dir: &Path) {
-    let (own, new) = (Release::own().version, dir.join("release-new"));
+    let own = Release::own().version;
+    let new = dir.join("release-new");
     let write = || {
         let mut file = private::create(&new)?;
         writeln!(file, "{own}")?;
         file.sync_all()?;
         plain::replace(&new, &dir.join(FILE_NAME)).map_err(io::Error::other)
     };
+
     if last_version(dir) != own
         && let Err(error) = write()
     {

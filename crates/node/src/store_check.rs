@@ -30,6 +30,7 @@ const PASS_INTERVAL: Duration = Duration::from_secs(3600);
 /// shows it. Returns `None` for a primary.
 pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<String> {
     let control = Replica::read_control(dir);
+
     // A primary is not delayed, because the whole shard waits for it.
     let is_mirror = |ControlFile { identity, config, .. }: ControlFile| {
         config.is_some_and(|config| config.primary != identity.instance)
@@ -37,13 +38,15 @@ pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<St
     if !control.is_ok_and(is_mirror) {
         return None;
     }
-    let mark = marker_path(dir);
-    if let Ok(text) = std::fs::read_to_string(&mark) {
+
+    let marker = marker_path(dir);
+    if let Ok(text) = std::fs::read_to_string(&marker) {
         return Some(text);
     }
+
     let began = Instant::now();
     match store.verify(&mut |_| began.elapsed() < STARTUP_CHECK_LIMIT) {
-        Err(error @ StoreError::Corrupt { .. }) => Some(mark_corrupt(&mark, &error)),
+        Err(error @ StoreError::Corrupt { .. }) => Some(mark_corrupt(&marker, &error)),
         Err(error) => {
             tracing::warn!(%error, "the store cannot be verified; starting without this check");
             None
@@ -57,10 +60,10 @@ fn marker_path(dir: &Path) -> PathBuf {
 }
 
 /// Writes the marker file and returns its text.
-fn mark_corrupt(mark: &Path, error: &StoreError) -> String {
+fn mark_corrupt(marker: &Path, error: &StoreError) -> String {
     let text = error.to_string();
     // Without the marker the corruption is found again.
-    if let Err(error) = private::write(mark, &text) {
+    if let Err(error) = private::write(marker, &text) {
         tracing::warn!(%error, "the marker file of a corrupt store cannot be written; the next \
                                 check finds the corruption again");
     }
@@ -70,15 +73,18 @@ fn mark_corrupt(mark: &Path, error: &StoreError) -> String {
 /// The thread that verifies the store of a running replica. It stops when this is dropped.
 #[derive(Debug)]
 pub(crate) struct StoreCheck {
-    ends: Option<mpsc::Sender<()>>,
+    running: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Drop for StoreCheck {
     fn drop(&mut self) {
         // The store can be opened again only after the thread has let go of it.
-        self.ends = None;
-        self.thread.take().map(JoinHandle::join);
+        self.running = None;
+        if let Some(thread) = self.thread.take() {
+            // A panic has already been reported.
+            thread.join().ok();
+        }
     }
 }
 
@@ -90,40 +96,46 @@ impl StoreCheck {
         store: Arc<dyn StateStore>,
         bytes_per_second: u64,
     ) -> Result<Self, Error> {
-        let (ends, ended) = mpsc::channel();
-        let (mark, replica) = (marker_path(dir), replica.clone());
+        let (running, owner) = mpsc::channel();
+        let marker = marker_path(dir);
+        let replica = replica.clone();
+
         // Nothing is ever sent: the channel closes when the owner is dropped.
-        let is_over = move |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+        let stops_within = move |pause| owner.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
         let check = move || {
             if bytes_per_second == 0 {
                 return;
             }
+
             loop {
-                let mut ends = false;
+                let mut is_stopping = false;
                 let read = store.verify(&mut |bytes| {
                     let micros = bytes.saturating_mul(1_000_000) / bytes_per_second;
-                    ends = is_over(Duration::from_micros(micros));
-                    !ends
+                    is_stopping = stops_within(Duration::from_micros(micros));
+                    !is_stopping
                 });
+
                 if let Err(error) = read {
                     let role = replica.status().role;
                     tracing::error!(
                         %error, ?role,
                         "the store is corrupt or cannot be read; this replica needs a rebuild"
                     );
+
                     let is_needed = !matches!(role, Role::Mirror | Role::Waiting);
                     if !is_needed && matches!(error, StoreError::Corrupt { .. }) {
-                        replica.mark_store_corrupt(mark_corrupt(&mark, &error));
+                        replica.mark_store_corrupt(mark_corrupt(&marker, &error));
                         return;
                     }
                 }
-                if ends || is_over(PASS_INTERVAL) {
+
+                if is_stopping || stops_within(PASS_INTERVAL) {
                     return;
                 }
             }
         };
         let thread = crate::process::spawn_thread("store-check", check)?;
-        Ok(Self { ends: Some(ends), thread: Some(thread) })
+        Ok(Self { running: Some(running), thread: Some(thread) })
     }
 }
 
@@ -177,7 +189,8 @@ mod tests {
         }
 
         fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-            let (place, what) = ("a table".to_owned(), "rotten".to_owned());
+            let place = "a table".to_owned();
+            let what = "rotten".to_owned();
             if self.0 { Err(StoreError::Corrupt { place, what }) } else { Ok(()) }
         }
     }
@@ -194,6 +207,7 @@ mod tests {
         };
         Replica::init(dir.path(), identity).unwrap();
         std::fs::create_dir(dir.path().join("store")).unwrap();
+
         let replica = |instance| ReplicaInfo {
             instance: InstanceId(instance),
             addresses: Vec::new(),
@@ -202,6 +216,7 @@ mod tests {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
+
         let config = ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch { number: 1, nonce: 1 },
@@ -210,6 +225,7 @@ mod tests {
             min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
+
         let mut options = PlainOptions::new(dir.path().join("wal"));
         options.instance_dir = Some(dir.path().to_owned());
         let mut disk = PlainDisk::open(options).unwrap();
@@ -226,6 +242,7 @@ mod tests {
         assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), None);
         let text = check_before_open(dir.path(), &FaultyStore(true)).unwrap();
         assert!(text.contains("rotten"), "{text}");
+
         // The marker file suffices, even if the check finds nothing.
         assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), Some(text));
         std::fs::remove_dir_all(dir.path().join("store")).unwrap();

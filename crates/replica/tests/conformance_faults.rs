@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, StoreFactory, TestStore};
 use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::{
-    KeyRange, Pair, PairStore, Partition, Snapshot, StateStore, StoreError,
-};
+use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
@@ -18,7 +16,6 @@ use outrigger_wal::format::{Record, RecordFlag};
 const FAULTS: &[(Fault, &str)] = &[
     (Fault::SwapsNeighbours, "later_records_win_over_earlier_ones"),
     (Fault::ShowsHalfABatch, "readers_see_whole_batches_and_never_go_back"),
-    (Fault::MixesThreads, "several_threads_leave_and_show_what_one_does"),
     (Fault::AppliesAgain, "what_is_applied_is_not_applied_again"),
     (Fault::TakesAnyRun, "a_run_that_breaks_the_contract_is_refused_whole"),
     (Fault::IgnoresAdvance, "advancing_moves_the_applied_lsn_and_nothing_else"),
@@ -39,7 +36,6 @@ enum Fault {
     None,
     SwapsNeighbours,
     ShowsHalfABatch,
-    MixesThreads,
     AppliesAgain,
     TakesAnyRun,
     IgnoresAdvance,
@@ -96,15 +92,12 @@ impl BrokenStore {
             }
             _ => {}
         }
+
         run
     }
 }
 
 impl StateStore for BrokenStore {
-    fn partition(&self, record: &Record) -> Partition {
-        self.inner.partition(record)
-    }
-
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         let mut run = self.garble(run);
         let applied = self.inner.apply(&run);
@@ -115,19 +108,11 @@ impl StateStore for BrokenStore {
         if self.fault == Fault::ShowsHalfABatch {
             self.lagging.apply(&run)?;
         }
+
         match applied {
             Err(error) if error.is_invalid_run() && self.fault == Fault::TakesAnyRun => Ok(()),
             applied => applied,
         }
-    }
-
-    fn apply_parallel(&self, run: &[Record], workers: usize) -> Result<(), StoreError> {
-        let mut run = run.to_vec();
-        if workers > 1 && self.fault == Fault::MixesThreads {
-            let bodies: Vec<_> = run.iter().rev().map(|record| record.body.clone()).collect();
-            run.iter_mut().zip(bodies).for_each(|(record, body)| record.body = body);
-        }
-        self.apply(&run)
     }
 
     fn applied(&self) -> Lsn {
@@ -153,7 +138,8 @@ impl StateStore for BrokenStore {
             Fault::ShowsHalfABatch => self.lagging.snapshot(range),
             Fault::IgnoresRanges => self.inner.snapshot(&KeyRange::all()),
             Fault::ReadsSnapshotsLate => {
-                let (inner, range) = (Arc::clone(&self.inner), range.clone());
+                let inner = Arc::clone(&self.inner);
+                let range = range.clone();
                 let late = std::iter::once_with(move || inner.snapshot(&range));
                 Ok(Snapshot::new(self.inner.applied(), late.flatten().flatten()))
             }
@@ -174,11 +160,13 @@ impl StateStore for BrokenStore {
                 Err(error) => failed = Err(error),
             }
         }
+
         match self.fault {
             Fault::RestoresAllButOne => drop(taken.pop()),
             Fault::KeepsHalfARestore => {}
             _ => failed.clone()?,
         }
+
         self.inner.restore(at, &mut taken.into_iter().map(Ok))?;
         failed
     }
@@ -233,7 +221,8 @@ impl StoreFactory for BrokenFactory {
 
     /// The files contain the state that the store has by now, instead of the exported one.
     fn open_files(&mut self, files: StoreFiles) -> Result<TestStore, StoreError> {
-        let (id, found) = (self.stores.len() as u64, PairStore::default());
+        let id = self.stores.len() as u64;
+        let found = PairStore::default();
         let exporter = &self.stores[&(id - 1)].inner;
         found.restore(files.at(), &mut exporter.snapshot(&KeyRange::all())?)?;
         Ok(self.hand_out(id, found))
@@ -248,6 +237,7 @@ fn every_check_finds_a_store_that_breaks_its_promise() {
         let mut factory = BrokenFactory { fault: *fault, stores: BTreeMap::new() };
         assert!(check.run(&mut factory).is_err(), "{name} misses a store that {fault:?}");
     }
+
     let covered: BTreeSet<_> = FAULTS.iter().map(|(_, name)| *name).collect();
     let all: BTreeSet<_> = checks.iter().map(|check| check.name()).collect();
     assert_eq!(covered, all, "each check needs a store that it must reject");

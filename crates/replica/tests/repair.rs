@@ -27,7 +27,10 @@ impl Disk for KilledDisk {
         if self.left == 0 {
             return self.refused.push(op);
         }
-        self.left -= u32::from(!reads);
+
+        if !reads {
+            self.left -= 1;
+        }
         self.disk.submit(op, io);
     }
 
@@ -43,7 +46,9 @@ impl Disk for KilledDisk {
 
 fn filled() -> Primary {
     let mut primary = Primary::new(1);
-    (0..3).for_each(|_| primary.fill(60));
+    for _ in 0..3 {
+        primary.fill(60);
+    }
     assert!(primary.log.end() > Lsn(4 * SEGMENT));
     primary
 }
@@ -53,12 +58,12 @@ fn repair_range(
     from: &mut Primary,
     range: &Range<Lsn>,
 ) -> Result<u64, RepairError> {
-    let log = (identity(PRIMARY).log, SEGMENT);
-    let mut job = RepairJob::start(disk, log.0, log.1, range.clone())?;
+    let mut job = RepairJob::start(disk, identity(PRIMARY).log, SEGMENT, range.clone())?;
     while let Some(missing) = job.missing() {
         let response = TransferResponse::decode(&body(&read_blocks(from, missing)));
         job.handle_response(disk, response.unwrap())?;
     }
+
     job.install(disk)?;
     Ok(job.received_bytes())
 }
@@ -74,7 +79,8 @@ fn repair_all(disk: &mut dyn Disk, from: &mut Primary) -> Result<u64, RepairErro
 }
 
 fn write(disk: &mut MemoryDisk, at: u64, bytes: &[u8]) {
-    let (file, at) = (FileId::Segment(at / SEGMENT), at % SEGMENT);
+    let file = FileId::Segment(at / SEGMENT);
+    let at = at % SEGMENT;
     let parts = vec![Bytes::copy_from_slice(bytes)];
     disk.blocking().run(DiskOp::Write { file, at, parts, dsync: true }).unwrap();
 }
@@ -91,7 +97,8 @@ type Corruption = Box<dyn Fn(&mut MemoryDisk)>;
 fn corruptions(primary: &Primary) -> Vec<(&'static str, Corruption)> {
     let blocks: Vec<Lsn> = primary.blocks.iter().map(Block::lsn).collect();
     let large = primary.blocks.iter().find(|block| block.stored().len() > 200_000).unwrap();
-    let (middle, large) = (blocks[blocks.len() / 2], Lsn(large.lsn().0 + 150_000));
+    let middle = blocks[blocks.len() / 2];
+    let large = Lsn(large.lsn().0 + 150_000);
     let head = Lsn(2 * SEGMENT);
     let last = blocks[blocks.len() - 2];
     vec![
@@ -130,16 +137,17 @@ fn any_corruption_is_repaired_even_if_the_repair_is_killed() {
         let mut corrupt = replica_of(&mut primary.disk);
         harm(&mut corrupt);
         assert!(!logs_equal(&mut corrupt, &mut primary.disk), "{what}: nothing is corrupt");
-        let mut whole = replica_of(&mut corrupt);
-        let moved =
-            repair_all(&mut whole, &mut primary).unwrap_or_else(|error| panic!("{what}: {error}"));
-        assert!(logs_equal(&mut whole, &mut primary.disk), "{what}");
+        let mut repaired = replica_of(&mut corrupt);
+        let moved = repair_all(&mut repaired, &mut primary)
+            .unwrap_or_else(|error| panic!("{what}: {error}"));
+        assert!(logs_equal(&mut repaired, &mut primary.disk), "{what}");
         assert!(moved > 0 && moved <= 2 * SEGMENT, "{what}: {moved}");
 
         let mut ended = false;
         for left in (0..40).chain((40..2000).step_by(61)) {
             let mut disk = KilledDisk { disk: replica_of(&mut corrupt), left, refused: Vec::new() };
             let result = repair_all(&mut disk, &mut primary);
+
             // The next process starts again, and overwrites the incomplete segment.
             let mut disk = disk.disk;
             repair_all(&mut disk, &mut primary)
@@ -161,21 +169,27 @@ fn blocks_that_the_other_replica_cannot_prove_are_not_installed() {
     let at = primary.blocks[primary.blocks.len() / 2].lsn();
     let mut corrupt = replica_of(&mut primary.disk);
     flip(&mut corrupt, Lsn(at.0 + 30));
+
     let before = replica_of(&mut corrupt);
     let unharmed = |corrupt: &mut MemoryDisk| {
         RepairJob::discard(corrupt).unwrap();
         assert!(logs_equal(corrupt, &mut before.clone()));
     };
+
     // Another log with the same id, and other rows.
     let mut other = Primary::new(1);
-    (0..900).for_each(|row| other.put(&format!("other-{row}"), &[1; 5_000]));
-    let found = repair_all(&mut corrupt, &mut other).unwrap_err();
-    assert!(!matches!(found, RepairError::Disk(_)), "{found}");
+    for row in 0..900 {
+        other.put(&format!("other-{row}"), &[1; 5_000]);
+    }
+
+    let error = repair_all(&mut corrupt, &mut other).unwrap_err();
+    assert!(!matches!(error, RepairError::Disk(_)), "{error}");
     unharmed(&mut corrupt);
+
     // The same block is corrupt on the other replica, in its payload.
     flip(&mut primary.disk, Lsn(at.0 + 96));
-    let found = repair_all(&mut corrupt, &mut primary).unwrap_err();
-    assert!(matches!(found, RepairError::AlsoCorrupt { at: lost, .. } if lost == at), "{found}");
+    let error = repair_all(&mut corrupt, &mut primary).unwrap_err();
+    assert!(matches!(error, RepairError::AlsoCorrupt { at: lost, .. } if lost == at), "{error}");
     unharmed(&mut corrupt);
 }
 
@@ -185,6 +199,7 @@ fn the_last_block_is_repaired_only_after_a_clean_close() {
     let last = primary.blocks.last().unwrap().lsn();
     let mut corrupt = replica_of(&mut primary.disk);
     flip(&mut corrupt, Lsn(last.0 + 20));
+
     // It looks like an incomplete write.
     assert_eq!(find_corrupt_ranges(&mut corrupt, SEGMENT).unwrap(), []);
     let mark =
@@ -193,6 +208,7 @@ fn the_last_block_is_repaired_only_after_a_clean_close() {
         let bytes = Bytes::copy_from_slice(&mark.encode());
         disk.blocking().replace(FileId::NEW_CLEAN_MARK, FileId::CleanMark, bytes).unwrap();
     }
+
     assert!(repair_all(&mut corrupt, &mut primary).unwrap() > 0);
     assert!(logs_equal(&mut corrupt, &mut primary.disk));
 }

@@ -25,12 +25,12 @@ fn voter() -> Acceptor {
     Acceptor::create(CLUSTER, VoterId(1), value(pair())).unwrap()
 }
 
-fn request(question: PaxosRequest) -> VoterRequest {
-    VoterRequest { cluster: CLUSTER, voter: VoterId(1), from: A, op: 9, request: question }
+fn request(operation: PaxosRequest) -> VoterRequest {
+    VoterRequest { cluster: CLUSTER, voter: VoterId(1), from: A, op: 9, request: operation }
 }
 
-fn step(voter: &mut Acceptor, question: PaxosRequest) -> (bool, PaxosReply) {
-    let (next, response) = voter.step(&request(question), Rules::all());
+fn step(voter: &mut Acceptor, operation: PaxosRequest) -> (bool, PaxosReply) {
+    let (next, response) = voter.step(&request(operation), Rules::all());
     assert_eq!((response.op, response.voter, response.cluster), (9, VoterId(1), CLUSTER));
     let changed = next.is_some();
     if let Some(next) = next {
@@ -79,22 +79,24 @@ fn lower_epochs_and_foreign_nonces_are_rejected() {
     assert!(promise(&mut voter, epoch(4)).0);
     let foreign = Epoch { number: 4, nonce: 1 };
     let rows = [(epoch(3), RejectReason::LowerEpoch), (foreign, RejectReason::ForeignNonce)];
+
     for (epoch_asked, refusal) in rows {
         let (changed, reply) = promise(&mut voter, epoch_asked);
         assert_eq!((changed, reject_reason(&reply)), (false, Some(refusal)));
         let late = next(&pair(), |new| new.epoch = epoch_asked);
         let (changed, reply) = accept(&mut voter, &late);
         assert_eq!((changed, reject_reason(&reply)), (false, Some(refusal)));
+
         let current =
             PaxosReply::Rejected { reason: refusal, promised: epoch(4), newest: value(pair()) };
         assert_eq!(reply, current, "a rejection names the current epoch and value");
     }
+
     let (_, reply) = accept(&mut voter, &next(&pair(), |_| {}));
     assert_eq!(
         reject_reason(&reply),
         Some(RejectReason::LowerEpoch),
-        "a late accept request of the previous \
-                                                        epoch"
+        "a late accept request of the previous epoch"
     );
 }
 
@@ -114,10 +116,12 @@ fn epoch_and_version_identify_one_value_forever() {
     let six = next(&pair(), |new| new.replicas[1].in_sync = false);
     let seven = next(&six, |_| {});
     assert!(accept(&mut voter, &six).0);
+
     let other = next(&pair(), |_| {});
     let (changed, reply) = accept(&mut voter, &other);
     assert_eq!((changed, reject_reason(&reply)), (false, Some(RejectReason::ConflictingValue)));
     assert!(accept(&mut voter, &seven).0);
+
     let (changed, reply) = accept(&mut voter, &six);
     assert_eq!(
         (changed, reject_reason(&reply)),
@@ -136,12 +140,14 @@ fn a_misdirected_request_changes_nothing() {
         matches!(replaced.reply, PaxosReply::Misdirected { newest: got, .. } if got == newest),
         "a candidate with an old list learns the new one"
     );
+
     let strangers = [
         (VoterRequest { cluster: ClusterId(0xBAD), ..promise() }, "belongs to cluster"),
         (VoterRequest { voter: VoterId(2), ..promise() }, "this is voter 1"),
     ];
-    for (ask, text) in strangers {
-        let (next, response) = voter.step(&ask, Rules::all());
+
+    for (request, text) in strangers {
+        let (next, response) = voter.step(&request, Rules::all());
         assert_eq!(next, None);
         assert!(
             matches!(response.reply, PaxosReply::Misdirected { text: got, .. } if got.contains(text))
@@ -163,9 +169,11 @@ fn promises_survive_a_restart() {
     let mut file = VoterFile::create(boxed(), voter(), Rules::all()).unwrap();
     let response = file.handle(&request(PaxosRequest::Prepare { epoch: epoch(4) })).unwrap();
     assert_eq!(response.reply, PaxosReply::Promised { epoch: epoch(4), newest: value(pair()) });
+
     let again = VoterFile::open(boxed(), Rules::all()).unwrap();
     assert_eq!(again.acceptor(), file.acceptor());
     assert_eq!(again.acceptor().promised(), epoch(4));
+
     let twice = VoterFile::create(boxed(), voter(), Rules::all());
     assert!(matches!(twice, Err(Error::Exists { .. })));
 }
@@ -176,9 +184,11 @@ fn a_voter_that_lost_its_file_does_not_vote() {
     assert!(matches!(lost, Err(Error::VoterLost { .. })));
     let slots = MemorySlots::default();
     drop(VoterFile::create(Box::new(slots.clone()), voter(), Rules::all()).unwrap());
+
     for slot in [0, 1] {
         slots.set(slot, Some(bytes::Bytes::from_static(b"rot")));
     }
+
     let rotten = VoterFile::open(Box::new(slots), Rules::all());
     assert!(matches!(rotten, Err(Error::Corrupt { .. })));
 }
@@ -189,6 +199,7 @@ fn a_voter_stops_answering_after_a_failed_save() {
     let mut file = VoterFile::create(Box::new(slots.clone()), voter(), Rules::all()).unwrap();
     slots.fail_after(Some(1));
     assert!(file.handle(&request(PaxosRequest::Prepare { epoch: epoch(4) })).is_err());
+
     slots.fail_after(None);
     assert!(file.handle(&request(PaxosRequest::Read)).is_err(), "its last promise is unknown");
     let again = VoterFile::open(Box::new(slots), Rules::all()).unwrap();
@@ -208,6 +219,7 @@ fn sample_replies() -> Vec<VoterReply> {
         PaxosReply::Misdirected { text: "no".to_owned(), newest: None },
         PaxosReply::Misdirected { text: String::new(), newest: Some(value(pair())) },
     ];
+
     let response = |reply| VoterReply {
         cluster: CLUSTER,
         voter: VoterId(2),
@@ -222,18 +234,20 @@ fn sample_replies() -> Vec<VoterReply> {
 
 #[test]
 fn messages_round_trip_and_trailing_bytes_are_refused() {
-    let questions = [
+    let operations = [
         PaxosRequest::Read,
         PaxosRequest::Watch { commit: DurableMark { epoch: 2, lsn: Lsn(4_096) } },
         PaxosRequest::Prepare { epoch: epoch(3) },
         PaxosRequest::Accept { value: value(next(&pair(), |new| new.primary = B)) },
     ];
-    for question in questions {
-        let bytes = request(question.clone()).encode().unwrap();
-        assert_eq!(VoterRequest::decode(&bytes), Ok(request(question)));
+
+    for operation in operations {
+        let bytes = request(operation.clone()).encode().unwrap();
+        assert_eq!(VoterRequest::decode(&bytes), Ok(request(operation)));
         let longer = [&bytes[..], &[0]].concat();
         assert_eq!(VoterRequest::decode(&longer.into()), Err(CodecError::Trailing));
     }
+
     for response in sample_replies() {
         let bytes = response.encode().unwrap();
         assert_eq!(VoterReply::decode(&bytes), Ok(response));
@@ -241,6 +255,7 @@ fn messages_round_trip_and_trailing_bytes_are_refused() {
         let refused = CodecError::UnknownVersion { found: 9, known: outrigger_net::rpc::VERSION };
         assert_eq!(VoterReply::decode(&newer), Err(refused));
     }
+
     let bytes = voter().encode().unwrap();
     assert_eq!(Acceptor::decode(&bytes), Ok(voter()));
 }
@@ -252,10 +267,10 @@ proptest! {
         at in any::<prop::sample::Index>(),
         flip in 1_u8..,
     ) {
-        let total = |bytes: &[u8]| {
+        let check_round_trip = |bytes: &[u8]| {
             let bytes = &bytes::Bytes::copy_from_slice(bytes);
-            if let Ok(ask) = VoterRequest::decode(bytes) {
-                assert_eq!(VoterRequest::decode(&ask.encode().unwrap()), Ok(ask));
+            if let Ok(request) = VoterRequest::decode(bytes) {
+                assert_eq!(VoterRequest::decode(&request.encode().unwrap()), Ok(request));
             }
             if let Ok(response) = VoterReply::decode(bytes) {
                 assert_eq!(VoterReply::decode(&response.encode().unwrap()), Ok(response));
@@ -264,14 +279,14 @@ proptest! {
                 assert_eq!(Acceptor::decode(&voter.encode().unwrap()), Ok(voter));
             }
         };
-        total(&bytes);
+        check_round_trip(&bytes);
         let mut good: Vec<_> = sample_replies().iter().map(|response| response.encode().unwrap().to_vec()).collect();
         good.push(voter().encode().unwrap().to_vec());
         for mut bytes in good {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
-            total(&bytes);
-            total(&bytes[..at]);
+            check_round_trip(&bytes);
+            check_round_trip(&bytes[..at]);
         }
     }
 }

@@ -34,14 +34,16 @@ pub(super) struct Verifier {
 
 impl Verifier {
     pub(super) fn report(&self) -> VerificationReport {
-        let (report, read_failure) = (self.report.lock().clone(), self.read_failure.lock());
+        let report = self.report.lock().clone();
+        let read_failure = self.read_failure.lock();
         let failure = Failure::most_relevant(report.failure.iter().chain(&*read_failure)).cloned();
         VerificationReport { failure, ..report }
     }
 
     /// Brings the report up to date, if that is quick.
     pub(super) async fn recheck(&self) {
-        let (now, mut checked) = (Some(Instant::now()), self.checked.subscribe());
+        let now = Some(Instant::now());
+        let mut checked = self.checked.subscribe();
         self.wake.notify_one();
         drop(timeout(RECHECK_TIMEOUT, checked.wait_for(|began| *began >= now)).await);
     }
@@ -53,12 +55,19 @@ impl Verifier {
         interval: Duration,
     ) {
         loop {
-            let (archive, began, now) = (archive.clone(), Instant::now(), Time::now());
+            let archive = archive.clone();
+            let began = Instant::now();
+            let now = Time::now();
             let check = move || archive.check_owner(cluster).and_then(|()| archive.check_health());
             let result = detached(check).await;
+
             self.report.lock().record(&result, now);
             self.checked.send_replace(Some(began));
-            let pause = result.map_or(RETRY_PAUSE, |it| pause(&it, interval, began.elapsed()));
+
+            let pause = match result {
+                Ok(health) => pause(&health, interval, began.elapsed()),
+                Err(_) => RETRY_PAUSE,
+            };
             drop(timeout(pause, self.wake.notified()).await);
         }
     }
@@ -71,12 +80,14 @@ impl Verifier {
     ) {
         let done = Arc::<Mutex<BTreeSet<u64>>>::default();
         loop {
-            let (archive, shared) = (archive.clone(), Arc::clone(&done));
+            let archive = archive.clone();
+            let shared = Arc::clone(&done);
             let result = detached(move || {
                 archive.check_owner(cluster)?;
                 archive.read_back(Time::now(), interval, &mut shared.lock())
             })
             .await;
+
             let error = result.as_ref().err();
             Failure::record(&mut self.read_failure.lock(), "reading the archive back", error);
             if result.is_ok() {
@@ -105,13 +116,15 @@ impl VerificationReport {
     fn record(&mut self, result: &Result<Health, ArchiveError>, began: Time) {
         Failure::record(&mut self.failure, "verifying the archive", result.as_ref().err());
         let Ok(health) = result else { return };
+
         Failure::record(&mut self.loss, "finding every object", health.losses.first());
-        self.loss.take_if(|it| it.is_over);
+        self.loss.take_if(|loss| loss.is_over);
         self.lost_objects = health.losses.len() as u64;
         self.is_broken = health.is_broken;
         self.read_at = health.read_at;
-        self.restorable_from = health.restorable.first().map(|it| *it.start());
-        self.sound_until = health.restorable.last().map(|it| *it.end());
+        self.restorable_from = health.restorable.first().map(|range| *range.start());
+        self.sound_until = health.restorable.last().map(|range| *range.end());
+
         if health.losses.is_empty() && !health.restorable.is_empty() {
             self.verified_at = Some(began);
         }

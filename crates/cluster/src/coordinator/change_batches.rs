@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::connections::Requester;
+use super::pending_records::{PendingRecord, PendingRecords};
 use crate::admin::Answer;
 use crate::catalog::Change;
 
@@ -47,9 +48,10 @@ pub(super) struct BatchAnswer {
 impl ChangeBatch {
     /// Returns whether the next change must wait for those in flight.
     fn must_wait(&self) -> bool {
-        let alone =
+        let must_go_alone =
             matches!(self.queued.front(), Some(Change::SetRunState(_) | Change::PutOperations(_)));
-        self.in_flight > 0 && (alone || !self.is_confirmed || self.order == BatchOrder::Sequential)
+        self.in_flight > 0
+            && (must_go_alone || !self.is_confirmed || self.order == BatchOrder::Sequential)
     }
 
     fn is_over(&self) -> bool {
@@ -77,6 +79,10 @@ impl ChangeBatches {
         self.batches.is_empty()
     }
 
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.batches.contains_key(&id)
+    }
+
     /// Adds a batch, and returns its number. `requester` gets `answer` when all changes are
     /// made.
     pub(super) fn insert(
@@ -86,12 +92,17 @@ impl ChangeBatches {
         requester: Option<Requester>,
         answer: impl Into<Answer>,
     ) -> u64 {
-        let answer = answer.into();
+        let batch = ChangeBatch {
+            is_confirmed: requester.is_none() || changes.is_empty(),
+            queued: changes.into(),
+            in_flight: 0,
+            requester,
+            answer: answer.into(),
+            failure: None,
+            order,
+        };
+
         self.last_id = self.last_id.wrapping_add(1);
-        let (queued, in_flight, failure) = (VecDeque::from(changes), 0, None);
-        let is_confirmed = requester.is_none() || queued.is_empty();
-        let batch =
-            ChangeBatch { queued, in_flight, requester, answer, failure, order, is_confirmed };
         self.batches.insert(self.last_id, batch);
         self.last_id
     }
@@ -112,6 +123,7 @@ impl ChangeBatches {
         if batch.failure.is_some() || batch.must_wait() {
             return None;
         }
+
         let change = if batch.is_confirmed {
             batch.queued.pop_front()?
         } else {
@@ -126,7 +138,7 @@ impl ChangeBatches {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         batch.in_flight = batch.in_flight.saturating_sub(1);
         if batch.in_flight > 0 {
-            // It is appended when one of those in flight is decided.
+            // The change is appended again when one of those in flight is decided.
             batch.queued.push_front(change);
         } else {
             batch.failure =
@@ -142,16 +154,16 @@ impl ChangeBatches {
         result: Result<(), String>,
         waits: impl FnOnce(Requester) -> bool,
     ) {
-        if let Some(batch) = self.batches.get_mut(&id) {
-            batch.in_flight = batch.in_flight.saturating_sub(1);
-            if !std::mem::replace(&mut batch.is_confirmed, true)
-                && batch.requester.is_some_and(|requester| !waits(requester))
-            {
-                batch.failure = Some("the command has ended".to_owned());
-            }
-            if let Err(reason) = result {
-                batch.failure.get_or_insert(reason);
-            }
+        let Some(batch) = self.batches.get_mut(&id) else { return };
+        batch.in_flight = batch.in_flight.saturating_sub(1);
+
+        if !batch.is_confirmed && batch.requester.is_some_and(|requester| !waits(requester)) {
+            batch.failure = Some("the command has ended".to_owned());
+        }
+        batch.is_confirmed = true;
+
+        if let Err(reason) = result {
+            batch.failure.get_or_insert(reason);
         }
     }
 
@@ -160,12 +172,26 @@ impl ChangeBatches {
         if !self.batches.get(&id)?.is_over() {
             return None;
         }
+
         let ChangeBatch { requester, answer, failure, .. } = self.batches.remove(&id)?;
         let result = match failure {
             None => Ok(answer),
             Some(reason) => Err(format!("not all changes were recorded: {reason}")),
         };
         Some(BatchAnswer { requester, result })
+    }
+
+    pub(super) fn check_invariants(&self, records: &PendingRecords) {
+        for (batch_id, batch) in &self.batches {
+            let pending = records
+                .count(|record| matches!(record, PendingRecord::Batch { id } if id == batch_id));
+            assert_eq!(batch.in_flight, pending, "batch {batch_id} has miscounted its records");
+            assert!(pending > 0, "batch {batch_id} has no record whose decision would advance it");
+
+            if batch.order == BatchOrder::Sequential || !batch.is_confirmed {
+                assert_eq!(pending, 1, "batch {batch_id} did not wait for its previous change");
+            }
+        }
     }
 }
 
@@ -192,9 +218,11 @@ mod tests {
         let (mut batches, id) = batch(BatchOrder::Concurrent);
         batches.change_decided(id, Ok(()), |_| true);
         assert!(batches.next_change(id).is_some() && batches.next_change(id).is_some());
+
         batches.change_decided(id, Ok(()), |_| true);
         assert!(batches.take_answer(id).is_none());
         batches.change_decided(id, Ok(()), |_| true);
+
         let answer = batches.take_answer(id).map(|answer| answer.result);
         assert_eq!(answer, Some(Ok("done".to_owned().into())));
         assert!(batches.is_empty());

@@ -69,15 +69,20 @@ impl Connections {
     }
 
     pub(super) fn insert(&mut self, link: LinkId, peer: Peer, now: Micros) {
-        let (last_received, last_sent) = (now, now);
-        let (administrator, notified_version) = (None, None);
-        let connection =
-            Connection { peer, administrator, last_received, last_sent, notified_version };
+        let connection = Connection {
+            peer,
+            administrator: None,
+            last_received: now,
+            last_sent: now,
+            notified_version: None,
+        };
         self.open.insert(link, connection);
     }
 
     pub(super) fn set_administrator(&mut self, link: LinkId, name: String) {
-        self.open.entry(link).and_modify(|connection| connection.administrator = Some(name));
+        if let Some(connection) = self.open.get_mut(&link) {
+            connection.administrator = Some(name);
+        }
     }
 
     /// Returns who has sent a request that changes something: the name in the certificate, or
@@ -92,6 +97,10 @@ impl Connections {
 
     pub(super) fn close_all(&mut self, out: &mut Vec<Action>) {
         out.extend(std::mem::take(&mut self.open).into_keys().map(Action::CloseLink));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.is_empty()
     }
 
     pub(super) fn peer(&self, link: LinkId) -> Option<Peer> {
@@ -148,6 +157,7 @@ impl Connections {
         };
         connection.notified_version = connection.notified_version.max(sent_version);
         connection.last_sent = now;
+
         let envelope = catalog.envelope(connection.peer.shard, connection.peer.session);
         out.push(Action::Send { link, envelope, message });
     }
@@ -160,15 +170,20 @@ impl Connections {
         now: Micros,
         out: &mut Vec<Action>,
     ) {
-        let due: Vec<(LinkId, ShardConfig)> = catalog.read(|state| {
-            let instances = self.instances().filter_map(|(id, connection)| {
-                let config = catalog.config_in(state, connection.peer.shard)?;
-                (connection.notified_version < Some(config.version)).then(|| (id, config.clone()))
-            });
-            instances.collect()
+        let mut due: Vec<(LinkId, ShardId, ShardConfig)> = Vec::new();
+        catalog.read(|state| {
+            for (link, connection) in self.instances() {
+                let shard = connection.peer.shard;
+                if let Some(config) = catalog.config_in(state, shard)
+                    && connection.notified_version < Some(config.version)
+                {
+                    due.push((link, shard, config.clone()));
+                }
+            }
         });
-        for (link, config) in due {
-            if self.peer(link).is_some_and(|it| it.shard == CATALOG || is_verified(it.shard)) {
+
+        for (link, shard, config) in due {
+            if shard == CATALOG || is_verified(shard) {
                 let update = Message::ConfigUpdate { op: 0, config: Some(config) };
                 self.send(link, update, catalog, now, out);
             }
@@ -178,7 +193,8 @@ impl Connections {
     /// Returns the connections to instances that were silent for too long, and the idle ones that
     /// need a keepalive.
     pub(super) fn silent_and_idle(&self, now: Micros) -> (Vec<LinkId>, Vec<LinkId>) {
-        let (mut silent, mut idle) = (Vec::new(), Vec::new());
+        let mut silent = Vec::new();
+        let mut idle = Vec::new();
         for (id, connection) in self.instances() {
             if now.since(connection.last_received) >= self.silence_micros {
                 silent.push(id);
@@ -201,5 +217,19 @@ impl Connections {
     fn instances(&self) -> impl Iterator<Item = (LinkId, &Connection)> {
         let open = self.open.iter().map(|(id, connection)| (*id, connection));
         open.filter(|(_, connection)| connection.peer.role == Role::Instance)
+    }
+
+    pub(super) fn check_invariants(&self, catalog: &ServedCatalog) {
+        let mut connected = BTreeSet::new();
+        for (_, connection) in self.instances() {
+            let Peer { shard, instance, .. } = connection.peer;
+            assert!(connected.insert((shard, instance)), "{instance} has two connections");
+
+            let recorded = catalog.read(|state| Some(catalog.config_in(state, shard)?.version));
+            assert!(
+                connection.notified_version <= recorded,
+                "S1: {instance} was sent a configuration that is not recorded"
+            );
+        }
     }
 }

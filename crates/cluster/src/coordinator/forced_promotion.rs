@@ -3,6 +3,8 @@
 //! # Guarantees
 //! - A forced promotion is refused while a member of the in-sync set is up, because no data need be
 //!   lost then.
+//! - It is also refused while a replica runs whose log the coordinator could not read, because that
+//!   replica may have every commit.
 //! - The old primary has confirmed that it stepped down, or an administrator guarantees that it is
 //!   fenced.
 //! - The history records how much may be lost.
@@ -22,8 +24,10 @@ use super::connections::Requester;
 use super::event::Action;
 use super::step_down_requests::StepDownRequest;
 use super::{Coordinator, PendingRecord};
-use crate::admin::LossPolicy;
+use crate::admin::{CaveatKind, LossPolicy};
+use crate::agent::ProcessState;
 use crate::catalog::Change;
+use crate::detect::{FailureReason, Health};
 
 impl Coordinator {
     /// Promotes the replica with the most log, even if it lacks data. `stepped_down_at` is the
@@ -39,6 +43,8 @@ impl Coordinator {
         let register =
             self.reports.register(shard, &self.catalog).ok_or_else(|| no_shard(shard))?;
         let config = register.config().ok_or_else(|| no_shard(shard))?;
+        self.check_logs_are_known(shard, config)?;
+
         let primary = config.primary;
         if !self.is_verified(shard) {
             return self.promote_unverified(requester, shard, loss, &register, out);
@@ -72,6 +78,61 @@ impl Coordinator {
         self.record_accepted_loss(requester, shard, to, stepped_down_at, &register, out)
     }
 
+    /// Refuses while a replica may be running that has not reported where its log ends. A promotion
+    /// would exclude that replica, and the next recovery would overwrite its commits.
+    fn check_logs_are_known(&self, shard: ShardId, config: &ShardConfig) -> Result<(), Denial> {
+        for replica in &config.replicas {
+            let instance = replica.instance;
+            if self.reports.log_end(shard, instance).is_some() {
+                continue;
+            }
+
+            let name = self.catalog.name_of(instance);
+            let may_answer = self.may_answer(shard, instance);
+            let was_refused = self.caveats.has(instance, CaveatKind::AheadOfCatalog)
+                || self.caveats.has(instance, CaveatKind::EpochConflict);
+
+            // A refused replica has no connection. Where datagrams are blocked, only its agent can
+            // tell that it still runs.
+            if was_refused && (may_answer || self.agent_reports_running(instance)) {
+                return Err(format!(
+                    "{name} is running and knows changes that this catalog lacks, so it may have \
+                     commits of content {shard} that no other replica has; use `outrigger \
+                     rebuild-catalog` to keep them, or stop that replica to give them up"
+                )
+                .into());
+            }
+            if may_answer {
+                return Err(not_ready(format!(
+                    "{name} is not known to be down, and has not reported yet where its log of \
+                     content {shard} ends; try again, or stop that replica to give up its commits"
+                )));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns whether an instance is connected, answers heartbeats, or still has time to answer.
+    fn may_answer(&self, shard: ShardId, instance: InstanceId) -> bool {
+        use FailureReason::{Exited, Refused, Silent};
+
+        match self.detection.observation(instance).map(|observation| observation.health) {
+            None | Some(Health::Dead { reason: Exited | Refused | Silent, .. }) => {
+                self.is_reachable(shard, instance)
+            }
+            Some(_) => true,
+        }
+    }
+
+    fn agent_reports_running(&self, instance: InstanceId) -> bool {
+        self.catalog.read(|state| {
+            let Some((dbid, row)) = state.row_of(instance) else { return false };
+            let status = self.agents.status(dbid, row);
+            status.is_some_and(|status| matches!(status.process, ProcessState::Running { .. }))
+        })
+    }
+
     /// S8: forces a promotion although some replicas have never reported.
     ///
     /// They may have commits of a configuration that no other replica knows. An administrator must
@@ -97,6 +158,7 @@ impl Coordinator {
             )
             .into());
         }
+
         let here = |at: &InstanceId| !missing.contains(at) && self.is_reachable(shard, *at);
         let whole = config.in_sync_set().filter(here);
         let best = whole.max_by_key(|at| (self.reports.log_end(shard, *at), *at == config.primary));
@@ -125,6 +187,7 @@ impl Coordinator {
             .iter()
             .map(|replica| register.durable_floor(replica.instance).lsn)
             .max();
+
         let what =
             describe_loss(of, end, config.epoch, stepped_down_at, reported.unwrap_or_default());
         let seen = config.version;
@@ -133,11 +196,13 @@ impl Coordinator {
         register
             .decide(seen, &new, Initiator::Operator, self.catalog.rules())
             .map_err(|conflict| conflict.to_string())?;
+
         let text = format!("data loss is accepted for contentid {shard}: {what}");
         self.add_history(self.catalog.dbid_of(to), text, out);
         let reports = self.reports.take_unrecorded(shard);
         let change =
             Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports };
+
         if self.append(change, PendingRecord::Promote { requester, shard, to }, out) {
             Ok(())
         } else {
@@ -171,10 +236,13 @@ impl Coordinator {
         if self.step_downs.contains(shard) {
             return Err(format!("a promotion of content {shard} is already in progress").into());
         }
-        let (primary, epoch) = (config.primary, config.epoch);
+
+        let primary = config.primary;
+        let epoch = config.epoch;
         let link = self.connections.to(shard, primary).next();
         let link = link.filter(|_| self.is_reachable(shard, primary));
         let Some(link) = link else { return Err(self.not_stepped_down(primary).into()) };
+
         let timeout_millis = millis(self.catalog.settings().switchover_timeout);
         let deadline = self.now.plus(timeout_millis.saturating_mul(2000));
         let request =
@@ -189,10 +257,12 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return;
         }
+
         for (shard, request) in self.step_downs.take_finished(&self.catalog, self.now) {
             let config = self.catalog.config(shard);
             let is_current = config.is_some_and(|config| config.epoch == request.epoch);
-            let (requester, loss) = (request.requester, LossPolicy::Accepted);
+            let requester = request.requester;
+            let loss = LossPolicy::Accepted;
             let result = match request.stepped_down_at {
                 Some(at) if is_current => {
                     self.promote_with_loss(requester, shard, loss, Some(at), out)
@@ -248,6 +318,7 @@ fn describe_loss(
             )
         }
     };
+
     let most = stepped_down_at.unwrap_or(reported);
     if of < recorded.number {
         // LSNs of different histories cannot be compared: the replica may have log that a later
@@ -257,6 +328,7 @@ fn describe_loss(
              the start of the next epoch, or after that LSN, {until}"
         );
     }
+
     let bytes = most.since(end);
     format!("at most {bytes} bytes of log are lost: the commits after LSN {end}, {until}")
 }

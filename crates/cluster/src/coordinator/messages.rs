@@ -39,6 +39,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> Result<(), Refusal> {
         self.connections.record_received(link, self.now);
+
         let Peer { role, shard, instance, .. } = peer;
         match (role, message) {
             (_, Message::Keepalive) => {}
@@ -61,6 +62,7 @@ impl Coordinator {
                 if !self.reports.record(shard, instance, progress, &self.catalog, self.now) {
                     self.counters.stale_reports = self.counters.stale_reports.saturating_add(1);
                 }
+
                 // S8: from now on this instance durably refuses every earlier coordinator.
                 if envelope.coordinator_epoch >= self.catalog.epoch_number() {
                     self.reports.add_follower(shard, instance);
@@ -92,6 +94,7 @@ impl Coordinator {
                 return refuse(RefusalReason::UnexpectedMessage, text);
             }
         }
+
         Ok(())
     }
 
@@ -103,21 +106,23 @@ impl Coordinator {
             // Only the voters change the configuration of the catalog.
             return;
         }
+
         let proposer = Initiator::Instance(instance);
         let rules = self.catalog.rules();
-        let settled = self.catalog.read(|state| {
+        let early_result = self.catalog.read(|state| {
             let register = state.shards.get(&shard).map(|row| &row.register)?;
             if register.is_recorded(&new) {
                 return Some(true);
             }
+
             // The applied version only increases: a request that cannot win now cannot win later.
-            register.decide(seen, &new, proposer, rules).err().map(|conflict| {
-                tracing::debug!(%shard, %instance, %conflict, "an instance proposed a \
-                    configuration change that cannot win");
-                false
-            })
+            let Err(conflict) = register.decide(seen, &new, proposer, rules) else { return None };
+            tracing::debug!(%shard, %instance, %conflict, "an instance proposed a \
+                configuration change that cannot win");
+            Some(false)
         });
-        if let Some(won) = settled {
+
+        if let Some(won) = early_result {
             self.send_swap_result(requester, shard, won, out);
             return;
         }
@@ -129,8 +134,10 @@ impl Coordinator {
         if self.records.redirect_swap(requester, shard, &new) {
             return;
         }
+
         let reports = self.reports.take_unrecorded(shard);
         let change = Change::SwapConfig { shard, seen, new: new.clone(), proposer, reports };
+
         // If the record cannot be appended, the request remains unanswered, and the instance
         // repeats it.
         self.append(change, PendingRecord::Swap { requester, shard, new }, out);
@@ -154,20 +161,27 @@ impl Coordinator {
         // discarded. No replica may learn it before all have shown that they know no other.
         if let Message::ConfigUpdate { config: Some(config), .. }
         | Message::CompareAndSwapResult { current: config, .. } = &mut message
-            && let Some(peer) = self.connections.peer(link).filter(|it| it.shard != CATALOG)
+            && let Some(peer) = self.connections.peer(link)
+            && peer.shard != CATALOG
             && peer.version < config.version
             && !self.is_verified(peer.shard)
         {
-            (config.version, config.epoch) = (ConfigVersion(0), Epoch::NONE);
+            config.version = ConfigVersion(0);
+            config.epoch = Epoch::NONE;
         }
+
         self.connections.send(link, message, &self.catalog, self.now, out);
     }
 
     /// Closes connections that were silent for too long, and sends keepalives on idle ones.
     pub(super) fn send_keepalives(&mut self, out: &mut Vec<Action>) {
         let (silent, idle) = self.connections.silent_and_idle(self.now);
-        silent.into_iter().for_each(|link| self.close_link(link, out));
-        idle.into_iter().for_each(|link| self.send(link, Message::Keepalive, out));
+        for link in silent {
+            self.close_link(link, out);
+        }
+        for link in idle {
+            self.send(link, Message::Keepalive, out);
+        }
     }
 
     pub(super) fn close_link(&mut self, link: LinkId, out: &mut Vec<Action>) {
@@ -181,6 +195,7 @@ impl Coordinator {
         else {
             return;
         };
+
         out.push(Action::Event(Event::InstanceDisconnected { shard, instance }));
         if self.connections.to(shard, instance).next().is_none() {
             self.reports.forget_log_end(shard, instance);
@@ -196,23 +211,23 @@ impl Coordinator {
     /// Passes an event to failure detection. An instance that does not answer datagrams gets its
     /// heartbeat requests over its connection, too: a firewall or a wrong name is no failure.
     pub(super) fn detect(&mut self, event: detect::Input, out: &mut Vec<Action>) {
-        let known = out.len();
+        let earlier_actions = out.len();
         self.detection.step(event, &self.catalog, self.now, out);
-        let pings = out.iter().skip(known).filter_map(|action| match action {
-            Action::Ping { ping, .. } => Some(*ping),
-            _ => None,
-        });
-        let silent = pings.filter(|ping| self.detection.needs_link(ping.to, self.now));
-        for ping in silent.collect::<Vec<_>>() {
-            let link = self.connections.to(ping.shard, ping.to).next();
-            if let Some(link) = link {
-                let body = Bytes::copy_from_slice(&ping.encode());
-                self.send(
-                    link,
-                    Message::Request { op: ping.counter, service: Service::Heartbeat, body },
-                    out,
-                );
+
+        let mut pings = Vec::new();
+        for action in &out[earlier_actions..] {
+            if let Action::Ping { ping, .. } = action
+                && self.detection.needs_link(ping.to, self.now)
+            {
+                pings.push(*ping);
             }
+        }
+
+        for ping in pings {
+            let Some(link) = self.connections.to(ping.shard, ping.to).next() else { continue };
+            let body = Bytes::copy_from_slice(&ping.encode());
+            let request = Message::Request { op: ping.counter, service: Service::Heartbeat, body };
+            self.send(link, request, out);
         }
     }
 

@@ -7,8 +7,8 @@
 //!
 //! # Guarantees
 //! - Every incoming message is fenced (S0).
-//! - It tells only what the catalog has applied, so everything it tells is committed (S1). Each
-//!   connected instance receives every newest configuration.
+//! - It reveals only what the catalog has applied, so peers never learn anything uncommitted (S1).
+//!   Each connected instance receives the newest configuration of its shard.
 //! - A request is answered after the catalog has decided the change.
 //! - A failover promotes only a member of the in-sync set (S3), unless an administrator accepts
 //!   data loss (S10).
@@ -36,7 +36,7 @@
 //! - `handshake`: admission of connections, and the fence on every message (S0); `messages`: all
 //!   other messages of peers
 //! - `catalog_writes`: changes, from the proposal to the answer
-//! - `commands`: requests of administrators and clients; `registration`: new instances
+//! - `commands`: requests of administrators and clients
 //! - `failover`, `forced_promotion`: changes of primary
 //! - `replica_recovery`, `replica_changes`: readmission, addition and removal of replicas
 //! - `cluster_creation`, `expansion`: creation and expansion of a cluster
@@ -60,6 +60,7 @@ mod forced_promotion;
 mod handshake;
 mod host_changes;
 mod instance_specs;
+mod invariants;
 mod messages;
 mod min_in_sync;
 mod mirror_removals;
@@ -100,7 +101,6 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::catalog::{Catalog, Change};
 use crate::detect::{self, DetectOptions};
-use crate::settings;
 
 pub use crate::placement::CATALOG;
 pub use event::{Action, AlarmKind, Event, Input};
@@ -237,40 +237,53 @@ impl Coordinator {
     }
 
     /// Handles one event and appends the actions that follow.
-    pub fn step(&mut self, now: Micros, event: Input, out: &mut Vec<Action>) {
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
         self.now = self.now.max(now);
-        self.handle(event, out);
+        self.handle(input, out);
+
         // ORDER: decisions of the catalog come first. The steps below would otherwise repeat
         // changes that are decided already.
         self.take_outcomes(out);
+
         // ORDER: failover comes before every other proposal. It updates the health of instances and
         // the verification (S8), on which the others depend. Of two changes to one shard the first
         // in the log wins, and that must be the one that restores service.
         self.settle_failover(out);
         self.settle_forced_promotions(out);
+
         // ORDER: failover expires old switchover requests, which are then repeated here.
         self.settle_operations(out);
+
         // The order of these does not matter: a change that loses is proposed again.
         self.settle_recovery(out);
         self.settle_removals(out);
         self.settle_reports(out);
+
         // The order of these two does not matter: both follow what the catalog has applied.
         self.settle_standby(out);
         self.settle_agents(out);
+
         // ORDER: an agent gets a voter only after it has accepted its specifications.
         self.settle_votes(out);
+
         // ORDER: the catalog may have applied more meanwhile. The answer to a compare-and-swap
         // contains the new configuration, so it comes before the updates, which then omit it.
         self.take_outcomes(out);
+
         let verified = |shard| self.verification.is_verified(shard, &self.catalog, &self.reports);
         self.connections.push_configs(verified, &self.catalog, self.now, out);
+
         // ORDER: keepalives come last, because every other message makes one unnecessary.
         self.send_keepalives(out);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
     }
 
     /// Routes an event to the part that it concerns.
-    fn handle(&mut self, event: Input, out: &mut Vec<Action>) {
-        match event {
+    fn handle(&mut self, input: Input, out: &mut Vec<Action>) {
+        match input {
             Input::Serving(epoch) => self.set_serving(epoch, out),
             Input::Frame { link, envelope, message } => {
                 self.handle_frame(link, envelope, message, out)
@@ -355,6 +368,7 @@ impl Coordinator {
         if epoch == self.serving() {
             return;
         }
+
         // Requests of another epoch remain unanswered: their changes may or may not have been
         // recorded.
         self.connections.close_all(out);
@@ -372,16 +386,16 @@ impl Coordinator {
         self.step_downs = StepDownRequests::default();
         self.standby = StandbyChanges::default();
         self.is_stopping_cluster = false;
+
         let cluster = self.catalog.identity().cluster;
-        let options = self
-            .catalog
-            .read(|state| DetectOptions::new(&settings::of(state), &settings::of(state)));
-        self.detection = Detection::new(cluster, options, self.now);
+        self.detection = Detection::new(cluster, self.catalog.detect_options(), self.now);
         self.catalog.serve(epoch, self.now);
+
         let Some(epoch) = epoch else {
             out.push(Action::Event(Event::ServingStopped));
             return;
         };
+
         match self.catalog.read(|state| state.cluster) {
             Some(found) if found != cluster && Some(found) == self.options.copied_from => {
                 self.append(Change::AdoptCopy { cluster }, PendingRecord::RecordClusterId, out);
@@ -400,11 +414,13 @@ impl Coordinator {
                 self.append(Change::CreateCluster { cluster }, PendingRecord::RecordClusterId, out);
             }
         }
+
         out.push(Action::Event(Event::ServingStarted { epoch }));
     }
 }
 
-/// Derives numbers from a random seed. They are unique across restarts.
+/// Derives nonces and ids from a random seed. It hashes all 128 bits of the seed, more than a small
+/// generator can hold, because the results must be unique across restarts.
 #[derive(Debug)]
 struct RandomBits {
     seed: u128,

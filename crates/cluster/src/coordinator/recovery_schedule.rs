@@ -11,7 +11,9 @@
 //! method.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use outrigger_net::transport::Backoff;
 use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use crate::agent::ExitCause;
@@ -21,6 +23,8 @@ use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
 /// [`MAX_PAUSE_MICROS`].
 const RETRY_MICROS: u64 = 500_000;
 const MAX_PAUSE_MICROS: u64 = 60_000_000;
+const RESTART_BACKOFF: Backoff =
+    Backoff::new(Duration::from_micros(RETRY_MICROS), Duration::from_micros(MAX_PAUSE_MICROS));
 /// After this many failed full rebuilds a replica stays excluded until an administrator readmits
 /// it.
 pub(super) const MAX_FULL_REBUILDS: u32 = 3;
@@ -43,11 +47,8 @@ pub(super) struct RecoverySchedule {
 struct Attempts {
     /// The number of the last specification that failed.
     run: u64,
-    /// The number of failures.
     failures: u32,
-    /// The number of failed full rebuilds.
     full_failures: u32,
-    /// The time of the next attempt.
     retry_at: Micros,
 }
 
@@ -87,22 +88,25 @@ impl RecoverySchedule {
             attempts.retry_at = now.plus(RETRY_MICROS);
             return Some(NextStep::Retry(wanted));
         }
+
         let by_error = cause == ExitCause::Failed;
         if attempts.failures == 0 || attempts.run < run {
             // A new failure: the next attempt follows after a pause that grows.
-            let pause = RETRY_MICROS.saturating_mul(1 << attempts.failures.min(7));
+            let pause = RESTART_BACKOFF.delay_micros(attempts.failures);
             let full = wanted == DesiredState::Rebuild(Rebuild::Full) && by_error;
             let first = attempts.failures == 0;
             *attempts = Attempts {
                 run,
                 failures: attempts.failures.saturating_add(1),
                 full_failures: attempts.full_failures.saturating_add(u32::from(full)),
-                retry_at: if first { now } else { now.plus(pause.min(MAX_PAUSE_MICROS)) },
+                retry_at: if first { now } else { now.plus(pause) },
             };
         }
+
         if now < attempts.retry_at {
             return None;
         }
+
         // If the catalog does not accept the change, it is proposed again.
         attempts.retry_at = now.plus(RETRY_MICROS);
         Some(escalate(wanted, by_error, attempts.full_failures))
@@ -120,12 +124,13 @@ impl RecoverySchedule {
         for (instance, shard) in excluded {
             let since = known.get(&instance).copied().unwrap_or(now);
             self.excluded_since.insert(instance, since);
-            let asked = self.readmitted_at.get(&shard);
-            let waits = asked.is_some_and(|at| now.since(*at) < RETRY_MICROS);
-            if now.since(since) >= limit_micros && !waits {
+            let last_readmission = self.readmitted_at.get(&shard);
+            let is_too_soon = last_readmission.is_some_and(|time| now.since(*time) < RETRY_MICROS);
+            if now.since(since) >= limit_micros && !is_too_soon {
                 due.insert(shard);
             }
         }
+
         self.readmitted_at.extend(due.iter().map(|shard| (*shard, now)));
         due
     }
@@ -148,20 +153,21 @@ impl RecoverySchedule {
 
     /// Returns whether the deletion of removed replicas may be proposed now. Then a pause follows.
     pub(super) fn start_deletion(&mut self, now: Micros) -> bool {
-        let waits = self.deleted_at.is_some_and(|at| now.since(at) < RETRY_MICROS);
-        if !waits {
-            self.deleted_at = Some(now);
+        if self.deleted_at.is_some_and(|time| now.since(time) < RETRY_MICROS) {
+            return false;
         }
-        !waits
+
+        self.deleted_at = Some(now);
+        true
     }
 
     /// Returns when the recovery must continue, if replicas rejoin after `limit_micros`.
     pub(super) fn deadline(&self, limit_micros: u64, now: Micros) -> Option<Micros> {
-        let rejoins = self.excluded_since.values().map(|at| at.plus(limit_micros));
-        let rejoins = rejoins.map(|at| if at > now { at } else { now.plus(RETRY_MICROS) });
+        let rejoins = self.excluded_since.values().map(|time| time.plus(limit_micros));
+        let rejoins = rejoins.map(|time| if time > now { time } else { now.plus(RETRY_MICROS) });
         let attempts = self.attempts.values().map(|attempts| attempts.retry_at);
-        let deletion = self.deleted_at.map(|at| at.plus(RETRY_MICROS));
-        rejoins.chain(attempts.chain(deletion).filter(|at| *at > now)).min()
+        let deletion = self.deleted_at.map(|time| time.plus(RETRY_MICROS));
+        rejoins.chain(attempts.chain(deletion).filter(|time| *time > now)).min()
     }
 }
 
@@ -191,20 +197,26 @@ mod tests {
     #[test]
     fn recovery_escalates_to_full_rebuilds_and_ends() {
         let mut schedule = RecoverySchedule::default();
-        let (mut now, mut wanted, mut tried) = (Micros(0), DesiredState::Up, Vec::new());
+        let mut now = Micros(0);
+        let mut wanted = DesiredState::Up;
+        let mut tried = Vec::new();
+
         for run in 1.. {
             match schedule.next_step(Dbid(2), wanted, run, ExitCause::Failed, true, now) {
                 Some(NextStep::Retry(next)) => wanted = next,
                 Some(NextStep::Exclude) => break,
                 None => panic!("not due after the longest pause"),
             }
+
             tried.push(wanted);
             now = now.plus(MAX_PAUSE_MICROS);
+
             // The pause after a failure starts when the failure is first seen.
             let next = schedule.next_step(Dbid(2), wanted, run + 1, ExitCause::Failed, true, now);
             assert_eq!(next, None);
             now = now.plus(MAX_PAUSE_MICROS);
         }
+
         assert_eq!(tried, [DIFFERENTIAL, FULL, FULL, FULL]);
     }
 

@@ -11,6 +11,7 @@ use outrigger_replica::core::Growth;
 use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 
 use super::CATALOG;
+use super::connections::Connections;
 use super::served_catalog::ServedCatalog;
 use crate::catalog::record::MAX_REPORTS;
 
@@ -61,24 +62,29 @@ impl ReplicaReports {
             self.set_progress(shard, instance, progress);
             return true;
         }
+
         self.latest.insert((shard, instance), progress);
         let ReportedProgress { epoch, durable, .. } = progress;
         let report = DurableReport { instance, epoch, durable };
         let Some(mut register) = self.register(shard, catalog) else { return true };
+
         let recorded =
             catalog.read(|state| Some(state.shards.get(&shard)?.register.durable_floor(instance)));
         if let Err(refused) = register.report(&report) {
             tracing::debug!(%shard, %instance, %refused, "ignored a report of an instance");
             return false;
         }
+
         self.set_progress(shard, instance, progress);
         if register.config().is_some_and(|config| config.primary == instance) {
             self.log_growth.entry(shard).or_default().measure(now, durable);
         }
+
         // An idle cluster writes nothing to its catalog.
         if recorded == Some(register.durable_floor(instance)) {
             return true;
         }
+
         let kept = self.unrecorded.entry((shard, instance)).or_insert(report);
         *kept = kept.merge(report);
         self.record_at.get_or_insert(now.plus(RECORD_INTERVAL_MICROS));
@@ -87,15 +93,17 @@ impl ReplicaReports {
 
     /// Removes and returns reports that must be recorded now.
     pub(super) fn take_due(&mut self, now: Micros) -> Vec<(ShardId, DurableReport)> {
-        if self.record_at.take_if(|at| *at <= now).is_none() {
+        if self.record_at.take_if(|record_at| *record_at <= now).is_none() {
             return Vec::new();
         }
+
         let mut due = Vec::new();
         while due.len() < MAX_REPORTS
             && let Some(((shard, _), report)) = self.unrecorded.pop_first()
         {
             due.push((shard, report));
         }
+
         if !self.unrecorded.is_empty() {
             self.record_at = Some(now);
         }
@@ -108,16 +116,21 @@ impl ReplicaReports {
     }
 
     /// Records progress that no register has to accept.
-    pub(super) fn set_progress(&mut self, shard: ShardId, at: InstanceId, now: ReportedProgress) {
-        self.progress.insert((shard, at), now);
+    pub(super) fn set_progress(
+        &mut self,
+        shard: ShardId,
+        instance: InstanceId,
+        progress: ReportedProgress,
+    ) {
+        self.progress.insert((shard, instance), progress);
     }
 
     /// Returns the register of a shard, with the reports that no record contains yet.
     pub(super) fn register(&self, shard: ShardId, catalog: &ServedCatalog) -> Option<Register> {
         let mut register =
             catalog.read(|state| state.shards.get(&shard).map(|row| row.register.clone()))?;
-        for ((of, _), report) in &self.unrecorded {
-            if *of == shard && register.report(report).is_err() {
+        for ((report_shard, _), report) in &self.unrecorded {
+            if *report_shard == shard && register.report(report).is_err() {
                 // A newer recorded configuration has outdated this report.
                 continue;
             }
@@ -127,37 +140,42 @@ impl ReplicaReports {
 
     /// Removes and returns the reports that the next record of a shard must contain.
     pub(super) fn take_unrecorded(&mut self, shard: ShardId) -> Vec<DurableReport> {
-        let (first, last) = ((shard, InstanceId(0)), (shard, InstanceId(u128::MAX)));
+        let first = (shard, InstanceId(0));
+        let last = (shard, InstanceId(u128::MAX));
         let keys: Vec<_> = self.unrecorded.range(first..=last).map(|(key, _)| *key).collect();
         keys.iter().filter_map(|key| self.unrecorded.remove(key)).collect()
     }
 
     /// Returns the last accepted report of a replica.
-    pub(super) fn progress(&self, shard: ShardId, at: InstanceId) -> Option<ReportedProgress> {
-        self.progress.get(&(shard, at)).copied()
+    pub(super) fn progress(
+        &self,
+        shard: ShardId,
+        instance: InstanceId,
+    ) -> Option<ReportedProgress> {
+        self.progress.get(&(shard, instance)).copied()
     }
 
     /// Returns whether a mirror is in sync, and all in-sync replicas have reported in this epoch.
     pub(super) fn is_settled(&self, shard: ShardId, config: &ShardConfig) -> bool {
-        let epoch_of = |instance| self.progress(shard, instance).map(|at| at.epoch);
+        let epoch_of = |instance| self.progress(shard, instance).map(|progress| progress.epoch);
         config.in_sync_set().count() > 1
             && config.in_sync_set().all(|instance| epoch_of(instance) == Some(config.epoch.number))
     }
 
     /// Returns the epoch and LSN at which the log of a replica ends, from its last report on this
     /// connection.
-    pub(super) fn log_end(&self, shard: ShardId, at: InstanceId) -> Option<(u64, Lsn)> {
-        self.latest.get(&(shard, at)).map(|report| (report.epoch, report.durable))
+    pub(super) fn log_end(&self, shard: ShardId, instance: InstanceId) -> Option<(u64, Lsn)> {
+        self.latest.get(&(shard, instance)).map(|report| (report.epoch, report.durable))
     }
 
     /// Forgets where the log of a disconnected replica ends.
-    pub(super) fn forget_log_end(&mut self, shard: ShardId, at: InstanceId) {
-        self.latest.remove(&(shard, at));
+    pub(super) fn forget_log_end(&mut self, shard: ShardId, instance: InstanceId) {
+        self.latest.remove(&(shard, instance));
     }
 
     /// S8: records that an instance durably refuses every earlier coordinator.
-    pub(super) fn add_follower(&mut self, shard: ShardId, at: InstanceId) {
-        self.followers.insert((shard, at));
+    pub(super) fn add_follower(&mut self, shard: ShardId, instance: InstanceId) {
+        self.followers.insert((shard, instance));
     }
 
     /// Returns the replicas of a configuration that do not follow this coordinator yet.
@@ -167,11 +185,25 @@ impl ReplicaReports {
         config: &ShardConfig,
     ) -> Vec<InstanceId> {
         let replicas = config.replicas.iter().map(|replica| replica.instance);
-        replicas.filter(|at| !self.followers.contains(&(shard, *at))).collect()
+        replicas.filter(|instance| !self.followers.contains(&(shard, *instance))).collect()
     }
 
     /// Returns the growth rate of a shard's log, in bytes per second.
     pub(super) fn log_growth(&self, shard: ShardId) -> u64 {
         self.log_growth.get(&shard).map_or(0, Growth::bytes_per_second)
+    }
+
+    pub(super) fn check_invariants(&self, connections: &Connections) {
+        assert!(
+            self.unrecorded.is_empty() || self.record_at.is_some(),
+            "S6: a report is not scheduled to be recorded"
+        );
+
+        for &(shard, instance) in self.latest.keys() {
+            assert!(
+                connections.to(shard, instance).next().is_some(),
+                "S10: the log end of {instance} has outlived its connection"
+            );
+        }
     }
 }

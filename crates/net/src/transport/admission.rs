@@ -77,12 +77,15 @@ impl OpenConnections {
 
     /// Evicts the client that has been idle for longest, if one is idle.
     fn evict_idle_client(&mut self) {
-        let oldest = self.clients.values().min_by_key(|client| client.last_active_at());
-        let idle = oldest.filter(|client| client.last_active_at().elapsed() >= CLIENT_IDLE_AFTER);
-        if let Some(id) = idle.map(|client| client.id)
-            && let Some(client) = self.clients.remove(&id)
-        {
-            client.evicted.notify_one();
+        let Some(oldest) = self.clients.values().min_by_key(|client| client.last_active_at())
+        else {
+            return;
+        };
+
+        if oldest.last_active_at().elapsed() >= CLIENT_IDLE_AFTER {
+            let id = oldest.id;
+            oldest.evicted.notify_one();
+            self.clients.remove(&id);
         }
     }
 }
@@ -104,13 +107,16 @@ impl AdmissionControl {
         if connections.identified_count() >= self.max_identified {
             connections.evict_idle_client();
         }
+
         if connections.identified_count() >= self.max_identified {
             return false;
         }
+
         while connections.unidentified.len() >= self.max_unidentified {
             let Some((_, oldest)) = connections.unidentified.pop_first() else { break };
             oldest.evicted.notify_one();
         }
+
         connections.unidentified.insert(connection.id, Arc::clone(connection));
         true
     }
@@ -131,12 +137,18 @@ impl AdmissionControl {
         if is_full(&connections) {
             connections.evict_idle_client();
         }
+
         if is_full(&connections) {
             return Err(AdmissionError::Full);
         }
+
         match class {
-            PeerClass::Client => drop(connections.clients.insert(id, peer)),
-            PeerClass::Cluster => drop(connections.cluster.insert(id)),
+            PeerClass::Client => {
+                connections.clients.insert(id, peer);
+            }
+            PeerClass::Cluster => {
+                connections.cluster.insert(id);
+            }
         }
         Ok(())
     }
@@ -202,10 +214,12 @@ mod tests {
             assert_eq!(connect(&all, id, PeerClass::Client), Ok(()));
             tokio::time::advance(Duration::from_secs(1)).await;
         }
+
         assert_eq!(connect(&all, 4, PeerClass::Client), Err(AdmissionError::Full), "all are busy");
         tokio::time::advance(CLIENT_IDLE_AFTER).await;
         all.lock().clients[&ConnectionId(1)].mark_active();
         assert_eq!(connect(&all, 5, PeerClass::Client), Ok(()));
+
         let kept: Vec<u64> = all.lock().clients.keys().map(|id| id.0).collect();
         assert_eq!(kept, [1, 3, 5], "the one that was idle for longest has gone");
     }

@@ -114,7 +114,9 @@ impl TcpOptions {
                                                without it");
             }
         };
+
         let size = |bytes: u32| usize::try_from(bytes).unwrap_or(usize::MAX);
+
         // With fixed buffer sizes, an MPTCP connection stalls for seconds: the kernel must size the
         // buffers of its subflows.
         let (send, receive) = if self.multipath { (0, 0) } else { max_kernel_buffers() };
@@ -125,13 +127,16 @@ impl TcpOptions {
         if (1..=receive).contains(&u64::from(self.receive_buffer_bytes)) {
             note("receive buffer", socket.set_recv_buffer_size(size(self.receive_buffer_bytes)));
         }
+
         if self.unsent_bytes > 0 {
             note("not-sent-low-water", socket.set_tcp_notsent_lowat(self.unsent_bytes));
         }
+
         if !self.user_timeout.is_zero() {
             let timeout = Some(self.user_timeout.max(Duration::from_secs(1)));
             note("user timeout", socket.set_tcp_user_timeout(timeout));
         }
+
         if !self.keepalive.is_zero() {
             let idle = self.keepalive.max(Duration::from_secs(1));
             let between = (idle / PROBES).max(Duration::from_secs(1));
@@ -143,11 +148,19 @@ impl TcpOptions {
 
 /// Creates an MPTCP socket; `None` if the kernel does not support MPTCP.
 fn multipath(to: SocketAddr) -> Option<Socket> {
-    let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::MPTCP));
-    let socket = socket.and_then(|socket| socket.set_nonblocking(true).map(|()| socket));
-    socket
-        .inspect_err(|error| tracing::debug!(%error, "MPTCP is not available; using plain TCP"))
-        .ok()
+    let create = || -> io::Result<Socket> {
+        let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::MPTCP))?;
+        socket.set_nonblocking(true)?;
+        Ok(socket)
+    };
+
+    match create() {
+        Ok(socket) => Some(socket),
+        Err(error) => {
+            tracing::debug!(%error, "MPTCP is not available; using plain TCP");
+            None
+        }
+    }
 }
 
 pub(super) fn no_address() -> io::Error {
@@ -156,10 +169,12 @@ pub(super) fn no_address() -> io::Error {
 
 /// Connects to one address.
 pub(super) async fn connect_to(to: SocketAddr, options: &TcpOptions) -> io::Result<TcpStream> {
-    match options.multipath.then(|| multipath(to)).flatten() {
-        Some(socket) => TcpSocket::from_std_stream(socket.into()).connect(to).await,
-        None => TcpStream::connect(to).await,
+    if options.multipath
+        && let Some(socket) = multipath(to)
+    {
+        return TcpSocket::from_std_stream(socket.into()).connect(to).await;
     }
+    TcpStream::connect(to).await
 }
 
 /// Listens on `host:port`; an MPTCP socket also accepts plain TCP.
@@ -167,6 +182,7 @@ pub(super) async fn listen(address: &str, options: &TcpOptions) -> io::Result<Tc
     if !options.multipath {
         return TcpListener::bind(address).await;
     }
+
     let mut last_error = no_address();
     for at in lookup_host(address).await? {
         let Some(socket) = multipath(at) else { return TcpListener::bind(address).await };
@@ -197,10 +213,12 @@ mod tests {
         let (stream, _other) = pair(&options, &options).await;
         let before = SockRef::from(&stream).send_buffer_size().unwrap();
         options.apply_to(&stream);
+
         let socket = SockRef::from(&stream);
         assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
         assert_eq!(socket.tcp_notsent_lowat().unwrap(), 70_000);
         assert_eq!(socket.tcp_user_timeout().unwrap(), Some(Duration::from_secs(30)));
+
         // The buffer must never shrink.
         let now = socket.send_buffer_size().unwrap();
         assert!(now == before || now >= 2 << 20, "{before} and then {now}");
@@ -218,8 +236,8 @@ mod tests {
 
     #[tokio::test]
     async fn plain_tcp_and_multipath_peers_interoperate() {
-        let (plain, many) =
-            (TcpOptions::default(), TcpOptions { multipath: true, ..TcpOptions::default() });
+        let plain = TcpOptions::default();
+        let many = TcpOptions { multipath: true, ..TcpOptions::default() };
         for (ours, theirs) in [(&plain, &many), (&many, &plain), (&many, &many)] {
             let (mut here, mut there) = pair(ours, theirs).await;
             ours.apply_to(&here);

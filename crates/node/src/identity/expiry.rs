@@ -29,8 +29,10 @@ impl Expiry {
     /// Returns the kind and the name of the certificate's owner; `None` for an authority.
     #[must_use]
     pub fn party(&self) -> Option<(&str, &str)> {
-        let party = self.name.strip_prefix("outrigger:")?.split_once(':');
-        party.filter(|(kind, _)| *kind != "authority")
+        match self.name.strip_prefix("outrigger:")?.split_once(':')? {
+            ("authority", _) => None,
+            party => Some(party),
+        }
     }
 }
 
@@ -58,6 +60,7 @@ impl Validity {
         let [_version, _serial, _algorithm, issuer, validity, subject, ..] = &signed[..] else {
             return None;
         };
+
         let seconds = parse_der(parts(validity)?.get(1)?, read_seconds).ok()?;
         let not_after = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).ok()?);
         Some(Self { issuer: issuer.clone(), subject: subject.clone(), not_after })
@@ -89,6 +92,7 @@ mod tests {
         let now = SystemTime::now();
         assert!(expiry(29).is_near(now) && !expiry(31).is_near(now));
         assert_eq!(expiry(29).party(), Some(("host", "h1")));
+
         // Dates from 2050 on have another encoding.
         assert!(expiry(20_000).to_string().contains("of the authority expires on 2"));
         let error = credentials(&sign(0).unwrap(), ProcessKind::Agent).err().unwrap().to_string();

@@ -18,14 +18,14 @@ pub enum WriteError {
     /// Nothing was written. The write can be repeated.
     #[error("nothing was written: {reason}")]
     NotWritten {
-        /// The reason.
+        /// Why no primary accepted the write.
         reason: String,
     },
     /// The write may have taken effect, or may still do so. Only a write with a name can be
     /// repeated safely: see `write_once`.
     #[error("the write may have taken effect: {reason}")]
     InDoubt {
-        /// The reason.
+        /// Why its outcome is not known.
         reason: String,
     },
     /// The session of a `write_once` has ended, because 4,096 others have written since its last
@@ -122,6 +122,7 @@ pub(crate) async fn write<S: ReplicatedState>(
         Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => return Attempt::Overloaded,
         Err(error) => return Attempt::NotWritten(error.to_string()),
     };
+
     let applied = async {
         if level > SyncLevel::Durable && !pending.reached(level).await.is_committed() {
             return Err(ReplicaError::NotPrimary);
@@ -131,6 +132,7 @@ pub(crate) async fn write<S: ReplicatedState>(
             Execution::Inline => pending.applied_inline().await,
         }
     };
+
     // A primary that is cut off from the others waits until it can reach them again.
     match timeout_at(deadline, applied).await {
         Ok(Ok(())) => {}
@@ -140,6 +142,7 @@ pub(crate) async fn write<S: ReplicatedState>(
         Ok(Err(error)) => return Attempt::InDoubt(error.to_string()),
         Err(_) => return Attempt::InDoubt("it was not committed in time".to_owned()),
     }
+
     match ticket.take() {
         Some(WriteReply::Reply(reply)) => {
             Attempt::Replied(reply, ReadToken { epoch, end: pending.end() })

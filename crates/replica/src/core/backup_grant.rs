@@ -30,9 +30,6 @@ pub enum BackupRefused {
         "cannot rebuild an in-sync replica; stop it and retry once it has left the in-sync set"
     )]
     InSync,
-    /// The source would have to retain log for the replica.
-    #[error("the disk of the source is nearly full; free some space, or choose another source")]
-    DiskFull,
     /// The replica is still running.
     #[error("the replica is still connected to its primary; stop it before the rebuild")]
     Connected,
@@ -107,13 +104,15 @@ impl ReplicaCore {
     /// Grants `to` a base backup of this primary.
     ///
     /// # Errors
-    /// [`BackupRefused`] if this replica does not serve, has no disk space, or if commits wait for
-    /// `to`.
+    /// [`BackupRefused`] if this replica does not serve, or if commits wait for `to`.
     pub fn grant_backup(&self, to: InstanceId) -> Result<BackupGrant, BackupRefused> {
-        let (Some(primary), Some(config)) = (self.phase.primary(), self.config()) else {
-            return Err(BackupRefused::NotServing);
-        };
-        let (epoch, peers, durable) = (primary.epoch, &primary.peers, self.log.durable());
+        let primary = self.phase.primary().ok_or(BackupRefused::NotServing)?;
+        let config = self.config().ok_or(BackupRefused::NotServing)?;
+
+        let epoch = primary.epoch;
+        let peers = &primary.peers;
+        let durable = self.log.durable();
+
         // The epoch's first commit may have to wait for the very replica that asks.
         let waits_for_floor = config.required_copies() > 1
             && (self.commit..=durable).contains(&primary.first_block_end)
@@ -124,12 +123,11 @@ impl ReplicaCore {
             None if waits_for_floor => durable,
             None => return Err(BackupRefused::NotServing),
         };
+
         if to == self.instance() {
             return Err(BackupRefused::SameInstance);
         }
-        if self.slots.is_disk_critical() {
-            return Err(BackupRefused::DiskFull);
-        }
+
         let peer = peers.get(to);
         let is_joining = peers.is_join_requested(to) || peer.is_some_and(Peer::is_joining);
         if config.is_in_sync(to) || is_joining {
@@ -138,6 +136,7 @@ impl ReplicaCore {
         if peer.and_then(Peer::connection).is_some() {
             return Err(BackupRefused::Connected);
         }
+
         Ok(BackupGrant {
             epoch,
             version: config.version,
@@ -184,6 +183,7 @@ mod tests {
             "a hold that is too far behind is ignored"
         );
         assert_eq!(holds.retain_from(Lsn(100), 10), Lsn(u64::MAX));
+
         holds.release_rebuild(InstanceId(1));
         assert_eq!(
             holds.retain_from(Lsn(100), 1000),

@@ -28,12 +28,14 @@ impl ReplicaCore {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return;
         }
+
         if coordinator_epoch > accepted {
             // This holds even if the version is known already: all earlier coordinators are deposed
             // from now on.
             self.control.coordinator_epoch = coordinator_epoch;
             self.control_writer.persist();
         }
+
         self.config_requested_at = Some(self.now);
         let newest =
             self.pending_configs.back().map(|(_, config)| config).or(self.config.as_deref());
@@ -42,6 +44,7 @@ impl ReplicaCore {
         if is_known || config.version.0 == 0 {
             return;
         }
+
         let stale = config.version < known.unwrap_or(self.control.version);
         if stale && self.rules.enforces(Rule::S0Version) {
             // A delayed message with an older version must not release any waiting commit.
@@ -49,6 +52,7 @@ impl ReplicaCore {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return;
         }
+
         self.control.version = self.control.version.max(config.version);
         self.control.config = Some(config.clone());
         let generation = self.control_writer.persist();
@@ -88,10 +92,10 @@ impl ReplicaCore {
             Phase::ProposingEpoch(proposed) => {
                 // The configuration store may raise the number of a proposed epoch. The nonce
                 // identifies the proposal.
-                let (theirs, ours) = (config.epoch, proposed.epoch);
+                let theirs = config.epoch;
+                let ours = proposed.epoch;
                 let is_own_proposal = theirs.nonce == ours.nonce && theirs.number >= ours.number;
-                let won = config.primary == me && is_own_proposal;
-                if won {
+                if config.primary == me && is_own_proposal {
                     self.collect_tails(&config);
                 } else if config.primary == me {
                     self.propose_epoch(&config, out);
@@ -100,34 +104,45 @@ impl ReplicaCore {
                 }
             }
             Phase::CollectingTails(_) | Phase::Promoting(_) | Phase::Primary(_) => {
-                let mine = self.control.epoch;
-                if config.epoch.number < mine.number {
-                    return;
-                }
-                if config.epoch != mine {
-                    if config.epoch.number == mine.number {
-                        out.push(Action::Event(Event::ForeignNonce {
-                            ours: mine,
-                            theirs: config.epoch,
-                        }));
-                    }
-                    self.step_down("a configuration with another epoch is recorded", out);
-                    // This replica may have been promoted again before it learned that it was
-                    // deposed.
-                    if config.primary == me && config.epoch.number > mine.number {
-                        self.promote(&config, previous.as_deref(), out);
-                    }
-                    return;
-                }
-                self.configuration_changed(previous.as_deref(), &config, out);
+                self.apply_config_as_primary(&config, previous.as_deref(), out);
             }
             Phase::Failed | Phase::Closed => {}
         }
     }
 
+    /// Acts on a configuration while this replica is primary, or is about to become it.
+    fn apply_config_as_primary(
+        &mut self,
+        config: &ShardConfig,
+        previous: Option<&ShardConfig>,
+        out: &mut Vec<Action>,
+    ) {
+        let ours = self.control.epoch;
+        let theirs = config.epoch;
+        if theirs.number < ours.number {
+            return;
+        }
+        if theirs == ours {
+            self.configuration_changed(previous, config, out);
+            return;
+        }
+
+        if theirs.number == ours.number {
+            out.push(Action::Event(Event::ForeignNonce { ours, theirs }));
+        }
+        self.step_down("a configuration with another epoch is recorded", out);
+
+        // This replica may have been promoted again before it learned that it was deposed.
+        if config.primary == self.instance() && theirs.number > ours.number {
+            self.promote(config, previous, out);
+        }
+    }
+
     /// Proposes a new epoch if this replica is still the recorded primary.
     pub(super) fn propose_epoch_if_primary(&mut self, out: &mut Vec<Action>) {
-        if let Some(config) = self.config.clone().filter(|one| one.primary == self.instance()) {
+        if let Some(config) = self.config.clone()
+            && config.primary == self.instance()
+        {
             self.propose_epoch(&config, out);
         }
     }
@@ -136,15 +151,14 @@ impl ReplicaCore {
     /// else.
     pub(super) fn propose_epoch(&mut self, config: &ShardConfig, out: &mut Vec<Action>) {
         self.primary_marks.commit = self.commit;
-        let number = config
-            .epoch
-            .number
-            .max(self.control.epoch.number)
-            .max(self.log.epoch().number)
-            .saturating_add(1);
-        let epoch = Epoch { number, nonce: self.random.next_u128() };
+        let highest_own = self.control.epoch.number.max(self.log.epoch().number);
+        let number = highest_own.max(config.epoch.number).saturating_add(1);
+
+        let epoch = Epoch { number, nonce: self.random.u128(..) };
         let new = ShardConfig { version: config.version.next(), epoch, ..config.clone() };
+
         if !self.rules.enforces(Rule::S5Epoch) {
+            // Seeded bug: the epoch is used without being recorded.
             self.control.epoch = epoch;
             let generation = self.control_writer.persist();
             let until = self.startup_grace_until;
@@ -153,6 +167,7 @@ impl ReplicaCore {
                 Phase::Promoting(Promotion { epoch, generation, peers, was_mirror: false });
             return;
         }
+
         out.push(Action::SwapConfig { expected: config.version, new: new.clone() });
         self.config_requested_at = Some(self.now);
         self.phase = Phase::ProposingEpoch(new);
@@ -166,6 +181,7 @@ impl ReplicaCore {
         let until = self.startup_grace_until;
         let mut peers = Peers::after_restart(self.instance(), config, self.now, until);
         peers.set_collecting(true);
+
         let epoch = config.epoch;
         self.phase =
             Phase::CollectingTails(TailCollection { epoch, generation, peers, adoption: None });
@@ -187,6 +203,7 @@ impl ReplicaCore {
             out.push(Action::Event(Event::Refused { text }));
             return;
         }
+
         // S6: the configuration that promotes a replica also carries its durable floor.
         let floor = self.recorded_floor(config);
         if self.rules.enforces(Rule::S6Floor) && self.log.end() < floor {
@@ -194,17 +211,23 @@ impl ReplicaCore {
             self.report(None, out);
             return;
         }
+
         let limit = self.options.keepalive_millis.saturating_add(self.options.replica_grace_millis);
-        let was_silent = self.primary_heard_at().map(|at| self.now.since(at) / 1000) >= Some(limit);
+        let was_silent = self
+            .primary_heard_at()
+            .is_some_and(|heard_at| self.now.since(heard_at) / 1000 >= limit);
+
         self.drop_stream(out);
         self.primary_marks.commit = self.commit;
         self.control.truncation = None;
         self.control.epoch = config.epoch;
         let generation = self.control_writer.persist_accepted(&self.control);
+
         let mut peers = Peers::new(me, config, self.now);
         if let Some(previous) = previous {
             peers.set_deposed(previous.primary, was_silent);
         }
+
         let epoch = config.epoch;
         self.phase = Phase::Promoting(Promotion { epoch, generation, peers, was_mirror: true });
     }

@@ -11,6 +11,7 @@
 //!
 //! Guarantees: the safety rules S0 to S7, S9 and S10 (docs/failover.md). Each one is named where it
 //! is enforced.
+//!
 //! [`ReplicaCore`] owns the parts below and routes events between them. Each part has private
 //! fields, decides by these and a few arguments, and returns values or adds actions:
 //!
@@ -22,7 +23,7 @@
 //! - `slots`: log retained for others; `levels`: the other sync levels; `read_index`: linearizable
 //!   reads
 //! - `durable_floor`: what this replica is known to hold durably
-//! - `links`, `op_ids`, `random`: ids and random numbers; `output`: actions and messages of a step
+//! - `links`, `op_ids`: ids; `output`: actions and messages of a step
 //!
 //! What involves several parts is a method of [`ReplicaCore`]:
 //!
@@ -39,7 +40,7 @@
 //!
 //! `phase` holds the phases of a replica and the state of each, `event` the inputs and actions,
 //! `options` timeouts and limits. `model_check` has hooks for the model checker, in a test-only
-//! build.
+//! build. `invariants` says what holds after every step.
 
 mod apply_queue;
 mod backup_grant;
@@ -54,6 +55,7 @@ mod fitness;
 mod follower;
 mod forced_step_down;
 mod in_sync_set;
+mod invariants;
 mod levels;
 mod links;
 mod log_reads;
@@ -67,7 +69,6 @@ mod phase;
 mod primary_stream;
 mod promotion;
 mod queries;
-mod random;
 mod read_index;
 mod replication;
 mod slots;
@@ -112,7 +113,6 @@ use op_ids::{OpIds, first_log_op};
 use output::Output;
 use phase::Phase;
 use primary_stream::PrimaryMarks;
-use random::Random;
 use slots::Slots;
 use switchover::Requesters;
 
@@ -125,7 +125,7 @@ const MAX_HELLO_EPOCHS: usize = 256;
 pub struct ReplicaCore {
     options: CoreOptions,
     rules: Rules,
-    random: Random,
+    random: fastrand::Rng,
     now: Micros,
     /// Before this time no replica leaves the in-sync set after a restart. All replicas may have
     /// been started together.
@@ -199,7 +199,7 @@ impl ReplicaCore {
     /// new epochs are derived from it.
     #[must_use]
     pub fn new(
-        recovered: RecoveredLog,
+        mut recovered: RecoveredLog,
         control: (u64, ControlFile),
         applied: Lsn,
         seed: u64,
@@ -208,19 +208,21 @@ impl ReplicaCore {
         now: Micros,
     ) -> Self {
         let (generation, mut control) = control;
-        let mut recovered = recovered;
         let commit = recovered.commit.min(recovered.end).max(applied);
         recovered.epochs = merge_epoch_tables(&control.epochs, &recovered.epochs);
         control.epochs.clone_from(&recovered.epochs);
+
         let history = LogHistory::recovered(&control, &recovered.epochs, recovered.end);
         let log = Log::new(recovered, options.log.clone(), first_log_op(0));
         let control_writer = ControlWriter::new(generation, &control);
+
         // Recovery has finished this truncation. The next write of the control file removes its
         // mark.
         control.truncation = None;
+
         Self {
             rules,
-            random: Random::new(seed, 0),
+            random: fastrand::Rng::with_seed(seed),
             now,
             startup_grace_until: now.plus(options.startup_grace_millis.saturating_mul(1000)),
             wall_micros: 0,
@@ -259,9 +261,21 @@ impl ReplicaCore {
     }
 
     /// Processes one input and appends the resulting actions to `out`.
-    pub fn step(&mut self, now: Micros, event: Input, out: &mut Vec<Action>) {
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
+        let before = self.before_step();
+
         self.now = self.now.max(now);
-        match event {
+        self.on_input(input, out);
+        self.poll(out);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+            self.check_step(&before);
+        }
+    }
+
+    fn on_input(&mut self, input: Input, out: &mut Vec<Action>) {
+        match input {
             Input::Io(op, result) => self.on_io_done(op, result, out),
             Input::Tick => {}
             Input::Connected(link) => self.on_connected(link, out),
@@ -305,7 +319,6 @@ impl ReplicaCore {
             }
             Input::Close => self.on_close(out),
         }
-        self.poll(out);
     }
 
     /// Returns when [`ReplicaCore::step`] must be called with [`Input::Tick`] if nothing else
@@ -315,12 +328,19 @@ impl ReplicaCore {
         if self.phase.is_down() {
             return None;
         }
+
         // During a truncation nothing is reported and the log is not polled. A deadline that has
         // passed would make the driver spin.
-        let is_truncating = self.is_truncating();
-        let report = self.reported_at.plus(self.options.report_millis.saturating_mul(1000));
-        let report = (!is_truncating).then_some(report);
-        let log = self.log.deadline().filter(|_| !is_truncating && !self.are_writes_paused());
+        let mut report = None;
+        let mut log = None;
+        if !self.is_truncating() {
+            report = Some(self.reported_at.plus(self.options.report_millis.saturating_mul(1000)));
+            log = self.log.deadline();
+            if log.is_some() && self.are_writes_paused() {
+                log = None;
+            }
+        }
+
         let config_retry = match self.phase {
             Phase::Waiting | Phase::ProposingEpoch(_) => self
                 .config_requested_at
@@ -432,16 +452,19 @@ impl ReplicaCore {
             }
             return;
         }
+
         if let Some((purpose, requested_len)) = self.reads.finish(op) {
             self.on_read_done(purpose, requested_len, result, out);
             return;
         }
+
         let mut io = Vec::new();
         // Completions of an earlier generation of the log match no current operation and are
         // ignored.
-        let ours = self.log.complete(self.now, op, &result, &mut io);
+        let is_current = self.log.complete(self.now, op, &result, &mut io);
         out.extend(io.into_iter().map(|(op, io)| Action::Io(op, io)));
-        if ours && let Some(fault) = self.log.poison() {
+
+        if is_current && let Some(fault) = self.log.poison() {
             let text = format!("the log failed and takes no more writes: {fault}");
             self.fail(FailureCause::Other, text, out);
         }
@@ -465,15 +488,18 @@ impl ReplicaCore {
         if self.phase.is_down() {
             return;
         }
+
         // ORDER: configurations come first, because they decide whether this replica is primary.
         if !self.is_closing {
             self.apply_durable_configs(out);
         }
+
         // The order of these two does not matter: each acts in phases in which the other does not.
         self.poll_follower(out);
         if !self.is_closing {
             self.poll_promotion(out);
         }
+
         // ORDER: both may begin to truncate the log. Until that is done, no disk operation starts.
         if self.is_truncating() {
             return;
@@ -487,6 +513,7 @@ impl ReplicaCore {
             // ORDER: no block may be sent on a connection that is to be closed.
             self.poll_connections(out);
             self.poll_replication(out);
+
             // S9: after a step-down nothing may change any more.
             if !self.phase.has_stepped_down() {
                 self.poll_joins(out);
@@ -518,21 +545,27 @@ impl ReplicaCore {
     /// A switchover still writes the records it has accepted. A new epoch still writes its first
     /// block: without it nothing is served, and the replica could not take a base backup.
     fn are_writes_paused(&self) -> bool {
-        let (Some(primary), Some(config)) = (self.phase.primary(), &self.config) else {
+        let Some(primary) = self.phase.primary() else {
             return false;
         };
+        let Some(config) = &self.config else {
+            return false;
+        };
+
         let applied = self.apply_queue.applied();
-        (self.slots.are_writes_paused()
-            || primary.peers.is_apply_behind(config, &self.options, applied))
-            && primary.switchover.is_none()
-            && self.log.durable() >= primary.first_block_end
+        let is_replica_behind = self.slots.are_writes_paused()
+            || primary.peers.is_apply_behind(config, &self.options, applied);
+        let has_epoch_begun = self.log.durable() >= primary.first_block_end;
+        is_replica_behind && has_epoch_begun && primary.switchover.is_none()
     }
 
     /// Drops the slots that exceed their budget.
     fn check_slots(&mut self, out: &mut Vec<Action>) {
-        let (Phase::Primary(primary), Some(config)) = (&self.phase, &self.config) else { return };
-        let (peers, control) = (&primary.peers, &self.control);
-        for link in self.slots.check(self.now, &self.log, config, peers, control, out) {
+        let Phase::Primary(primary) = &self.phase else { return };
+        let Some(config) = &self.config else { return };
+        let dropped =
+            self.slots.check(self.now, &self.log, config, &primary.peers, &self.control, out);
+        for link in dropped {
             self.drop_connection(link, "log is no longer retained for the replica", out);
         }
     }
@@ -540,7 +573,8 @@ impl ReplicaCore {
     /// Seals pending records and starts the writes of the log.
     fn poll_log(&mut self, out: &mut Vec<Action>) {
         if self.options.log.compress == Compress::Auto {
-            let (now, window) = (self.now, self.options.window_bytes);
+            let now = self.now;
+            let window = self.options.window_bytes;
             let is_replica_slow = match (&mut self.phase, &self.config) {
                 (Phase::Primary(primary), Some(config)) => {
                     primary.peers.is_any_slow(config, now, window)
@@ -550,10 +584,14 @@ impl ReplicaCore {
             let is_cpu_idle = self.is_cpu_idle;
             self.log.set_load_hints(LoadHints { is_replica_slow, is_cpu_idle });
         }
+
         if self.are_writes_paused() {
             return;
         }
-        let (mut sealed, mut io) = (std::mem::take(&mut self.sealed_blocks), Vec::new());
+
+        let mut sealed = std::mem::take(&mut self.sealed_blocks);
+        let mut io = Vec::new();
+
         // Someone always waits for the next byte to become durable, here or on the primary. If much
         // is queued after it, one sync covers many writes, and the next sync follows at once.
         self.log.set_awaited(self.log.durable().saturating_add(1));
@@ -570,9 +608,14 @@ impl ReplicaCore {
         let durable = self.log.durable();
         let own = Levels { local: durable, received: durable, applied: self.apply_queue.applied() };
         let mut output = self.output(out);
-        let (Phase::Primary(primary), Some(config)) = (&mut self.phase, &self.config) else {
+
+        let Phase::Primary(primary) = &mut self.phase else {
             return;
         };
+        let Some(config) = &self.config else {
+            return;
+        };
+
         primary.levels.poll(config, &mut primary.peers, own, &mut output);
         if is_serving {
             primary.read_index.poll(config, &mut primary.peers, &mut output);
@@ -583,6 +626,7 @@ impl ReplicaCore {
         if !self.is_closing || !self.log.is_idle() || !self.reads.is_empty() {
             return;
         }
+
         let is_fresh = self.control.durable.lsn == durable_lsn_to_record(&self.control, &self.log)
             && self.control.commit.lsn == self.commit
             && !self.control_writer.is_dirty();

@@ -11,13 +11,12 @@ use std::hash::{Hash, Hasher};
 
 use outrigger_net::message::SessionId;
 use outrigger_wal::Micros;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ReplicaCore;
 use super::event::LinkId;
 use super::peers::Peers;
 use super::phase::{Phase, TailCollection};
-use super::primary_stream::PrimaryStream;
-use super::random::Random;
 use super::switchover::Switchover;
 
 /// Timer that a model can let expire.
@@ -47,16 +46,20 @@ impl ReplicaCore {
         duplicate
     }
 
-    /// Sets the state of the random number generator. [`ReplicaCore::random_after`] tells the next
-    /// number.
-    pub const fn set_random_state(&mut self, seed: u64, draws: u64) {
-        self.random = Random::new(seed, draws);
+    /// Restarts the random numbers. Each pair of `seed` and `stream` gives a sequence of its own.
+    pub fn set_random_state(&mut self, seed: u64, stream: u64) {
+        self.random = Self::generator(seed, stream);
     }
 
     /// Returns the first number drawn after [`ReplicaCore::set_random_state`] with these arguments.
+    /// A session id would be its upper half.
     #[must_use]
-    pub fn random_after(seed: u64, draws: u64) -> u128 {
-        Random::new(seed, draws).next_u128()
+    pub fn random_after(seed: u64, stream: u64) -> u128 {
+        Self::generator(seed, stream).u128(..)
+    }
+
+    fn generator(seed: u64, stream: u64) -> fastrand::Rng {
+        fastrand::Rng::with_seed(xxh3_64_with_seed(&stream.to_le_bytes(), seed))
     }
 
     /// Forgets closed connections. No message may arrive on them any more.
@@ -79,6 +82,7 @@ impl ReplicaCore {
                 if !is_waiting {
                     return self.phase.peers_mut().is_some_and(Peers::expire_change);
                 }
+
                 let is_due = self.config_requested_at > Some(EXPIRED);
                 if is_due {
                     self.config_requested_at = Some(EXPIRED);
@@ -99,8 +103,12 @@ impl ReplicaCore {
 
     /// Appends the ids of all open sessions to `into`.
     pub fn sessions(&self, into: &mut Vec<SessionId>) {
-        into.extend(self.phase.stream().map(PrimaryStream::session));
-        into.extend(self.phase.peers().into_iter().flat_map(Peers::sessions));
+        if let Some(stream) = self.phase.stream() {
+            into.push(stream.session());
+        }
+        if let Some(peers) = self.phase.peers() {
+            into.extend(peers.sessions());
+        }
     }
 
     /// Classifies a connection: 1 for a mirror that is being dialled, 2 for a connected mirror, 3
@@ -128,15 +136,18 @@ impl ReplicaCore {
         (self.commit, self.primary_marks, self.checkpointed).hash(into);
         self.apply_queue.applied().hash(into);
         self.config.hash(into);
+
         for (generation, config) in &self.pending_configs {
             (self.generations_behind(*generation), config).hash(into);
         }
+
         (
             self.pending_configs.len(),
             self.config_requested_at > Some(EXPIRED),
             self.reported_at > EXPIRED,
         )
             .hash(into);
+
         (self.history, self.is_closing).hash(into);
         self.phase_fingerprint(into);
     }
@@ -156,41 +167,35 @@ impl ReplicaCore {
             .truncation
             .map(|truncation| (truncation.to, truncation.hash.map(|hash| hash.0)))
             .hash(into);
+
         for entry in &control.epochs {
             (entry.epoch, entry.start).hash(into);
         }
     }
 
     fn phase_fingerprint<H: Hasher>(&self, into: &mut H) {
+        let behind = |generation| self.generations_behind(generation);
+
         std::mem::discriminant(&self.phase).hash(into);
         match &self.phase {
             Phase::Waiting | Phase::Failed | Phase::Closed => {}
             Phase::Follower(follower) => {
                 if let Some(stream) = &follower.stream {
-                    stream.fingerprint(|at| self.generations_behind(at), into);
+                    stream.fingerprint(behind, into);
                 }
             }
             Phase::ProposingEpoch(config) => config.hash(into),
             Phase::CollectingTails(collection) => self.collection_fingerprint(collection, into),
             Phase::Promoting(promotion) => {
-                (
-                    promotion.epoch,
-                    self.generations_behind(promotion.generation),
-                    promotion.was_mirror,
-                )
-                    .hash(into);
+                (promotion.epoch, behind(promotion.generation), promotion.was_mirror).hash(into);
                 promotion.peers.fingerprint(into);
             }
             Phase::Primary(primary) => {
-                (
-                    primary.epoch,
-                    primary.first_block_end,
-                    self.generations_behind(primary.generation),
-                )
-                    .hash(into);
+                (primary.epoch, primary.first_block_end, behind(primary.generation)).hash(into);
+
                 primary.peers.fingerprint(into);
                 let switchover = primary.switchover.as_ref();
-                switchover.map(|one| one.fingerprint(|at| self.generations_behind(at))).hash(into);
+                switchover.map(|switchover| switchover.fingerprint(behind)).hash(into);
             }
         }
     }
@@ -201,7 +206,7 @@ impl ReplicaCore {
         if let Some(adoption) = &collection.adoption {
             let truncation = adoption
                 .truncation
-                .map(|(to, generation)| (to, self.generations_behind(generation)));
+                .map(|marked| (marked.to, self.generations_behind(marked.generation)));
             let link = collection.peers.get(adoption.from).and_then(|peer| peer.link());
             let is_connected = link == Some(adoption.link);
             (adoption.from, is_connected, adoption.end, truncation, adoption.is_requested)

@@ -65,8 +65,10 @@ pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaErr
     if disk.blocking().len(FileId::Control(0))?.is_some() || !remove_blank_log(&mut disk)? {
         return Err(ReplicaError::Exists { directory: data_dir.display().to_string() });
     }
+
     let Identity { log, shard, segment_bytes, .. } = identity;
     create(&mut disk, &CreateOptions { log, shard, segment_bytes })?;
+
     // ORDER: the control file is written last. The instance exists once it is there.
     let control = ControlFile { identity, ..ControlFile::default() };
     control.create(&mut disk.blocking()).map_err(control_error(data_dir))?;
@@ -80,6 +82,7 @@ pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaErr
 fn remove_blank_log(disk: &mut PlainDisk) -> Result<bool, ReplicaError> {
     let mut disk = disk.blocking();
     let (files, _) = disk.list(Dir::Log)?;
+
     // Creating a log removes prepared segments.
     let segments: Vec<_> =
         files.into_iter().filter(|file| !matches!(file, FileId::Prepared(_))).collect();
@@ -90,6 +93,7 @@ fn remove_blank_log(disk: &mut PlainDisk) -> Result<bool, ReplicaError> {
             }
         }
     }
+
     for file in segments {
         disk.remove(file)?;
     }
@@ -110,10 +114,12 @@ pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
     if !data_dir.is_dir() {
         return Err(control_error(data_dir)(ControlError::Missing));
     }
+
     check_not_rebuilding(data_dir)?;
     let Ok(mut disk) = disk(data_dir, false) else {
         return Err(control_error(data_dir)(ControlError::Missing));
     };
+
     let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(control_error(data_dir))?;
     disk.close();
     Ok(control)
@@ -160,13 +166,16 @@ pub(super) fn open(
 ) -> Result<Arc<Shared>, ReplicaError> {
     let data_dir = options.data_dir.clone();
     check_not_rebuilding(&data_dir)?;
+
     // ORDER: the directory is locked before write methods are tried in it.
     let mut disk = log_disk(&data_dir, options.disk_threads, options.disk)?;
     options.core.log.max_writes_in_flight = disk.method().in_flight;
+
     // ORDER: the control file is durable in both slots before anything acts on it.
     let (generation, mut control) =
         ControlFile::open(&mut disk.blocking()).map_err(control_error(&data_dir))?;
     let identity = control.identity;
+
     let applied = store.checkpointed();
     let progress = options.recovery_progress.as_ref();
     let recovered = recover_log(&mut disk, &mut control, applied, Rules::all(), progress)?
@@ -174,6 +183,7 @@ pub(super) fn open(
     if applied > recovered.end {
         return Err(ReplicaError::StoreAhead { applied, end: recovered.end });
     }
+
     // ORDER: the mark of the last clean shutdown is durably gone before anything is written.
     disk.blocking().remove_clean_mark()?;
 
@@ -204,10 +214,11 @@ pub(super) fn open(
         // ORDER: this happens before a primary can connect.
         core.mark_store_corrupt(text);
     }
-    let (lock, shared_cell) = (Arc::new(lock), Arc::new(OnceLock::new()));
+
+    let lock = Arc::new(lock);
+    let shared_cell = Arc::new(OnceLock::new());
     let applier = Applier::start(
         store,
-        options.apply_workers,
         options.checkpoint_bytes,
         Arc::clone(&shared_cell),
         Arc::clone(&lock),
@@ -216,9 +227,11 @@ pub(super) fn open(
         doing: "starting the store's threads".to_owned(),
         cause: error.to_string(),
     })?;
+
     let listen: Vec<String> = std::iter::once(options.listen).chain(options.extra_listen).collect();
     let connections =
         Connections::start(&listen, options.net, identity, service, Arc::clone(&shared_cell))?;
+
     let attached_store = Arc::clone(&config_store);
     let shared = Arc::new(Shared::new(
         identity,
@@ -232,6 +245,7 @@ pub(super) fn open(
         Duration::from_millis(options.tick_millis.max(1)),
         options.metrics,
     ));
+
     let weak = Arc::downgrade(&shared);
     let hook = weak.clone();
     disk.set_on_done(Arc::new(move || {
@@ -247,6 +261,7 @@ pub(super) fn open(
             cause: error.to_string(),
         }
     })?;
+
     attached_store.attach(ConfigSink(weak));
     shared.drive();
     Ok(shared)

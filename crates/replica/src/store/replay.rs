@@ -18,21 +18,19 @@ const RUN_RECORDS: usize = 4096;
 /// use outrigger_replica::store::{PairStore, Replay, StateStore};
 ///
 /// let store = PairStore::default();
-/// Replay::new(1).apply(&store, &[])?;
+/// Replay::new().apply(&store, &[])?;
 /// assert_eq!(store.applied().0, 0);
 /// # Ok::<(), outrigger_replica::store::StoreError>(())
 /// ```
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Replay {
-    workers: usize,
     records: Vec<Record>,
 }
 
 impl Replay {
-    /// Creates a replay that uses up to `workers` threads, if the store supports that.
     #[must_use]
-    pub const fn new(workers: usize) -> Self {
-        Self { workers, records: Vec::new() }
+    pub const fn new() -> Self {
+        Self { records: Vec::new() }
     }
 
     /// Applies the records of consecutive blocks. When this returns, readers see all of them, and
@@ -51,11 +49,13 @@ impl Replay {
                     self.records.push(record);
                 }
             }
+
             // A batch lies in one block, so a run that ends with a block ends with a batch.
             if self.records.len() >= RUN_RECORDS {
                 self.apply_run(store)?;
             }
         }
+
         self.apply_run(store)?;
         if let Some(last) = blocks.last() {
             store.advance(last.end());
@@ -64,16 +64,22 @@ impl Replay {
     }
 
     fn apply_run(&mut self, store: &dyn StateStore) -> Result<(), StoreError> {
-        let (Some(first), Some(last)) = (self.records.first(), self.records.last()) else {
+        let Some(first) = self.records.first() else {
             return Ok(());
         };
-        panic::catch(|| store.apply_parallel(&self.records, self.workers)).map_err(|text| {
-            let (from, to) = (first.lsn, last.end);
+        let Some(last) = self.records.last() else {
+            return Ok(());
+        };
+
+        panic::catch(|| store.apply(&self.records)).map_err(|text| {
+            let from = first.lsn;
+            let to = last.end;
             StoreError::other(format_args!(
                 "the store panicked at a record from LSN {from} to {to}: {text}; every replica \
                  fails there, so start a corrected program"
             ))
         })??;
+
         self.records.clear();
         Ok(())
     }

@@ -1,11 +1,15 @@
-//! The side that answers. It uses no clock, no thread and no socket.
+//! The server of transfers. It uses no clock, no thread and no socket.
 //!
 //! A session is one snapshot of the state, so all its responses belong to the same LSN. For a base
 //! backup, the log is retained from before the snapshot was taken until the session ends. The
-//! number of sessions and the memory of each are limited, and idle sessions expire.
+//! number of sessions and the memory of each are limited.
+//!
+//! A session never expires while its connection is open, because copying or verifying a large state
+//! can take any time. The connection's keepalives reveal a client that has gone.
 
 use std::collections::BTreeMap;
 
+use outrigger_net::transport::ConnectionId;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::blocks::{read_blocks, read_digests};
@@ -24,9 +28,9 @@ use crate::store::{KeyRange, StoreError};
 const MAX_BACKUPS: usize = 2;
 /// Snapshots for comparisons. Nobody releases them, so a further one displaces the most idle.
 const MAX_COMPARISONS: usize = 4;
-/// Idle time after which a session with a snapshot ends.
-const IDLE_MICROS: u64 = 60_000_000;
-/// Idle time after which the log is no longer retained for a replica that has its base backup.
+/// How long a snapshot outlives its connection, so that the client can continue on another one.
+const RECONNECT_MICROS: u64 = 60_000_000;
+/// How long the log is retained for a replica that has its base backup and has disconnected.
 const LOG_RETENTION_MICROS: u64 = 1_800_000_000;
 /// Approximate size of a window of a base backup, in bytes. The next one is prepared in advance.
 const WINDOW_BYTES: u64 = 4 << 20;
@@ -60,6 +64,21 @@ struct Session {
     /// The next window, as far as it was prepared before the request for it.
     prefetched: ChunkWindow,
     last_request: Micros,
+    client: Client,
+}
+
+/// Whether the client of a session is still there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Client {
+    Connected(ConnectionId),
+    GoneSince(Micros),
+}
+
+/// When, and on which connection, a request has arrived.
+#[derive(Clone, Copy)]
+struct Arrival {
+    at: Micros,
+    connection: ConnectionId,
 }
 
 impl std::fmt::Debug for TransferServer {
@@ -83,15 +102,18 @@ impl TransferServer {
         }
     }
 
-    /// Answers a request.
+    /// Answers a request. The session that it opens or uses belongs to `connection` from then on.
     pub fn answer(
         &mut self,
         now: Micros,
+        connection: ConnectionId,
         source: &mut dyn TransferSource,
         request: &TransferRequest,
     ) -> TransferResponse {
         self.expire(now, source);
-        let response = self.try_answer(now, source, request).unwrap_or_else(|refusal| refusal);
+
+        let arrival = Arrival { at: now, connection };
+        let response = self.try_answer(arrival, source, request).unwrap_or_else(|refusal| refusal);
         if let Some(target) = self.backup_target(request) {
             let bytes: u64 = response.raw_bytes().iter().map(|bytes| bytes.len() as u64).sum();
             source.count_sent(target, bytes);
@@ -106,19 +128,31 @@ impl TransferServer {
     /// Returns when the rate limit permits an answer to this request.
     #[must_use]
     pub fn not_before(&self, request: &TransferRequest) -> Micros {
-        self.backup_target(request).map_or(Micros(0), |_| self.next_response_at)
+        if self.backup_target(request).is_some() { self.next_response_at } else { Micros(0) }
     }
 
-    /// Ends the sessions that are idle for too long.
+    /// Records that a connection has closed, after which its sessions can expire.
+    pub fn connection_closed(&mut self, now: Micros, connection: ConnectionId) {
+        for session in self.sessions.values_mut() {
+            if session.client == Client::Connected(connection) {
+                session.client = Client::GoneSince(now);
+            }
+        }
+    }
+
+    /// Ends the sessions whose clients have not come back in time.
     pub fn expire(&mut self, now: Micros, source: &mut dyn TransferSource) {
         self.sessions.retain(|_, session| {
-            let limit = if session.ranges.is_some() { IDLE_MICROS } else { LOG_RETENTION_MICROS };
-            let lives = now.since(session.last_request) < limit;
-            if !lives && let Some(target) = session.target {
+            let Client::GoneSince(closed_at) = session.client else { return true };
+
+            let limit =
+                if session.ranges.is_some() { RECONNECT_MICROS } else { LOG_RETENTION_MICROS };
+            let is_alive = now.since(closed_at) < limit;
+            if !is_alive && let Some(target) = session.target {
                 tracing::info!(%target, "a base backup has expired; its log is no longer retained");
                 source.retain_log(target, None);
             }
-            lives
+            is_alive
         });
     }
 
@@ -140,7 +174,7 @@ impl TransferServer {
 
     fn try_answer(
         &mut self,
-        now: Micros,
+        arrival: Arrival,
         source: &mut dyn TransferSource,
         request: &TransferRequest,
     ) -> Answer {
@@ -154,39 +188,42 @@ impl TransferServer {
             }
             TransferRequest::ReadBlocks { session, range } => {
                 if let Some(session) = session {
-                    self.session(now, session)?;
+                    self.session(arrival, session)?;
                 }
                 read_blocks(source, range)
             }
             TransferRequest::PauseApply { at, max_millis } => {
                 TransferResponse::ApplyPaused(source.pause_apply(at, max_millis.into()))
             }
-            TransferRequest::TakeSnapshot(at) => self.open_comparison(now, source, at)?,
-            TransferRequest::OpenBackup(params) => self.open_backup(now, source, &params)?,
+            TransferRequest::TakeSnapshot(at) => self.open_comparison(arrival, source, at)?,
+            TransferRequest::OpenBackup(params) => self.open_backup(arrival, source, &params)?,
             TransferRequest::ListRanges { session, window } => {
-                self.session(now, session)?.list_ranges(window)?
+                self.session(arrival, session)?.list_ranges(window)?
             }
             TransferRequest::ReadChunk { session, window, index, offset } => {
-                self.session(now, session)?.read_chunk(window, index, offset)
+                self.session(arrival, session)?.read_chunk(window, index, offset)
             }
             TransferRequest::ReleaseSnapshot { session } => {
-                let session = self.session(now, session)?;
-                (session.ranges, session.current, session.prefetched) = Default::default();
+                let session = self.session(arrival, session)?;
+                session.ranges = None;
+                session.current = ChunkWindow::default();
+                session.prefetched = ChunkWindow::default();
                 TransferResponse::Done
             }
         })
     }
 
-    fn session(&mut self, now: Micros, id: u64) -> Answer<&mut Session> {
+    fn session(&mut self, arrival: Arrival, id: u64) -> Answer<&mut Session> {
         let gone = || TransferResponse::SessionGone("this session has ended".to_owned());
         let session = self.sessions.get_mut(&id).ok_or_else(gone)?;
-        session.last_request = now;
+        session.last_request = arrival.at;
+        session.client = Client::Connected(arrival.connection);
         Ok(session)
     }
 
     fn add_session(
         &mut self,
-        now: Micros,
+        arrival: Arrival,
         target: Option<InstanceId>,
         ranges: Box<dyn ChunkSource>,
         chunk_bytes: usize,
@@ -201,36 +238,41 @@ impl TransferServer {
             state_hash: None,
             failed: None,
             prefetched: ChunkWindow::default(),
-            last_request: now,
+            last_request: arrival.at,
+            client: Client::Connected(arrival.connection),
         };
         self.sessions.insert(self.next_session, session);
         self.next_session
     }
 
-    fn open_comparison(&mut self, now: Micros, source: &mut dyn TransferSource, at: Lsn) -> Answer {
+    fn open_comparison(
+        &mut self,
+        arrival: Arrival,
+        source: &mut dyn TransferSource,
+        at: Lsn,
+    ) -> Answer {
         let state = source.store().snapshot(&KeyRange::all()).map_err(TransferResponse::refused)?;
         if state.at() != at {
             return Err(TransferResponse::OtherState(state.at()));
         }
+
         source.resume_apply();
-        let open = self.sessions.iter().filter(|(_, session)| session.target.is_none());
-        if open.clone().count() >= MAX_COMPARISONS
-            && let Some((_, id)) = open.map(|(id, session)| (session.last_request, *id)).min()
+        let comparisons = self.sessions.iter().filter(|(_, session)| session.target.is_none());
+        if comparisons.clone().count() >= MAX_COMPARISONS
+            && let Some((_, id)) =
+                comparisons.map(|(id, session)| (session.last_request, *id)).min()
         {
             self.sessions.remove(&id);
         }
+
         let ranges = Box::new(SnapshotChunker::new(state));
-        Ok(TransferResponse::SnapshotTaken(self.add_session(
-            now,
-            None,
-            ranges,
-            COMPARED_RANGE_BYTES,
-        )))
+        let session = self.add_session(arrival, None, ranges, COMPARED_RANGE_BYTES);
+        Ok(TransferResponse::SnapshotTaken(session))
     }
 
     fn open_backup(
         &mut self,
-        now: Micros,
+        arrival: Arrival,
         source: &mut dyn TransferSource,
         params: &OpenParams,
     ) -> Answer {
@@ -241,9 +283,10 @@ impl TransferServer {
                  another one"
             )));
         }
-        // An instance has one session.
+
+        // A new base backup replaces an earlier one of the same instance.
         self.sessions.retain(|_, session| session.target != Some(params.target));
-        let opened = self.start_backup(now, source, params);
+        let opened = self.start_backup(arrival, source, params);
         if opened.is_err() {
             source.retain_log(params.target, None);
         }
@@ -252,22 +295,29 @@ impl TransferServer {
 
     fn start_backup(
         &mut self,
-        now: Micros,
+        arrival: Arrival,
         source: &mut dyn TransferSource,
         params: &OpenParams,
     ) -> Answer {
-        let (target, segment_bytes) = (params.target, self.identity.segment_bytes);
+        let target = params.target;
+        let segment_bytes = self.identity.segment_bytes;
         grant(source, target)?;
-        let open = self.sessions.values().filter(|it| it.target.is_some() && it.ranges.is_some());
-        if open.count() >= MAX_BACKUPS {
+
+        let backups = self
+            .sessions
+            .values()
+            .filter(|session| session.target.is_some() && session.ranges.is_some());
+        if backups.count() >= MAX_BACKUPS {
             return Err(TransferResponse::retry_later(format!(
                 "{MAX_BACKUPS} replicas already take a base backup from this one, which is the limit"
             )));
         }
+
         // ORDER: the whole log is retained before the snapshot is taken, so that no part that
         // belongs to it is recycled meanwhile.
         let start = source.retain_log(target, Some(Lsn::ZERO));
         let (at, ranges) = open_state(source, params.form).map_err(TransferResponse::refused)?;
+
         // ORDER: after the snapshot, so that the committed log covers it. This also checks the
         // in-sync set once more.
         let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs } =
@@ -280,17 +330,19 @@ impl TransferServer {
                  cover the state at {at}"
             )));
         }
+
         // Log that is too far behind the end is not retained.
         if source.retain_log(target, Some(from)) > from {
             return Err(TransferResponse::retry_later(format!(
                 "the log from LSN {from} on was recycled meanwhile"
             )));
         }
+
         let chunk_bytes = u64::from(params.chunk_bytes).clamp(MIN_CHUNK_BYTES, MAX_CHUNK_BYTES);
         let chunk_bytes = usize::try_from(chunk_bytes).unwrap_or(PART_BYTES);
         tracing::info!(%target, %at, "started a base backup");
         Ok(TransferResponse::BackupOpened(Box::new(SessionInfo {
-            session: self.add_session(now, Some(target), ranges, chunk_bytes),
+            session: self.add_session(arrival, Some(target), ranges, chunk_bytes),
             state_lsn: at,
             log_start: from,
             log_end,
@@ -309,14 +361,19 @@ impl Session {
     /// Adds a chunk to the next window. Returns `false` if that is complete.
     fn prefetch(&mut self) -> bool {
         let Some(ranges) = &mut self.ranges else { return false };
+
         // Two replicas that are compared must list the same ranges, however far each has
         // prefetched.
         let limit = if self.target.is_some() { WINDOW_BYTES } else { 1 };
-        self.prefetched.grow(&mut **ranges, self.chunk_bytes, limit).unwrap_or_else(|error| {
-            // Nothing can follow this chunk, because the iterator has ended.
-            (self.ranges, self.failed) = (None, Some(error));
-            false
-        })
+        match self.prefetched.grow(&mut **ranges, self.chunk_bytes, limit) {
+            Ok(has_grown) => has_grown,
+            Err(error) => {
+                // Nothing can follow this chunk, because the iterator has ended.
+                self.ranges = None;
+                self.failed = Some(error);
+                false
+            }
+        }
     }
 
     fn list_ranges(&mut self, window: u32) -> Answer {
@@ -325,14 +382,17 @@ impl Session {
         if is_next && self.prefetched.chunks.is_empty() {
             while self.prefetch() {}
         }
+
         if let Some(error) = &self.failed {
             return Err(TransferResponse::refused(error));
         }
+
         match &self.ranges {
             Some(ranges) if is_next => {
                 // ORDER: the hash is noted before more chunks are prepared, so that a repeated
                 // request for this window gets the same response.
-                (self.window, self.state_hash) = (window, ranges.state_hash());
+                self.window = window;
+                self.state_hash = ranges.state_hash();
                 self.current = std::mem::take(&mut self.prefetched);
             }
             Some(_) if window == self.window && window > 0 => {}
@@ -342,17 +402,20 @@ impl Session {
                 )));
             }
         }
+
         let ranges = self.current.chunks.iter().map(|chunk| chunk.digest.clone()).collect();
         Ok(TransferResponse::Ranges { window, ranges, state_hash: self.state_hash })
     }
 
     fn read_chunk(&self, window: u32, index: u16, offset: u64) -> TransferResponse {
-        let chunk = self.current.chunks.get(usize::from(index)).filter(|_| window == self.window);
-        let Some(chunk) = chunk else {
-            return TransferResponse::SessionGone(format!(
-                "range {index} of window {window} is not available"
-            ));
+        let chunk = match self.current.chunks.get(usize::from(index)) {
+            Some(chunk) if window == self.window => chunk,
+            _ => {
+                let reason = format!("range {index} of window {window} is not available");
+                return TransferResponse::SessionGone(reason);
+            }
         };
+
         let len = chunk.encoded.len();
         let begin = usize::try_from(offset).unwrap_or(usize::MAX).min(len);
         let bytes = chunk.encoded.slice(begin..begin.saturating_add(PART_BYTES).min(len));

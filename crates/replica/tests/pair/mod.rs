@@ -35,7 +35,7 @@ const fn instance(at: usize) -> InstanceId {
 
 /// A replica, and the state of its environment.
 pub(crate) struct Side {
-    pub(crate) member: ReplicaCore,
+    pub(crate) core: ReplicaCore,
     disk: MemoryDisk,
     /// Completions of its disk are held back.
     pub(crate) disk_stalled: bool,
@@ -80,6 +80,7 @@ fn side(at: usize) -> Side {
     let mut disk = MemoryDisk::new();
     create(&mut disk, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT_BYTES })
         .unwrap();
+
     let identity = Identity {
         cluster: CLUSTER,
         shard: SHARD,
@@ -87,6 +88,7 @@ fn side(at: usize) -> Side {
         log: LOG,
         segment_bytes: SEGMENT_BYTES,
     };
+
     let control = ControlFile { identity, ..ControlFile::default() };
     control.create(&mut disk.blocking()).unwrap();
     let control = ControlFile::open(&mut disk.blocking()).unwrap();
@@ -98,11 +100,14 @@ fn side(at: usize) -> Side {
         evidence: control.1.durability_evidence(),
         ..RecoverOptions::default()
     };
+
     let recovered = recover(&mut disk, &options).unwrap().unwrap();
-    let (seed, rules, options) = (at as u64 + 3, Rules::all(), CoreOptions::default());
-    let member = ReplicaCore::new(recovered, control, Lsn::ZERO, seed, rules, options, Micros(1));
+    let seed = at as u64 + 3;
+    let rules = Rules::all();
+    let options = CoreOptions::default();
+    let core = ReplicaCore::new(recovered, control, Lsn::ZERO, seed, rules, options, Micros(1));
     Side {
-        member,
+        core,
         disk,
         disk_stalled: false,
         store_stalled: false,
@@ -123,7 +128,7 @@ impl Pair {
         pair.cut = false;
         pair.until(|pair| {
             // A knows that B is in sync.
-            let known = pair.sides[A].member.config().cloned();
+            let known = pair.sides[A].core.config().cloned();
             known.is_some_and(|config| config.is_in_sync(instance(B)))
         });
         pair
@@ -139,6 +144,7 @@ impl Pair {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
+
         let config = ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch::NONE,
@@ -147,6 +153,7 @@ impl Pair {
             min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
+
         let mut pair = Self {
             sides: [side(A), side(B)],
             config,
@@ -157,7 +164,7 @@ impl Pair {
             cut: true,
         };
         pair.tell();
-        pair.until(|pair| pair.sides[A].member.serving_epoch().is_some());
+        pair.until(|pair| pair.sides[A].core.serving_epoch().is_some());
         pair
     }
 
@@ -173,12 +180,12 @@ impl Pair {
         self.config.epoch = Epoch { number: self.config.epoch.number + 1, nonce: 22 };
         self.config.primary = instance(B);
         self.tell();
-        self.until(|pair| pair.sides[B].member.serving_epoch().is_some());
+        self.until(|pair| pair.sides[B].core.serving_epoch().is_some());
     }
 
     /// Appends a record on one side. Returns its end.
     pub(crate) fn append(&mut self, at: usize) -> Lsn {
-        let appended = self.sides[at].member.appender().append_batch(&[&[7; 100]]).unwrap();
+        let appended = self.sides[at].core.appender().append_batch(&[&[7; 100]]).unwrap();
         self.give(at, Input::Tick);
         appended.end
     }
@@ -186,7 +193,8 @@ impl Pair {
     /// Ends the stall of a disk or a store.
     pub(crate) fn resume(&mut self, at: usize) {
         let side = &mut self.sides[at];
-        (side.disk_stalled, side.store_stalled) = (false, false);
+        side.disk_stalled = false;
+        side.store_stalled = false;
         let held = std::mem::take(&mut side.held);
         self.due.extend(held.into_iter().map(|event| (at, event)));
         self.run();
@@ -247,13 +255,16 @@ impl Pair {
         while let Some((at, event)) = self.due.pop_front() {
             self.now += 1;
             let mut out = Vec::new();
-            self.sides[at].member.step(Micros(self.now), event, &mut out);
-            for out in out {
-                self.carry_out(at, out);
+            self.sides[at].core.step(Micros(self.now), event, &mut out);
+
+            for action in out {
+                self.carry_out(at, action);
             }
+
             let side = &mut self.sides[at];
             let mut done = Vec::new();
             side.disk.reap(None, &mut done);
+
             for (op, result) in done {
                 if side.disk_stalled {
                     side.held.push_back(Input::Io(op, result));
@@ -264,9 +275,9 @@ impl Pair {
         }
     }
 
-    fn carry_out(&mut self, at: usize, out: Action) {
+    fn carry_out(&mut self, at: usize, action: Action) {
         let other = 1 - at;
-        match out {
+        match action {
             Action::Io(op, io) => self.sides[at].disk.submit(op, io),
             Action::Apply(blocks) => {
                 let Some(last) = blocks.last() else { return };
@@ -286,10 +297,14 @@ impl Pair {
                 self.due.push_back((at, Input::Connected(link)));
             }
             Action::Send { link, envelope, message, body } => {
-                if let Some((to, link)) = self.ends.get(&(at, link)).filter(|_| !self.cut) {
+                if !self.cut
+                    && let Some((to, link)) = self.ends.get(&(at, link))
+                {
                     let mut bytes = BytesMut::new();
                     body.iter().for_each(|part| bytes.extend_from_slice(part));
-                    let (to, link, body): (_, _, Bytes) = (*to, *link, bytes.freeze());
+                    let to = *to;
+                    let link = *link;
+                    let body: Bytes = bytes.freeze();
                     self.arrive(to, Input::Frame { link, envelope, message, body });
                 }
             }
@@ -307,10 +322,8 @@ impl Pair {
                 let config = self.config.clone();
                 self.due.push_back((at, Input::Config { config, coordinator_epoch: 1 }));
             }
-            Action::SwapConfig { expected: seen, new }
-                if !self.sides[at].config_store_unreachable =>
-            {
-                if self.config.version == seen {
+            Action::SwapConfig { expected, new } if !self.sides[at].config_store_unreachable => {
+                if self.config.version == expected {
                     self.config = new;
                 }
                 self.push_config();

@@ -2,7 +2,7 @@
 //!
 //! Processes crash; messages are lost, duplicated and delayed. `world.rs` says what is abstracted.
 //!
-//! `cargo test --release -p outrigger-cluster --features seeded-bugs --test voters_model --
+//! `cargo test --release -p outrigger-replica --features seeded-bugs --test all voters_model --
 //! --nocapture` explores several million states and prints their number. A debug build explores
 //! fewer.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
@@ -73,12 +73,14 @@ impl Model for CatalogModel {
                 steps.push(Step::Ask(at));
             }
         }
+
         for at in 0..2 {
             let acts = world.nodes[at].acting().is_some();
             if !world.is_up(at) {
                 steps.push(Step::Restart(at));
                 continue;
             }
+
             steps.push(Step::Tick(at));
             if world.crashes < bounds.crashes {
                 steps.push(Step::Crash(at));
@@ -89,13 +91,16 @@ impl Model for CatalogModel {
             if at == 1 && !acts && world.activations < bounds.activations {
                 steps.push(Step::Activate(at));
             }
+
             if !acts && world.takeovers < bounds.takeovers {
                 steps.push(Step::Suspect(at));
             }
+
             if acts {
                 if world.written < bounds.writes {
                     steps.push(Step::Write(at));
                 }
+
                 let change = bounds.voter_change.filter(|_| world.voter_changes == 0);
                 steps.extend(change.map(|change| Step::ChangeVoters(at, change)));
                 steps.push(Step::Replicate(at));
@@ -172,7 +177,7 @@ impl Model for CatalogModel {
             ),
             Property::always("each epoch has one coordinator", |_: &Self, world: &World| {
                 let acting =
-                    |at: usize| world.nodes[at].acting().map(|one| one.config.epoch.number);
+                    |at: usize| world.nodes[at].acting().map(|acting| acting.config.epoch.number);
                 !world.epoch_used_twice && (acting(0).is_none() || acting(0) != acting(1))
             }),
             Property::always("(epoch, version) identifies one value", |_: &Self, world: &World| {
@@ -252,12 +257,15 @@ fn explore(rules: Rules, bounds: Bounds, states: usize) -> Vec<(&'static str, us
     let begin = if bounds.takeovers > 0 { World::group } else { World::new };
     let model = CatalogModel { rules, bounds, begin };
     let checker = model.checker().threads(1).target_state_count(states).spawn_bfs().join();
-    let (states, unique) = (checker.state_count(), checker.unique_state_count());
+    let states = checker.state_count();
+    let unique = checker.unique_state_count();
+
     let found: Vec<_> = checker
         .discoveries()
         .into_iter()
         .map(|(name, path)| (name, path.into_actions().len()))
         .collect();
+
     let depth = checker.max_depth();
     print_line(format!("{unique} unique states of {states}, depth {depth}, found {found:?}"));
     found
@@ -311,6 +319,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 #[cfg_attr(debug_assertions, ignore = "soak: needs a release build")]
 fn every_rule_is_necessary() {
     use outrigger_replica::rules::Rule;
+
     let small = Bounds { proposals: 1, crashes: 0, ..BOUNDS };
     for rule in Rule::VOTERS {
         let begin: fn(Rules) -> World = match rule {
@@ -319,6 +328,7 @@ fn every_rule_is_necessary() {
             Rule::S8BothLists => World::a_voter_was_replaced,
             _ => World::new,
         };
+
         let bounds = match rule {
             Rule::S8OneOpen => Bounds { proposals: 2, ..small },
             _ => small,
@@ -326,6 +336,7 @@ fn every_rule_is_necessary() {
         let (states, broken) = search(CatalogModel { rules: Rules::without(rule), bounds, begin });
         print_line(format!("without {rule:?}: {broken:?} after {states} states"));
         assert!(!broken.is_empty(), "without {rule:?} nothing breaks");
+
         // With the rule, the same search finds nothing.
         let model = CatalogModel { rules: Rules::all(), bounds, begin };
         let checker = model.checker().threads(1).target_state_count(states).spawn_bfs().join();
@@ -344,6 +355,7 @@ fn search(model: CatalogModel) -> (usize, Vec<(&'static str, usize)>) {
         .target_state_count(8_000_000)
         .spawn_bfs()
         .join();
+
     let found = checker.discoveries().into_iter();
     let broken = found.filter(|(name, _)| ALWAYS.contains(name));
     let steps = broken.map(|(name, path)| (name, path.into_actions().len()));

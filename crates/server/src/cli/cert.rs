@@ -37,7 +37,8 @@ pub(super) struct Cert {
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
     /// Days until the new certificates expire
-    #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = value_parser!(u32).range(1..=3650))]
+    #[arg(long, value_name = "DAYS", default_value_t = 365)]
+    #[arg(value_parser = value_parser!(u32).range(1..=3650))]
     days: u32,
     /// Revoke all certificates of a party: host-NAME, operator-NAME, client-NAME or reader-NAME
     #[arg(long, value_name = "PARTY")]
@@ -56,6 +57,7 @@ impl Cert {
             let cluster: ClusterConfig = config::read(file)?;
             hosts.extend(cluster.hosts.iter().map(|host| host.name().to_owned()));
         }
+
         let suffix = &self.group.map_or_else(String::new, |group| format!("@{group}"));
         let named = |kind: fn(String) -> Subject, names: Vec<String>| {
             names.into_iter().map(move |name| kind(name + suffix))
@@ -64,9 +66,11 @@ impl Cert {
             .chain(named(Subject::Operator, self.operator))
             .chain(named(Subject::Client, self.client))
             .chain(named(Subject::Reader, self.reader));
+
         let revoked = self.revoke.iter().map(|party| format!("revoke {party}"));
         let steps = revoked.chain(all.clone().map(|party| format!("sign {}", party.directory())));
         self.dry_run.stop_for("", &Vec::from_iter(steps).join("; "), self.json)?;
+
         let authority = CertificateAuthority::open(&self.dir)?;
         for party in &self.revoke {
             if !authority.revoke(party)? {
@@ -76,12 +80,14 @@ impl Cert {
                     "give the name of its directory, such as host-NAME or client-NAME",
                 ));
             }
+
             let text = format!(
                 "revoked: {party}. Copy revoked.pem into the certificate directory of every host; \
                  it takes effect within a second"
             );
             print_answer(self.json, &json!({ "revoked": party }), &text)?;
         }
+
         for party in all {
             let directory = authority.sign(&party, self.days)?;
             let use_it = if matches!(party, Subject::Host(_)) {
@@ -89,10 +95,12 @@ impl Cert {
             } else {
                 "--tls"
             };
+
             let directory = directory.display().to_string();
             let text = format!("{directory}: for {use_it}");
             print_answer(self.json, &json!({ "signed": directory }), &text)?;
         }
+
         Ok(Verdict::Good)
     }
 }

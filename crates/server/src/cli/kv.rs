@@ -29,7 +29,8 @@ pub(super) struct Kv {
     #[arg(long, global = true, requires = "shard")]
     direct: bool,
     /// Content to ask directly
-    #[arg(long = "content", value_name = "N", global = true, requires = "direct", value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long = "content", value_name = "N", global = true, requires = "direct")]
+    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
     shard: Option<i32>,
     /// Addresses of the content's instances; without them the coordinator is asked for the primary
     #[arg(
@@ -100,7 +101,8 @@ enum Verb {
         key: String,
         /// Rows that may wait for their commits at the same time; those of one content are
         /// committed together
-        #[arg(long, value_name = "N", default_value_t = 16384, value_parser = clap::value_parser!(u32).range(1..=65536))]
+        #[arg(long, value_name = "N", default_value_t = 16384)]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=65536))]
         in_flight: u32,
         /// Leave malformed lines out and report them
         #[arg(long)]
@@ -141,15 +143,18 @@ impl From<SyncArg> for SyncLevel {
 }
 
 fn parse_rate(text: &str) -> Result<f64, String> {
-    let found: Option<f64> = text.parse().ok();
-    found.filter(|found| (0.001..=1e9).contains(found)).ok_or_else(|| "0.001 to 1e9".to_owned())
+    match text.parse() {
+        Ok(rate) if (0.001..=1e9).contains(&rate) => Ok(rate),
+        _ => Err("0.001 to 1e9".to_owned()),
+    }
 }
 
 impl Kv {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let reads_any_replica =
             matches!(&self.verb, Verb::Get { read, .. } if *read != ReadConsistency::Linearizable);
-        let (time_limit, json) = (self.admin.timeouts.response(), self.admin.json);
+        let time_limit = self.admin.timeouts.response();
+        let json = self.admin.json;
         let route = match self.shard {
             Some(shard) if self.direct && reads_any_replica && !self.at.is_empty() => {
                 Route::AnyReplica { shard: ShardId(shard), addresses: self.at }
@@ -159,6 +164,7 @@ impl Kv {
             }
             _ => Route::ByKey,
         };
+
         let coordinators = self.admin.address.coordinator.split(',').map(str::to_owned).collect();
         let client = Client::new(ClientOptions {
             coordinators,
@@ -166,6 +172,7 @@ impl Kv {
             request_timeout: time_limit,
             tls: self.admin.cluster.tls().cloned(),
         })?;
+
         let runtime = process::runtime()?;
         let change = match &self.verb {
             Verb::Put { key, .. } => Some(format!("write the row {key:?}")),
@@ -174,6 +181,7 @@ impl Kv {
             Verb::Get { .. } | Verb::Scan { .. } | Verb::Count => None,
         };
         runtime.block_on(self.dry_run.stop(&self.admin, change))?;
+
         let read = |request| runtime.block_on(client.read(&request)).map_err(client_error);
         let write = |change, sync: SyncArg| {
             let written = runtime.block_on(async {
@@ -183,9 +191,12 @@ impl Kv {
                     _ = signals.next() => Err(Error::Interrupted {
                         left: "the write is in doubt: read the row, or write it again".to_owned(),
                     }),
-                    written = client.write_with_level(sync.into(), vec![change]) => written.map_err(client_error),
+                    written = client.write_with_level(sync.into(), vec![change]) => {
+                        written.map_err(client_error)
+                    }
                 }
             })?;
+
             let how =
                 if written.is_committed { "committed" } else { "accepted, not committed yet" };
             let token =
@@ -198,6 +209,7 @@ impl Kv {
                 "lsn": place.lsn,
                 "token": written.read_token().map(|token| token.to_string()),
             });
+
             print_answer(
                 json,
                 &value,
@@ -205,6 +217,7 @@ impl Kv {
             )?;
             Ok(Verdict::Good)
         };
+
         match self.verb {
             Verb::Put { key, value, sync } => {
                 write(Change::Put { key: key.into(), value: value.into() }, sync)
@@ -217,13 +230,16 @@ impl Kv {
                     }
                     None => format!("no row {key:?}"),
                 });
+
                 let key = Bytes::from(key);
+
                 // The server has to answer before this client gives up.
                 let timeout_millis =
                     u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
                 match read(Request::Read { key: key.clone(), consistency, timeout_millis })? {
                     Answer::Value(Some(value)) if json => {
-                        print_json(&export::to_json(&key, &value)).map(|()| Verdict::Good)
+                        print_json(&export::to_json(&key, &value))?;
+                        Ok(Verdict::Good)
                     }
                     Answer::Value(Some(value)) => {
                         print_bytes(&[&value, &b"\n"[..]].concat())?;
@@ -263,6 +279,7 @@ fn scan(
             break;
         };
         let Some((last, _)) = rows.last() else { break };
+
         from = [last, &b"\0"[..]].concat().into();
         left = left.saturating_sub(rows.len() as u64);
         for (key, value) in &rows {
@@ -270,10 +287,12 @@ fn scan(
                 lines.json(&export::to_json(key, value))?;
                 continue;
             }
-            let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
+            let key = String::from_utf8_lossy(key);
+            let value = String::from_utf8_lossy(value);
             lines.text(format_args!("{key}\t{value}"))?;
         }
     }
+
     lines.finish()?;
     Ok(Verdict::Good)
 }

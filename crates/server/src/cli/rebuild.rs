@@ -69,10 +69,14 @@ impl Rebuild {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config = InstanceConfig::read(&self.config)?;
         // A directory that was lost belongs to the owner of its parent.
-        let existing = config.data_dir.ancestors().take(2).find(|dir| dir.exists());
-        existing.map_or(Ok(()), super::data_owner::become_owner)?;
-        self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+        if let Some(existing) = config.data_dir.ancestors().take(2).find(|dir| dir.exists()) {
+            super::data_owner::become_owner(existing)?;
+        }
+        if let Some(parent) = self.die_with {
+            outrigger_cluster::daemon::signals::die_with(parent)?;
+        }
         output::log_to_stderr(&config.agent.log)?;
+
         let dir = &config.data_dir;
         // What an agent runs was confirmed with `outrigger recover`, or chosen by `auto_rejoin`.
         if !self.keep_old && !is_child_of_agent() && dir.join("wal").exists() {
@@ -83,9 +87,11 @@ impl Rebuild {
                 dir.display(),
                 self.from.join(", ")
             ));
+
             let is_quiet = !matches!(self.progress, ProgressArg::Text);
             self.confirm.plan_for("", &plan, is_quiet, "Rebuild this replica?")?;
         }
+
         self.confirm.dry_run.stop_for("", &format!("rebuild {}", dir.display()), false)?;
         let options = Options {
             from: self.from,
@@ -107,6 +113,7 @@ impl Rebuild {
             }),
             open_store: outrigger_kv::store_opener(&config),
         };
+
         super::process::verdict(
             run(&config, &options)?,
             "the fetched data is kept; run the same command again to resume",

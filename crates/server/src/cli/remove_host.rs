@@ -27,6 +27,7 @@ impl RemoveHost {
              again, and delete it from the cluster file"
         ));
         confirm.plan(&plan, &client, "Remove the host?").await?;
+
         let text = client.execute(&Request::RemoveHost { host }).await?;
         let state = wait_for_voters(&client, are_voters_hosts).await?;
         client.print_done(&format!("{text}; {}", state.vote_count()))?;
@@ -35,5 +36,5 @@ impl RemoveHost {
 }
 
 fn are_voters_hosts(state: &ClusterState) -> bool {
-    state.votes.iter().all(|vote| state.hosts.iter().any(|at| at.host.name == vote.host))
+    state.votes.iter().all(|vote| state.hosts.iter().any(|member| member.host.name == vote.host))
 }

@@ -27,7 +27,8 @@ pub(super) struct Settings {
 
 fn parse_assignment(text: &str) -> Result<(String, u64), String> {
     let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
-    let (name, value) = (name.trim(), value.trim());
+    let name = name.trim();
+    let value = value.trim();
     let value = Setting::find(settings::table(), name)?.parse(value)?;
     Ok((name.to_owned(), value))
 }
@@ -35,10 +36,13 @@ fn parse_assignment(text: &str) -> Result<(String, u64), String> {
 impl Settings {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let requests = self.set.into_iter().map(|(key, value)| Request::Set { key, value });
-        self.dry_run.stop(&self.client, requests.clone().filter_map(|it| it.change())).await?;
+        self.dry_run
+            .stop(&self.client, requests.clone().filter_map(|request| request.change()))
+            .await?;
         for request in requests {
             self.client.execute(&request).await?;
         }
+
         let state = self.client.state().await?;
         page(&state).print(self.client.json)?;
         Ok(Verdict::Good)
@@ -48,7 +52,10 @@ impl Settings {
 fn page(state: &ClusterState) -> Page {
     let cell = |setting: &Setting, number| {
         let text = setting.text(number);
-        text.parse::<u64>().map_or_else(|_| Cell::from(text), Cell::from)
+        match text.parse::<u64>() {
+            Ok(number) => Cell::from(number),
+            Err(_) => Cell::from(text),
+        }
     };
     let row = |setting: &Setting| {
         let value = match settings::number(&state.settings, setting.name) {
@@ -62,6 +69,7 @@ fn page(state: &ClusterState) -> Page {
             setting.meaning.into(),
         ])
     };
+
     let mut page = Page::default();
     page.rows("settings", "", COLUMNS, settings::table().iter().map(row).collect());
     page

@@ -107,16 +107,19 @@ impl Demo {
         let rows = input.rows()?.map(|row| row.map(|row| (row.key, row.value)));
         let rows = rows.collect::<Result<_, _>>()?;
         let kill = self.choose_kill()?;
+
         let runtime = process::runtime()?;
         let mut signals = {
             let _within = runtime.enter();
             Signals::new()?
         };
+
         let work_dir = WorkDir::create(self.dir.as_deref(), self.keep)?;
         let cluster = self.plan(work_dir.path())?;
         let victim = Victim::choose(kill, &cluster.layout)?;
         let mut story =
             Story { options: &self, cluster, rows, victim, memory: MemorySampler::start() };
+
         let verdict = runtime.block_on(async {
             let verdict = tokio::select! {
                 biased;
@@ -128,15 +131,19 @@ impl Demo {
             if verdict.is_ok() && self.keep {
                 signals.next().await;
             }
+
             // Another Ctrl-C kills what still runs.
             tokio::select! {
                 biased;
                 _ = signals.next() => verdict,
                 stopped = story.cluster.stop_agents() => {
-                    verdict.and_then(|verdict| stopped.map(|()| verdict).map_err(failed))
+                    let verdict = verdict?;
+                    stopped.map_err(failed)?;
+                    Ok(verdict)
                 }
             }
         });
+
         // An interrupted verification may still be reading.
         runtime.shutdown_background();
         verdict
@@ -144,6 +151,7 @@ impl Demo {
 
     fn plan(&self, dir: &Path) -> Result<Cluster, Error> {
         let program = std::env::current_exe();
+
         // Without mirrors, a primary that a busy machine delays would shut the whole cluster down.
         let patience =
             if self.mirroring == Mirrors::None { "fts_probe_timeout = '10s'" } else { "" };

@@ -45,9 +45,11 @@ impl Story<'_> {
         self.cluster.create(&["init"]).await?;
         self.watch_memory();
         self.show_layout()?;
+
         if self.options.disaster {
             return self.disaster().await;
         }
+
         let mut summary = Summary {
             kill: self.victim.kill,
             mirroring: self.options.mirroring.as_str(),
@@ -55,22 +57,28 @@ impl Story<'_> {
             segments_per_host: self.options.segments_per_host,
             ..Summary::default()
         };
+
         let acks = AckLog::create(&self.cluster.spec.dir.join(ACK_LOG))?;
         if self.options.mirroring == Mirrors::None && self.victim.kill == Kill::Primary {
             self.lose_only_replica(acks, &mut summary).await?;
         } else {
             self.fail_over(acks, &mut summary).await?;
         }
-        let (coordinators, dir) = (self.cluster.coordinators.join(","), &self.cluster.spec.dir);
+
+        let coordinators = self.cluster.coordinators.join(",");
+        let dir = &self.cluster.spec.dir;
         if self.options.keep {
             let file = self.cluster.file().display().to_string();
             self.cluster.run(&["start", "--cluster", &file]).await?;
-            (summary.coordinator, summary.dir) = (Some(coordinators.clone()), Some(dir.clone()));
+            summary.coordinator = Some(coordinators.clone());
+            summary.dir = Some(dir.clone());
             summary.tls = self.cluster.certificate();
         }
+
         if self.options.json {
             print_json(&summary)?;
         }
+
         self.detail(summary.measurements())?;
         self.say(summary.proof())?;
         if self.options.keep {
@@ -82,9 +90,11 @@ impl Story<'_> {
             if let Some(tls) = &summary.tls {
                 self.say(format!("  export OUTRIGGER_TLS={}", tls.display()))?;
             }
+
             self.say(format!("  outrigger state --coordinator {coordinators}"))?;
             self.say(format!("  outrigger kv get KEY --coordinator {coordinators}"))?;
         }
+
         Ok(summary.is_good())
     }
 
@@ -114,20 +124,24 @@ impl Story<'_> {
             layout.instances.len(),
             spec.dir.display()
         ))?;
+
         let width = (3 * usize::from(spec.segments_per_host)).max(12);
         self.say(format!("  host  {:width$}  mirrors of", "primaries of"))?;
         for host in &layout.hosts {
-            let here = || layout.instances.iter().filter(|it| it.location.host == host.name);
+            let here =
+                || layout.instances.iter().filter(|placed| placed.location.host == host.name);
             let [primaries, mirrors] = [Role::Primary, Role::Mirror].map(|role| {
-                let data = here().filter(|it| it.shard != CATALOG && it.role == role);
-                list(data.map(|it| it.shard))
+                let data = here().filter(|placed| placed.shard != CATALOG && placed.role == role);
+                list(data.map(|placed| placed.shard))
             });
-            let catalog =
-                here().find(|it| it.shard == CATALOG).map_or("", |it| kind(CATALOG, it.role));
+            let catalog = here()
+                .find(|placed| placed.shard == CATALOG)
+                .map_or("", |placed| kind(CATALOG, placed.role));
             let line =
                 format!("  {:4}  {primaries:width$}  {mirrors:width$}  {catalog}", host.name);
             self.say(line.trim_end())?;
         }
+
         self.say("")
     }
 
@@ -135,12 +149,16 @@ impl Story<'_> {
     pub(super) fn watch_memory(&self) {
         let Cluster { layout, .. } = &self.cluster;
         for placed in &layout.instances {
-            let pids = self.cluster.instance_processes(placed.dbid);
-            pids.into_iter()
-                .for_each(|pid| self.memory.watch(kind(placed.shard, placed.role), pid));
+            for pid in self.cluster.instance_processes(placed.dbid) {
+                self.memory.watch(kind(placed.shard, placed.role), pid);
+            }
         }
-        let agents = (0..layout.hosts.len()).flat_map(|host| self.cluster.agent_processes(host));
-        agents.for_each(|pid| self.memory.watch("agent", pid));
+
+        for host in 0..layout.hosts.len() {
+            for pid in self.cluster.agent_processes(host) {
+                self.memory.watch("agent", pid);
+            }
+        }
     }
 
     /// Adds writers that store these rows within about `time`, and returns their numbers. Each
@@ -155,6 +173,7 @@ impl Story<'_> {
         for row in rows {
             by_shard.entry(self.cluster.buckets.shard_of(&row.0)).or_default().push(row.clone());
         }
+
         let largest = rows.iter().map(|(key, value)| key.len() + value.len()).max().unwrap_or(0);
         let most_rows = (MAX_BATCH_BYTES / largest.max(1)).clamp(1, MAX_BATCH_ROWS);
         let add = |(shard, rows): (ShardId, Vec<Row>)| {
@@ -191,13 +210,17 @@ impl Story<'_> {
             (_, Some(placed)) => self.cluster.instance_processes(placed.dbid),
         };
         ensure(!pids.is_empty(), "the victim is not running")?;
+
         let killed_at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros().try_into()?;
-        (summary.acked_before_kill, summary.killed_at) = (load.acked(), load.elapsed());
+        summary.acked_before_kill = load.acked();
+        summary.killed_at = load.elapsed();
         signal(&pids, Signal::KILL);
         if self.victim.kill == Kill::Host {
             self.cluster.kill_host(host).await?;
         }
-        let (title, rows) = (self.victim.title(), summary.acked_before_kill);
+
+        let title = self.victim.title();
+        let rows = summary.acked_before_kill;
         self.say(format!("After {rows} rows, {title} is killed (SIGKILL)."))?;
         Ok(killed_at)
     }
@@ -211,7 +234,7 @@ impl Story<'_> {
         let history = self.cluster.history().await?;
         let first = |dbid| history.iter().find(|row| row.dbid == dbid && row.at >= killed_at);
         let times: Option<Vec<_>> = dbids.map(|dbid| Some(first(dbid)?.at)).collect();
-        Ok(times.and_then(|times| times.into_iter().max()).map(|at| (at - killed_at) / 1000))
+        Ok(times.and_then(|times| times.into_iter().max()).map(|time| (time - killed_at) / 1000))
     }
 
     /// Stops the load and the cluster, and looks for every acknowledged row.
@@ -224,21 +247,21 @@ impl Story<'_> {
         load.stop().await;
         let acks = load.take_acks();
         for ack in &acks {
-            let (at, key) = (ack.position, String::from_utf8_lossy(&ack.key).into_owned());
-            let (shard, value_crc32) = (ack.shard.0, ack.value_crc32);
             log.append(&Ack {
-                shard,
-                epoch: at.epoch,
-                lsn: at.lsn,
-                end: at.end,
-                key,
-                value_crc32,
+                shard: ack.shard.0,
+                epoch: ack.position.epoch,
+                lsn: ack.position.lsn,
+                end: ack.position.end,
+                key: String::from_utf8_lossy(&ack.key).into_owned(),
+                value_crc32: ack.value_crc32,
             })?;
         }
+
         log.flush()?;
         summary.add_load(&acks, load.failures());
         self.show_state("-c").await?;
         self.say("\nThe cluster is stopped, and the files of all replicas are read.")?;
+
         let found = verify(&self.cluster, acks).await?;
         summary.add_verification(&found);
         summary.peak_memory_bytes = self.memory.peaks();
@@ -252,11 +275,13 @@ pub(super) async fn wait_committed(
     shards: &[ShardId],
     since: Duration,
 ) -> Result<(), Error> {
-    let (mut waiting, mut seen) = (shards.to_vec(), 0);
+    let mut waiting = shards.to_vec();
+    let mut seen = 0;
     retry(MAX_WAIT, async || {
         let acks = load.acks_since(seen);
         seen += acks.len();
-        waiting.retain(|shard| !acks.iter().any(|it| it.shard == *shard && it.started_at > since));
+        waiting
+            .retain(|shard| !acks.iter().any(|ack| ack.shard == *shard && ack.started_at > since));
         ensure(waiting.is_empty(), "a shard commits nothing")
     })
     .await

@@ -44,17 +44,20 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
             "give the data directory of an instance",
         ));
     }
+
     let _lock = DirLock::acquire(dir)?;
     let failed = |error| Error::at(&directory, error);
     let store = LsmStore::open(&directory, LsmOptions::default()).map_err(failed)?;
     let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
     let mut lines = Lines::new();
     let head = Head { applied_lsn: rows.at().0 };
+
     if json {
         lines.json(&head)?;
     } else {
         lines.text(format_args!("applied LSN {} ({})", rows.at(), head.applied_lsn))?;
     }
+
     for pair in rows {
         let (key, value) = pair.map_err(failed)?;
         let key = key.get(1..).unwrap_or_default();
@@ -66,14 +69,15 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
             lines.text(format_args!("{}\t{}", key.escape_ascii(), value.escape_ascii()))?;
         }
     }
+
     lines.finish()?;
     Ok(Verdict::Good)
 }
 
 /// Returns bytes as a JSON string, and the encoding if they are not UTF-8.
 fn readable(bytes: &[u8]) -> (String, Option<&'static str>) {
-    std::str::from_utf8(bytes).map_or_else(
-        |_| (BASE64_STANDARD.encode(bytes), Some("base64")),
-        |text| (text.to_owned(), None),
-    )
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (text.to_owned(), None),
+        Err(_) => (BASE64_STANDARD.encode(bytes), Some("base64")),
+    }
 }

@@ -99,6 +99,7 @@ async fn wait_in_sync(
     let progress = WaitProgress::new("waiting for the instances", show_progress);
     let mut first_exit = None;
     let until = Instant::now() + timeout;
+
     loop {
         let mut missing = "the coordinator does not answer".to_owned();
         if let Ok(Answer::State(state)) = ask(Request::State).await {
@@ -112,9 +113,11 @@ async fn wait_in_sync(
             if late.is_empty() && !state.shards.is_empty() {
                 return Ok(state);
             }
+
             missing = late.join("; ");
             let total = state.instances.len();
             progress.set(total.saturating_sub(late.len()), total, "instances are in sync");
+
             let ended: Vec<_> = state.instances.iter().filter_map(exit_reason).collect();
             if !ended.is_empty() {
                 missing = ended.join("; ");
@@ -122,11 +125,13 @@ async fn wait_in_sync(
                     // The cause may be gone, and the agent's next attempt a minute away.
                     drop(ask(Request::Submit(Task::Start)).await);
                 }
+
                 if first_exit.get_or_insert_with(Instant::now).elapsed() >= EXITED_PROCESS_TIMEOUT {
                     return Err(Error::Partial(format!("{missing}; {REPEAT}")));
                 }
             }
         }
+
         if Instant::now() >= until {
             return Err(Error::Partial(format!(
                 "not in sync within {} s: {missing}; see `outrigger state -e`",
@@ -152,7 +157,9 @@ async fn existing_or_new_cluster(
     config: &ClusterConfig,
     timeout: Duration,
 ) -> Result<ClusterId, Error> {
-    let (mut found, mut unclaimed, mut in_use) = (BTreeSet::new(), None, None);
+    let mut found = BTreeSet::new();
+    let mut unclaimed = None;
+    let mut in_use = None;
     for host in &config.hosts {
         let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
         match ask_agent(&agent, &AgentRequest::Inspect, timeout).await? {
@@ -161,13 +168,14 @@ async fn existing_or_new_cluster(
             {
                 found.insert(cluster);
                 let backup = CatalogBackup::decode(&catalog_backup.body);
-                if backup.is_ok_and(|it| it.rows.run_state != ClusterRunState::Creating) {
+                if backup.is_ok_and(|backup| backup.rows.run_state != ClusterRunState::Creating) {
                     in_use = Some((host, cluster));
                 }
             }
             _ => unclaimed = Some(host),
         }
     }
+
     // That cluster exists already. Going on would start a second coordinator with the identity of
     // its own.
     if let (Some((used, cluster)), Some(new)) = (in_use, unclaimed) {
@@ -179,9 +187,10 @@ async fn existing_or_new_cluster(
             new.agent.join(", ")
         )));
     }
+
     let mut found = found.into_iter();
     match (found.next(), found.next()) {
-        (Some(one), None) => Ok(one),
+        (Some(cluster), None) => Ok(cluster),
         (None, _) => Ok(ClusterId(outrigger_node::data_dir::random()?)),
         (Some(one), Some(other)) => Err(Error::Partial(format!(
             "the agents belong to several clusters ({one}, {other}); give the new cluster its \
@@ -210,6 +219,7 @@ impl<'a> ClusterCreation<'a> {
     ) -> Result<Self, Error> {
         let cluster = existing_or_new_cluster(client, config, timeout.min(REQUEST_TIMEOUT)).await?;
         archive::check_free(config.archive(), cluster).await?;
+
         let client = client.for_cluster(cluster);
         let creation = Self { config, layout, cluster, client, show_progress, timeout };
         creation.check_data_dirs().await?;
@@ -237,6 +247,7 @@ impl<'a> ClusterCreation<'a> {
         drop(progress);
         self.report(&format!("the coordinator runs at {address}"))?;
         self.submit_plan(&address, settings).await?;
+
         let state = wait_in_sync(self, &address).await?;
         let wanted = ArchiveSettings {
             location: self.config.archive(),
@@ -244,12 +255,14 @@ impl<'a> ClusterCreation<'a> {
             follow,
             was_shortened: false,
         };
+
         // A repeated command must not undo what an administrator has changed since.
         if wanted != ArchiveSettings::default()
             && archive::report(&self.client, &address, self.timeout).await?.is_none()
         {
             self.execute(&address, &wanted.replacing(None)).await?;
         }
+
         super::heartbeat_check::wait_for_heartbeats(&self.client, &address, self.timeout).await?;
         self.report(&format!(
             "{} instances of {} contents are up and in sync",
@@ -260,19 +273,20 @@ impl<'a> ClusterCreation<'a> {
     }
 
     pub(super) async fn wait_for_archive(&self, address: &str) -> Result<(), Error> {
-        match self.config.archive() {
-            Some(_) => self.report(
-                &archive::wait_restorable(&self.client, address, self.timeout, self.show_progress)
-                    .await?,
-            ),
-            None => Ok(()),
+        if self.config.archive().is_none() {
+            return Ok(());
         }
+
+        let status =
+            archive::wait_restorable(&self.client, address, self.timeout, self.show_progress)
+                .await?;
+        self.report(&status)
     }
 
     /// Derives an identity from the cluster's, so that a repeated creation gets the same one.
-    fn derived_id(&self, of: &str) -> u128 {
+    fn derived_id(&self, purpose: &str) -> u128 {
         let mut input = self.cluster.0.to_le_bytes().to_vec();
-        input.extend_from_slice(of.as_bytes());
+        input.extend_from_slice(purpose.as_bytes());
         xxh3_128(&input)
     }
 
@@ -295,10 +309,12 @@ impl<'a> ClusterCreation<'a> {
             excluded: false,
             kind: ReplicaKind::Full,
         };
+
         let mut replicas = vec![replica(coordinator, true)];
         if let Some(standby) = self.layout.replica(CATALOG, Role::Mirror) {
             replicas.push(replica(standby, false));
         }
+
         Ok(ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch::NONE,
@@ -318,8 +334,11 @@ impl<'a> ClusterCreation<'a> {
     /// Has each agent check the directories of its instances, before anything is changed.
     async fn check_data_dirs(&self) -> Result<(), Error> {
         for host in &self.config.hosts {
-            let here = self.layout.instances.iter().filter(|it| it.location.host == host.name());
-            let dirs = here.map(|it| (self.instance(it), it.location.data_dir.clone())).collect();
+            let here =
+                self.layout.instances.iter().filter(|placed| placed.location.host == host.name());
+            let dirs = here
+                .map(|placed| (self.instance(placed), placed.location.data_dir.clone()))
+                .collect();
             let ask = AgentRequest::CheckNewDirs { dirs };
             let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
             if let AgentResponse::Denied(denial) = ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
@@ -327,29 +346,35 @@ impl<'a> ClusterCreation<'a> {
                 return Err(Error::refused(text));
             }
         }
+
         Ok(())
     }
 
     async fn claim_agents(&self) -> Result<(), Error> {
         let voters = VoterList::new(self.voters());
         let first = RegisterValue { config: self.initial_catalog_config()?, voters };
+
         // S8: once anybody has voted, an agent without a vote may have lost it. It must not come
         // back under its first id; the coordinator gives it a new one.
         let found = read_voters(&self.client, self.voters(), REQUEST_TIMEOUT).await;
         let has_voted = found.iter().any(|(voter, _)| voter.promised() != first.config.epoch);
+
         for (host, voter_id) in self.config.hosts.iter().zip(first.voters.voter_ids()) {
             let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
             let ask = AgentRequest::Claim { cluster: self.cluster, host: host.name().to_owned() };
             expect_accepted(&host.agent, ask_agent(&agent, &ask, REQUEST_TIMEOUT).await?)?;
+
             if has_voted {
                 continue;
             }
+
             let body = Acceptor::create(self.cluster, voter_id, first.clone())
                 .and_then(|voter| voter.encode())
                 .map_err(|error| Error::Partial(error.to_string()))?;
             let voter = AgentRequest::CreateVoter { body };
             expect_accepted(&host.agent, ask_agent(&agent, &voter, REQUEST_TIMEOUT).await?)?;
         }
+
         Ok(())
     }
 
@@ -361,6 +386,7 @@ impl<'a> ClusterCreation<'a> {
         let standby =
             standby.into_iter().flat_map(|placed| self.layout.addresses(&placed.location));
         let coordinators: Vec<String> = addresses.iter().cloned().chain(standby).collect();
+
         let order = InstanceSpec {
             shard: CATALOG,
             instance: self.instance(placed),
@@ -377,11 +403,13 @@ impl<'a> ClusterCreation<'a> {
             settings: Vec::new(),
             program: Vec::new(),
         };
+
         let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
         let agent = host.map(|host| host.agent.clone()).unwrap_or_default();
         let target = AgentTarget::of_host(&self.client, &placed.location.host, &agent);
         let failed_before =
             coordinator_status(&target, placed).await.map(|(generation, _)| generation);
+
         let ask = AgentRequest::SetDesiredStates {
             cluster: self.cluster,
             coordinator_epoch: 0,
@@ -392,37 +420,42 @@ impl<'a> ClusterCreation<'a> {
         let has_served = match ask_agent(&target, &ask, REQUEST_TIMEOUT).await? {
             // The coordinator has already contacted this agent: an earlier attempt got this far.
             AgentResponse::Denied(Denial { reason: DenialReason::StaleEpoch, .. }) => true,
-            answer => expect_accepted(&agent, answer).map(|()| false)?,
+            answer => {
+                expect_accepted(&agent, answer)?;
+                false
+            }
         };
         let until = Instant::now() + self.timeout;
 
         // The coordinator may be reachable on one network only.
         for address in addresses.iter().cycle() {
-            match admin_rpc::ask(&self.client, address, &Request::State, REQUEST_TIMEOUT).await {
-                Ok(Answer::State(_)) => return Ok(address.clone()),
-                answer => {
-                    let is_late = Instant::now() >= until;
-                    let host = &placed.location.host;
-                    match coordinator_status(&target, placed).await {
-                        // An exit from before this command may have a cause that is gone.
-                        Some((generation, ProcessState::Exited { text, .. }))
-                            if is_late || Some(generation) != failed_before =>
-                        {
-                            return Err(Error::NoCoordinator(format!(
-                                "on {host}, {text}; {REPEAT}"
-                            )));
-                        }
-                        Some((_, ProcessState::Stopped)) if has_served => {
-                            let text = "the cluster exists already, and is stopped; start it with \
-                                        `outrigger start --cluster FILE.toml`";
-                            return Err(Error::refused(text.to_owned()));
-                        }
-                        _ if is_late => drop(answer?),
-                        _ => {}
-                    }
-                    sleep(POLL_INTERVAL).await;
-                }
+            let answer =
+                admin_rpc::ask(&self.client, address, &Request::State, REQUEST_TIMEOUT).await;
+            if let Ok(Answer::State(_)) = answer {
+                return Ok(address.clone());
             }
+
+            let is_late = Instant::now() >= until;
+            let host = &placed.location.host;
+            match coordinator_status(&target, placed).await {
+                // An exit from before this command may have a cause that is gone.
+                Some((generation, ProcessState::Exited { text, .. }))
+                    if is_late || Some(generation) != failed_before =>
+                {
+                    return Err(Error::NoCoordinator(format!("on {host}, {text}; {REPEAT}")));
+                }
+                Some((_, ProcessState::Stopped)) if has_served => {
+                    let text = "the cluster exists already, and is stopped; start it with \
+                                `outrigger start --cluster FILE.toml`";
+                    return Err(Error::refused(text.to_owned()));
+                }
+                _ => {}
+            }
+
+            if is_late && let Err(error) = answer {
+                return Err(error.into());
+            }
+            sleep(POLL_INTERVAL).await;
         }
         Err(Error::Partial("the coordinator has no address".to_owned()))
     }
@@ -447,6 +480,7 @@ impl<'a> ClusterCreation<'a> {
             };
             (placed.dbid, row)
         });
+
         let spec = ClusterSpec {
             name: self.config.name.clone(),
             hosts: catalog_hosts(self.config).map(|(_, row)| row).collect(),
@@ -474,7 +508,7 @@ async fn coordinator_status(
     let answer =
         ask_agent(agent, &AgentRequest::Watch { known_generation: 0 }, REQUEST_TIMEOUT).await;
     let Ok(AgentResponse::Status { generation, instances, .. }) = answer else { return None };
-    Some((generation, instances.into_iter().find(|at| at.dbid == placed.dbid)?.process))
+    Some((generation, instances.into_iter().find(|instance| instance.dbid == placed.dbid)?.process))
 }
 
 fn expect_accepted(agent: &[String], reply: AgentResponse) -> Result<(), Error> {

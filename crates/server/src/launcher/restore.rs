@@ -71,22 +71,28 @@ impl EarlierRestore {
             let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
             let status =
                 ask_agent(&agent, &AgentRequest::Watch { known_generation: 0 }, max_wait).await?;
-            let has_instances =
-                !matches!(status, AgentResponse::Status { instances, .. } if instances.is_empty());
+            let has_instances = match status {
+                AgentResponse::Status { instances, .. } => !instances.is_empty(),
+                _ => true,
+            };
+
             let job = restore::ask_agent(&agent, None, max_wait)
                 .await?
                 .job
                 .filter(|job| job.request == *request);
             if has_instances && job.is_none() {
                 let text = format!(
-                    "host {} belongs to a cluster, and a restore creates a new one; use agents with empty directories",
+                    "host {} belongs to a cluster, and a restore creates a new one; use agents \
+                     with empty directories",
                     host.name()
                 );
                 return Err(Error::refused(text));
             }
+
             earlier.plan = earlier.plan.or(job.map(|job| job.plan));
             earlier.is_staged |= has_instances;
         }
+
         Ok(earlier)
     }
 }
@@ -102,30 +108,38 @@ impl<'a> ClusterRestore<'a> {
         request: RestoreRequest,
         earlier: EarlierRestore,
     ) -> Result<Self, Error> {
-        let (wanted, is_staged) = (request.clone(), earlier.is_staged);
+        let wanted = request.clone();
+        let is_staged = earlier.is_staged;
         let planned = detached(move || {
-            if let Some(plan) = earlier.plan.clone().filter(|_| is_staged) {
+            if is_staged && let Some(plan) = earlier.plan.clone() {
                 return Ok((plan, None));
             }
+
             let inventory =
                 Inventory::for_restore(&Archive::open(&wanted.from)?, wanted.accepts_nearest)?;
-            inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
+            if let Some(warning) = inventory.warning {
+                print_error(format_args!("warning: {warning}"));
+            }
+
             let fresh = inventory.plan(&wanted.to)?;
-            Ok(match earlier.plan.filter(|it| inventory.can_continue(it, &wanted.to, &fresh)) {
-                Some(plan) => {
-                    let forgone = (fresh.time > plan.time && !wanted.follows).then_some(fresh.time);
-                    (plan, forgone)
+            match earlier.plan {
+                Some(plan) if inventory.can_continue(&plan, &wanted.to, &fresh) => {
+                    let forgoes_commits = fresh.time > plan.time && !wanted.follows;
+                    Ok((plan, forgoes_commits.then_some(fresh.time)))
                 }
-                None => (fresh, None),
-            })
+                _ => Ok((fresh, None)),
+            }
         });
+
         let (plan, forgone) = planned.await?;
         let map = check_fit(config, layout, &request, &plan).map_err(Error::refused)?;
+
         let mut config = config.clone();
-        for shard in plan.shards.iter().filter(|_| request.follows) {
-            config.segment_bytes = config
-                .segment_bytes
-                .max(shard.segment_bytes.saturating_mul(2).min(FOLLOWER_SEGMENT_BYTES));
+        if request.follows {
+            for shard in &plan.shards {
+                let needed = shard.segment_bytes.saturating_mul(2).min(FOLLOWER_SEGMENT_BYTES);
+                config.segment_bytes = config.segment_bytes.max(needed);
+            }
         }
         Ok(Self { config, layout, request, plan, forgone, map, is_staged })
     }
@@ -146,6 +160,7 @@ impl<'a> ClusterRestore<'a> {
         if !self.is_staged {
             self.stage(&creation).await?;
         }
+
         let epoch =
             self.plan.epoch.saturating_add(if self.request.follows { SOURCE_EPOCHS } else { 0 });
         let settings = [(RESTORED_SHARDS, self.plan.shards.len() as u64), (RESTORED_EPOCH, epoch)];
@@ -154,9 +169,11 @@ impl<'a> ClusterRestore<'a> {
             source: FollowSource::new(&self.plan),
             mode: FollowMode::Follow,
         });
+
         let address = creation
             .start(settings.map(|(name, value)| (name.to_owned(), value)).into(), follow)
             .await?;
+
         // ORDER: the coordinator routes no client before this.
         creation.execute(&address, &Request::RestorePartitionMap(self.map.clone())).await?;
         creation.wait_for_archive(&address).await?;
@@ -164,17 +181,18 @@ impl<'a> ClusterRestore<'a> {
     }
 
     fn job(&self, cluster: ClusterId, host: &str) -> HostJob {
-        let placed = self
-            .layout
-            .instances
-            .iter()
-            .filter(|it| it.location.host == host && self.map.shards.contains(&it.shard));
+        let placed = self.layout.instances.iter().filter(|placed| {
+            placed.location.host == host && self.map.shards.contains(&placed.shard)
+        });
+
         HostJob {
             request: self.request.clone(),
             plan: self.plan.clone(),
             cluster: cluster.0,
             program: self.config.program.clone(),
-            instances: placed.map(|it| (it.shard.0, it.location.data_dir.clone().into())).collect(),
+            instances: placed
+                .map(|placed| (placed.shard.0, placed.location.data_dir.clone().into()))
+                .collect(),
         }
     }
 
@@ -188,9 +206,13 @@ impl<'a> ClusterRestore<'a> {
             restore::ask_agent(&agent, Some(&job), timeout).await?;
             jobs.push((host.name(), agent, job));
         }
-        let (bar, mut reported) = (WaitProgress::new("restoring", show_progress), Instant::now());
+
+        let bar = WaitProgress::new("restoring", show_progress);
+        let mut reported = Instant::now();
         loop {
-            let (mut done, mut total, mut is_complete) = (0_u64, 0_u64, true);
+            let mut done = 0_u64;
+            let mut total = 0_u64;
+            let mut is_complete = true;
             for (host, agent, job) in &jobs {
                 let found = restore::ask_agent(agent, None, timeout).await?;
                 if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
@@ -198,26 +220,37 @@ impl<'a> ClusterRestore<'a> {
                         "the agent of {host} has restarted, or has another job; repeat the command"
                     )));
                 }
+
                 for ((shard, _), progress) in job.instances.iter().zip(found.instances) {
-                    let plan = self.plan.shards.iter().find(|it| it.shard == *shard);
-                    let bytes = plan.map_or(0, |it| it.bytes());
-                    let outcome = progress.outcome.transpose().map_err(|cause| {
-                        Error::refused(format!(
-                            "content {shard} on {host} is not restored: {cause}. Repeat the command \
-                             to continue; with a corrupt archive, add --nearest"
-                        ))
-                    })?;
-                    is_complete &= outcome.is_some();
-                    done = done.saturating_add(outcome.map_or(progress.done_bytes, |()| bytes));
+                    let plan = self.plan.shards.iter().find(|plan| plan.shard == *shard);
+                    let bytes = plan.map_or(0, |plan| plan.bytes());
                     total = total.saturating_add(bytes);
+
+                    match progress.outcome {
+                        Some(Ok(())) => done = done.saturating_add(bytes),
+                        None => {
+                            done = done.saturating_add(progress.done_bytes);
+                            is_complete = false;
+                        }
+                        Some(Err(cause)) => {
+                            return Err(Error::refused(format!(
+                                "content {shard} on {host} is not restored: {cause}. Repeat the \
+                                 command to continue; with a corrupt archive, add --nearest"
+                            )));
+                        }
+                    }
                 }
             }
-            let [done, total] = [done, total]
-                .map(|bytes| usize::try_from(bytes.div_ceil(1 << 20)).unwrap_or(usize::MAX));
+
+            let mebibytes =
+                |bytes: u64| usize::try_from(bytes.div_ceil(1 << 20)).unwrap_or(usize::MAX);
+            let done = mebibytes(done);
+            let total = mebibytes(total);
             if is_complete {
                 drop(bar);
                 return creation.report(&format!("{total} MiB are restored and verified"));
             }
+
             bar.set(done, total, "MiB are restored");
             if !is_interactive() && reported.elapsed() >= REPORT_INTERVAL {
                 reported = Instant::now();
@@ -237,10 +270,14 @@ fn check_fit(
 ) -> Result<PartitionMap, String> {
     let map = PartitionMap::of_layout(&plan.layout)
         .ok_or("the archive is that of an embedded node; restore it with its own program")?;
-    let (archived, planned) = (plan.shards.len(), layout.segments(Role::Primary).len());
+    let archived = plan.shards.len();
+    let planned = layout.segments(Role::Primary).len();
     let counts = format!("the archive has {archived} contents, and the cluster file has {planned}");
+
     let refusal = if config.archive().is_some_and(|own| own.url == request.from.url) {
-        "the new cluster must not write to the archive of its source; change or remove `archive` in the cluster file".to_owned()
+        "the new cluster must not write to the archive of its source; change or remove `archive` \
+         in the cluster file"
+            .to_owned()
     } else if plan.layout.is_key_value != config.program.is_empty() {
         "another program has written the archive; give the cluster file the `program` of the source"
             .to_owned()

@@ -35,6 +35,7 @@ impl Coordinator {
             }
             Command::Cancel(id) => self.cancel(state, id, &mut changes),
         };
+
         match answer {
             Ok(answer) => {
                 let order = BatchOrder::Concurrent;
@@ -57,6 +58,7 @@ impl Coordinator {
         if steps.is_empty() {
             return Ok(Answer::Done { text: "nothing has to be done".to_owned() });
         }
+
         let id = state.next_operation_id();
         let new = Operation {
             id,
@@ -72,6 +74,7 @@ impl Coordinator {
             warnings: Vec::new(),
             outcome: None,
         };
+
         let mut rows = Vec::new();
         for old in state.running_operations() {
             let is_exclusive =
@@ -83,21 +86,28 @@ impl Coordinator {
                 {
                     return Ok(Answer::Submitted(old.id));
                 }
+
                 return Err(format!(
                     "operation {} ({}) is still running; see `outrigger operations`",
                     old.id, old.title
                 ));
             }
-            rows.extend(displacement(old, &new).map(|outcome| old.clone().finished(outcome)));
+
+            if let Some(outcome) = displacement(old, &new) {
+                rows.push(old.clone().finished(outcome));
+            }
         }
+
         let running = state.running_operations().count().saturating_sub(rows.len());
         if kind == OperationKind::Replicas && running >= MAX_RUNNING {
             return Err(format!("{running} operations are running; see `outrigger operations`"));
         }
+
         if kind == OperationKind::Start {
             self.is_stopping_cluster = false;
             self.operations.start_check = None;
         }
+
         rows.push(new);
         changes.push(Change::PutOperations(rows));
         Ok(Answer::Submitted(id))
@@ -118,12 +128,15 @@ impl Coordinator {
                 "an expansion cannot be cancelled, because its rows cannot move back".into()
             );
         }
-        let created = operation.recoveries().filter(|it| it.stage == RecoveryStage::New);
-        for (dbid, row) in created.filter_map(|it| state.row_of(it.instance)) {
+
+        let created =
+            operation.recoveries().filter(|recovery| recovery.stage == RecoveryStage::New);
+        for (dbid, row) in created.filter_map(|recovery| state.row_of(recovery.instance)) {
             if !self.is_in_sync(state, row) {
                 changes.push(self.order(dbid, row, DesiredState::Removed));
             }
         }
+
         let mut text = format!("operation {id} is cancelled; the steps that it has taken remain");
         if !changes.is_empty() {
             text.push_str(", but its incomplete replicas are removed");
@@ -131,6 +144,7 @@ impl Coordinator {
         if !state.run_state.is_running() {
             text.push_str("; the cluster is down until `outrigger start`");
         }
+
         changes.push(Change::PutOperations(vec![operation.clone().finished(Outcome::Cancelled)]));
         Ok(Answer::Done { text })
     }
@@ -139,6 +153,7 @@ impl Coordinator {
 /// Returns how a running operation ends because of a new one, if it does.
 fn displacement(old: &Operation, new: &Operation) -> Option<Outcome> {
     use OperationKind::{Maintenance, Replicas, Start, Stop};
+
     let stops_cluster = new.steps.contains(&Step::StopCluster);
     match (old.kind, new.kind) {
         (Start, Start) if old.steps.len() > new.steps.len() => Some(Outcome::Cancelled),
@@ -146,19 +161,23 @@ fn displacement(old: &Operation, new: &Operation) -> Option<Outcome> {
         (Start, Stop) | (Stop, Start) => Some(Outcome::Cancelled),
         (Maintenance, _) if stops_cluster => Some(Outcome::Cancelled),
         // Otherwise a recovery that is requested every minute would pile up while a host is down.
-        (Replicas, Replicas) => {
-            let only_recovers = |step: &Step| matches!(step, Step::Recover(_) | Step::AwaitVotes);
-            let mut remaining = old.recoveries().peekable();
-            let is_covered = remaining.peek().is_some()
-                && remaining.all(|old| {
-                    old.stage != RecoveryStage::New
-                        && new
-                            .recoveries()
-                            .any(|new| (new.instance, new.replaces) == (old.instance, old.replaces))
-                });
-            (is_covered && old.steps.iter().all(only_recovers))
-                .then_some(Outcome::ContinuedAs(new.id))
-        }
+        (Replicas, Replicas) if is_covered_by(old, new) => Some(Outcome::ContinuedAs(new.id)),
         _ => None,
     }
+}
+
+/// Returns whether all that remains of `old` is to recover replicas that `new` recovers too.
+fn is_covered_by(old: &Operation, new: &Operation) -> bool {
+    let only_recovers =
+        old.steps.iter().all(|step| matches!(step, Step::Recover(_) | Step::AwaitVotes));
+    if !only_recovers || old.recoveries().next().is_none() {
+        return false;
+    }
+
+    old.recoveries().all(|remaining| {
+        let is_repeated = new.recoveries().any(|recovery| {
+            recovery.instance == remaining.instance && recovery.replaces == remaining.replaces
+        });
+        is_repeated && remaining.stage != RecoveryStage::New
+    })
 }

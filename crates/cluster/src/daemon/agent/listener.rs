@@ -75,10 +75,13 @@ impl Wanted {
     /// Compares these names with those of the agent. An agent that is not claimed yet may become
     /// whichever one is wanted.
     fn check(self, cluster: ClusterId, host: &str) -> Result<Naming, (RefusalReason, String)> {
-        let (has_cluster, has_agent) =
-            (self.cluster != ClusterId::default(), self.agent != InstanceId::default());
+        if cluster == ClusterId::default() {
+            return Ok(Naming::Instance);
+        }
+
+        let has_cluster = self.cluster != ClusterId::default();
+        let has_agent = self.agent != InstanceId::default();
         let (reason, fault) = match (has_cluster, has_agent) {
-            _ if cluster == ClusterId::default() => return Ok(Naming::Instance),
             (true, _) if self.cluster != cluster => {
                 (RefusalReason::WrongCluster, format!("not to cluster {}", self.cluster))
             }
@@ -112,16 +115,21 @@ impl AgentListener {
             connections: Mutex::default(),
             pending,
         });
+
         let settings = TransportConfig {
             send_window_bytes: SEND_WINDOW_BYTES,
             max_clients: MAX_CONNECTIONS,
             tls: certificates.tls().cloned(),
             ..TransportConfig::default()
         };
+
         let ports = ReservedPorts::reserve(addresses)?;
-        let to = Arc::clone(&shared);
-        let listener =
-            Listener::bind_all(ports.bound(), settings, Arc::new(move |event| to.on_event(event)));
+        let handler = Arc::clone(&shared);
+        let listener = Listener::bind_all(
+            ports.bound(),
+            settings,
+            Arc::new(move |event| handler.on_event(event)),
+        );
         let listener = listener.await.map_err(|error| {
             Error::peer(
                 addresses.join(", "),
@@ -160,8 +168,10 @@ fn services(
     events: UnboundedSender<AgentEvent>,
     pending: Arc<Mutex<PendingRequests>>,
 ) -> Services {
-    let (votes, machine) = (events.clone(), events.clone());
+    let votes = events.clone();
+    let machine = events.clone();
     let restores = Arc::new(Mutex::new(Restores::new(config)));
+
     outrigger_node::release::serve(Services::default())
         .serve(move |request: VoterRequest, reply| {
             drop(votes.send(AgentEvent::Vote(request, reply)))
@@ -225,17 +235,20 @@ impl Shared {
         let refuse = |reason, text| {
             handle.client(envelope, Role::Operator, Naming::Nothing).refuse(reason, text)
         };
+
         let wanted = match (greeting, &message) {
             (Some((_, wanted)), _) => wanted,
             (None, Message::Hello { to, .. }) => Wanted { cluster: envelope.cluster, agent: *to },
             (None, _) => Wanted::default(),
         };
+
         // Each message is checked, because an agent may be claimed while a connection is open.
         let (cluster, host) = self.names.lock().clone();
         let naming = match wanted.check(cluster, &host) {
             Ok(naming) => naming,
             Err((reason, text)) => return refuse(reason, text),
         };
+
         match (greeting, message) {
             (None, Message::Hello { role: Role::Operator, .. }) => {
                 let (envelope, from) = if cluster == ClusterId::default() {
@@ -243,13 +256,19 @@ impl Shared {
                 } else {
                     (Envelope { cluster, ..envelope }, agent_id(&host))
                 };
+
                 let greeted =
                     ClientConnection { handle: handle.clone(), greeting: Some((envelope, wanted)) };
                 self.connections.lock().insert(id, greeted);
-                let (capabilities, history) = (Capabilities::CURRENT, History::default());
+
                 handle.send(
                     &envelope,
-                    &Message::Welcome { from, protocol: 1, capabilities, history },
+                    &Message::Welcome {
+                        from,
+                        protocol: 1,
+                        capabilities: Capabilities::CURRENT,
+                        history: History::default(),
+                    },
                 );
                 handle.keep_alive(&envelope);
             }
@@ -271,10 +290,10 @@ fn survey(names: &[String]) -> NetworkView {
     let mut addresses = Vec::new();
     for name in names {
         let found = Resolver::system().resolve_blocking(&join_address(name, 0)).unwrap_or_default();
-        addresses.extend(found.into_iter().map(|at| ResolvedAddress {
+        addresses.extend(found.into_iter().map(|address| ResolvedAddress {
             name: name.clone(),
-            ip: at.ip(),
-            is_local: UdpSocket::bind(at).is_ok(),
+            ip: address.ip(),
+            is_local: UdpSocket::bind(address).is_ok(),
         }));
     }
     NetworkView { addresses, ephemeral_ports: ephemeral_ports().unwrap_or_default() }
@@ -283,5 +302,7 @@ fn survey(names: &[String]) -> NetworkView {
 fn ephemeral_ports() -> Option<(u16, u16)> {
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
     let mut ports = text.split_whitespace().map(str::parse);
-    ports.next()?.ok().zip(ports.next()?.ok())
+    let first = ports.next()?.ok()?;
+    let last = ports.next()?.ok()?;
+    Some((first, last))
 }

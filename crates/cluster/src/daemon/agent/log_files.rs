@@ -21,10 +21,16 @@ const MAX_REMOVED: usize = 8;
 
 /// Opens the file for a process. If that fails, as on a full disk, it shares the agent's output.
 pub(super) fn open(path: &Path) -> Stdio {
-    private::options().append(true).open(path).map(Stdio::from).unwrap_or_else(|error| {
-        tracing::warn!(path = %path.display(), %error, "a log file cannot be opened; logging here");
-        Stdio::inherit()
-    })
+    match private::options().append(true).open(path) {
+        Ok(file) => file.into(),
+        Err(error) => {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "a log file cannot be opened; logging here"
+            );
+            Stdio::inherit()
+        }
+    }
 }
 
 /// The thread that limits the size and the number of the files. It ends when this is dropped.
@@ -33,7 +39,12 @@ pub(super) struct LogLimiter(SyncSender<BTreeSet<Dbid>>);
 impl LogLimiter {
     pub(super) fn start(directory: PathBuf) -> Result<Self, Error> {
         let (requests, queue) = sync_channel(1);
-        let work = move || queue.iter().for_each(|present| limit_directory(&directory, &present));
+        let work = move || {
+            for present in queue {
+                limit_directory(&directory, &present);
+            }
+        };
+
         match std::thread::Builder::new().name("log-files".to_owned()).spawn(work) {
             Ok(_) => Ok(Self(requests)),
             Err(cause) => Err(Error::system(
@@ -54,9 +65,11 @@ impl LogLimiter {
 fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
     let mut removed = Vec::new();
     for file in fs::read_dir(directory).into_iter().flatten().flatten() {
-        let (path, name) = (file.path(), file.file_name());
+        let path = file.path();
+        let name = file.file_name();
         let dbid = name.to_str().and_then(|name| name.strip_suffix(".log")?.parse().ok());
         let Some(dbid) = dbid.map(Dbid) else { continue };
+
         if let Err(error) = limit_to(&path, MAX_BYTES) {
             tracing::warn!(
                 path = %path.display(), %error,
@@ -64,10 +77,12 @@ fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
                  space"
             );
         }
+
         if !present.contains(&dbid) {
             removed.push((file.metadata().and_then(|file| file.modified()).ok(), path));
         }
     }
+
     removed.sort();
     for (_, path) in removed.iter().rev().skip(MAX_REMOVED) {
         for extension in ["toml", "log.1", "log"] {
@@ -81,9 +96,12 @@ fn limit_to(path: &Path, max_bytes: u64) -> io::Result<()> {
     if !fs::metadata(path).is_ok_and(|file| file.len() > max_bytes) {
         return Ok(());
     }
-    // The limit matters most on a disk that has no room for the copy.
+
+    // The file is emptied even if the copy fails, because the limit matters most on a full disk.
     let copied = fs::copy(path, path.with_extension("log.1"));
-    File::options().write(true).open(path)?.set_len(0).and(copied.map(drop))
+    File::options().write(true).open(path)?.set_len(0)?;
+    copied?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -97,12 +115,14 @@ mod tests {
     #[test]
     fn a_log_file_is_bounded_even_if_its_old_lines_cannot_be_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, older) = (dir.path().join("2.log"), dir.path().join("2.log.1"));
+        let path = dir.path().join("2.log");
+        let older = dir.path().join("2.log.1");
         for (text, left) in [("first", ""), ("second", ""), ("3rd", "3rd")] {
             fs::write(&path, text).unwrap();
             limit_to(&path, 4).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), left);
         }
+
         assert_eq!(fs::read_to_string(&older).unwrap(), "second");
         fs::remove_file(&older).unwrap();
         fs::create_dir(&older).unwrap();
@@ -120,6 +140,7 @@ mod tests {
                 File::create(path(dbid, extension)).unwrap().set_modified(written).unwrap();
             }
         }
+
         limit_directory(dir.path(), &[Dbid(11)].into());
         for extension in ["log", "log.1", "toml"] {
             let gone: Vec<_> = (1..=11).filter(|dbid| !path(*dbid, extension).exists()).collect();
@@ -131,11 +152,15 @@ mod tests {
     fn the_agent_does_not_wait_for_the_copy_of_a_log_file() {
         let dir = tempfile::tempdir().unwrap();
         File::create(dir.path().join("2.log")).unwrap().set_len(MAX_BYTES + 1).unwrap();
+
         // The copy hangs until this test reads it.
         let older = dir.path().join("2.log.1");
         mkfifoat(CWD, &older, Mode::RWXU).unwrap();
+
         let limiter = LogLimiter::start(dir.path().to_owned()).unwrap();
-        (0..3).for_each(|_| limiter.request([Dbid(2)].into()));
+        for _ in 0..3 {
+            limiter.request([Dbid(2)].into());
+        }
         assert!(io::copy(&mut File::open(older).unwrap(), &mut io::sink()).unwrap() > MAX_BYTES);
     }
 }

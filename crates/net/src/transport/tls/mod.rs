@@ -196,8 +196,10 @@ fn finish_handshake<S>(
         Some((leaf, others)) => identity_of(leaf, own.verifier.without_root(others).first()),
         None => Err("it shows no certificate".to_owned()),
     };
-    let identity = identity.and_then(|peer| own.identity.check_same_group(&peer).map(|()| peer));
-    let identity = identity.map_err(|text| Error::TlsHandshake { text })?;
+    let rejected = |text| Error::TlsHandshake { text };
+    let identity = identity.map_err(rejected)?;
+    own.identity.check_same_group(&identity).map_err(rejected)?;
+
     Ok((stream, identity))
 }
 
@@ -232,6 +234,7 @@ fn configure(credentials: Credentials) -> Result<ActiveIdentity, Error> {
         .map_err(invalid)?;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
+
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(invalid)?
@@ -261,6 +264,7 @@ fn failed(error: io::Error) -> Error {
 /// Returns the cause of a TLS error, and what to do about it.
 fn explain(error: &rustls::Error) -> String {
     use rustls::Error as Tls;
+
     match error {
         Tls::InvalidMessage(_) => {
             "it does not use TLS; check the port, and whether the peer is configured with \

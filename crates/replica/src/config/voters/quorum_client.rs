@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::event::{Action, Event, Input, QuorumOptions};
 use super::list::{VoterChange, VoterId, VoterList};
-use super::message::PaxosReply;
+use super::message::{PaxosReply, VoterReply};
 use super::outcome::{
     Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
 };
@@ -38,7 +38,7 @@ use crate::rules::{Rule, Rules};
 
 /// Current goal of the client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum Goal {
+pub(super) enum Goal {
     Idle,
     Read,
     /// Reads after a refused start. It leads to no other start, which would be refused again.
@@ -56,7 +56,7 @@ enum Goal {
 
 impl Goal {
     /// Returns whether the goal changes nothing at the voters, so that another one may replace it.
-    const fn is_passive(self) -> bool {
+    pub(super) const fn is_passive(self) -> bool {
         matches!(self, Self::Idle | Self::Read | Self::ReadAfterRefusal | Self::PollSilence)
     }
 }
@@ -74,6 +74,9 @@ const MAX_TIMEOUT_FACTOR: u64 = 8;
 /// Longest pause between two polls of the voters, before its random part.
 const MAX_POLL_PAUSE_MILLIS: u64 = 100;
 const MIN_POLL_PAUSE_MICROS: u64 = 5_000;
+/// A candidate that gives way leaves its rival this many times the duration of the failed round.
+/// That round took two round trips, and the voters hear the rival again within about four.
+const GIVE_WAY_ROUNDS: u64 = 3;
 /// Id of an activation that no operator has requested.
 const TAKEOVER_OP: u64 = u64::MAX;
 
@@ -85,12 +88,12 @@ pub struct QuorumClient {
     rules: Rules,
     seed: u128,
     draws: u64,
-    proposer: PaxosProposer,
-    goal: Goal,
+    pub(super) proposer: PaxosProposer,
+    pub(super) goal: Goal,
     /// The configuration that the process's own replica was told last.
-    last_notified: Option<ShardConfig>,
+    pub(super) last_notified: Option<ShardConfig>,
     /// Whether the proposer has ever held an epoch.
-    has_held_epoch: bool,
+    pub(super) has_held_epoch: bool,
     /// The last evidence against the process's own replica that was logged.
     logged_rollback: Option<RolledBack>,
     durable_marks: BTreeMap<InstanceId, DurableMark>,
@@ -100,7 +103,7 @@ pub struct QuorumClient {
     goal_since: Micros,
     /// Doubles whenever a start or takeover times out while voters save it.
     timeout_factor: u64,
-    retry_at: Option<Micros>,
+    pub(super) retry_at: Option<Micros>,
     watched_at: Micros,
     /// How long the process's own replica has not heard its primary.
     primary_silence: Option<u32>,
@@ -108,6 +111,8 @@ pub struct QuorumClient {
     heard: BTreeMap<VoterId, Hearing>,
     /// When the voters may be polled again.
     next_poll: Micros,
+    /// Until when this process leaves the takeover to a rival that has preempted it.
+    give_way_until: Micros,
     /// Only in a group.
     succession: Option<Succession>,
 }
@@ -148,6 +153,7 @@ impl QuorumClient {
             primary_silence: None,
             heard: BTreeMap::new(),
             next_poll: now,
+            give_way_until: now,
             succession: options.is_group.then(Succession::default),
         }
     }
@@ -159,10 +165,10 @@ impl QuorumClient {
     }
 
     /// Handles one input and appends the resulting actions to `out`.
-    pub fn step(&mut self, now: Micros, event: Input, out: &mut Vec<Action>) {
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
         self.now = self.now.max(now);
         let mut proposer_actions = Vec::new();
-        match event {
+        match input {
             Input::Read => self.read(&mut proposer_actions, out),
             Input::Swap { seen, new, by } => self.swap(seen, &new, by, &mut proposer_actions, out),
             Input::ChangeVoters(change) => self.change_voters(change, &mut proposer_actions, out),
@@ -178,25 +184,7 @@ impl QuorumClient {
                     self.take_over(&mut proposer_actions);
                 }
             }
-            Input::Reply(reply) => {
-                self.unreachable.remove(&reply.voter);
-                if let Some(succession) = &mut self.succession {
-                    succession.on_answer(reply.voter, self.now);
-                }
-                if let PaxosReply::Current { promised, .. } = &reply.reply
-                    && self.options.takeover_millis.is_some()
-                    && self.proposer.awaits(reply.op)
-                {
-                    let hearing = if self.is_too_long(reply.primary_silence_millis) {
-                        Hearing::Silence
-                    } else {
-                        Hearing::Epoch(promised.number)
-                    };
-                    self.heard.insert(reply.voter, hearing);
-                }
-                self.proposer.receive(reply, &mut proposer_actions);
-                self.skip_unreachable(&mut proposer_actions);
-            }
+            Input::Reply(reply) => self.on_reply(reply, &mut proposer_actions),
             Input::Unreachable(voter) => {
                 self.unreachable.insert(voter);
                 self.skip_unreachable(&mut proposer_actions);
@@ -205,27 +193,31 @@ impl QuorumClient {
         }
         self.consider_takeover(&mut proposer_actions);
         while !proposer_actions.is_empty() {
-            for act in std::mem::take(&mut proposer_actions) {
-                self.perform(act, &mut proposer_actions, out);
+            for action in std::mem::take(&mut proposer_actions) {
+                self.perform(action, &mut proposer_actions, out);
             }
         }
         self.consider_step_down(out);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
     }
 
     /// Returns when the next [`Input::Tick`] is due.
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
-        let again = self
+        let resend = self
             .proposer
             .is_waiting()
             .then(|| self.after(self.requested_at, self.options.resend_millis));
-        let patience =
+        let timeout =
             (self.goal != Goal::Idle).then(|| self.after(self.goal_since, self.timeout_millis()));
         let watch = self
             .proposer
             .recorded()
             .map(|_| self.after(self.watched_at, self.options.watch_millis));
-        [again, patience, watch, self.retry_at, self.next_read_without_epoch()]
+        [resend, timeout, watch, self.retry_at, self.next_read_without_epoch()]
             .into_iter()
             .flatten()
             .min()
@@ -261,6 +253,28 @@ impl QuorumClient {
         self.proposer.awaits(op)
     }
 
+    fn on_reply(&mut self, reply: VoterReply, proposer_actions: &mut Vec<ProposerAction>) {
+        self.unreachable.remove(&reply.voter);
+        if let Some(succession) = &mut self.succession {
+            succession.on_answer(reply.voter, self.now);
+        }
+
+        if let PaxosReply::Current { promised, .. } = &reply.reply
+            && self.options.takeover_millis.is_some()
+            && self.proposer.awaits(reply.op)
+        {
+            let hearing = if self.is_too_long(reply.primary_silence_millis) {
+                Hearing::Silence
+            } else {
+                Hearing::Epoch(promised.number)
+            };
+            self.heard.insert(reply.voter, hearing);
+        }
+
+        self.proposer.receive(reply, proposer_actions);
+        self.skip_unreachable(proposer_actions);
+    }
+
     fn read(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
         match self.proposer.recorded().cloned() {
             Some(config) => self.notify(config, out),
@@ -283,12 +297,14 @@ impl QuorumClient {
         let Some(recorded) = self.proposer.recorded().cloned() else {
             // A change within an epoch that has ended has to wait for the new epoch, which
             // `next_read_without_epoch` brings about. The replica repeats its request.
-            let over = self.last_notified.as_ref().is_some_and(|last| last.epoch == new.epoch);
-            if is_own_start && !over && self.goal.is_passive() {
+            let has_epoch_ended =
+                self.last_notified.as_ref().is_some_and(|last| last.epoch == new.epoch);
+            if is_own_start && !has_epoch_ended && self.goal.is_passive() {
                 self.pursue(Goal::Start(new.epoch), proposer_actions);
             }
             return;
         };
+
         if new.epoch == recorded.epoch {
             match self.proposer.change(seen, new, by, &self.durable_marks, proposer_actions) {
                 Ok(()) => {}
@@ -347,8 +363,8 @@ impl QuorumClient {
             out.push(denied(text::too_few_voters(self.voters().len())));
         } else {
             let nonce = self.next_random();
-            let left = self.options.max_attempts;
-            self.pursue(Goal::Activate { op, nonce, force, attempts_left: left }, proposer_actions);
+            let attempts_left = self.options.max_attempts;
+            self.pursue(Goal::Activate { op, nonce, force, attempts_left }, proposer_actions);
         }
     }
 
@@ -356,10 +372,12 @@ impl QuorumClient {
         if self.goal != goal {
             self.goal_since = self.now;
         }
+
         self.goal = goal;
         self.retry_at = None;
         self.unreachable.clear();
         self.heard.clear();
+
         match goal {
             Goal::Idle => {}
             Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
@@ -379,12 +397,12 @@ impl QuorumClient {
         out: &mut Vec<Action>,
     ) {
         match action {
-            ProposerAction::Send(ask) => {
+            ProposerAction::Send(request) => {
                 // A frequent watch must not put off the next attempt of a request.
-                if !self.proposer.is_watch(ask.op) {
+                if !self.proposer.is_watch(request.op) {
                     self.requested_at = self.now;
                 }
-                out.push(Action::Send(ask));
+                out.push(Action::Send(request));
             }
             ProposerAction::Recorded(config) => self.on_recorded(config, out),
             ProposerAction::Read(found) => self.on_read(found, proposer_actions, out),
@@ -409,6 +427,7 @@ impl QuorumClient {
             let known_mark = self.durable_marks.entry(replica.instance).or_default();
             *known_mark = replica.durable.max(*known_mark);
         }
+
         let outcome = self.proposer.outcome();
         if let (Goal::Activate { op, .. }, Some(outcome)) = (self.goal, outcome)
             && op != TAKEOVER_OP
@@ -416,9 +435,13 @@ impl QuorumClient {
             let text = text::activated(&config, outcome);
             out.push(Action::Activated { op, config: config.clone(), outcome, text });
         }
-        if let Some(succession) = self.succession.as_mut().filter(|_| self.goal != Goal::Idle) {
+
+        if let Some(succession) = &mut self.succession
+            && self.goal != Goal::Idle
+        {
             succession.elected_at = self.now;
         }
+
         self.goal = Goal::Idle;
         self.retry_at = None;
         self.watched_at = self.now;
@@ -427,7 +450,9 @@ impl QuorumClient {
         if let Some(evidence) = self.proposer.rolled_back(&config) {
             self.log_rollback(evidence, out);
         }
-        let (version, epoch) = (config.version, config.epoch);
+
+        let version = config.version;
+        let epoch = config.epoch;
         out.push(Action::Event(Event::Recorded { version, epoch }));
         self.notify(config, out);
     }
@@ -442,18 +467,22 @@ impl QuorumClient {
         if goal == Goal::Idle || !goal.is_passive() {
             return;
         }
+
         self.goal = Goal::Idle;
         let QuorumRead { config, is_recorded, newest } = quorum_read;
         let me = self.identity.instance;
+
         // A replica that has just started learns no configuration while the value is undecided. So
         // it reports no silence, although only a takeover can decide the value of a lost primary.
         // Neither does a primary whose way to a new epoch is blocked by a lost candidate's value.
         let knows_no_primary =
             self.primary_silence.is_none() && (!is_recorded || config.primary == me);
         let rival = if newest.primary == me { &config } else { &newest };
+
         if (goal == Goal::PollSilence || knows_no_primary)
             && (config.is_in_sync(me) || newest.is_in_sync(me))
             && self.is_unheard(rival)
+            && self.give_way_until <= self.now
         {
             if let Some(evidence) = self.proposer.rolled_back(&newest) {
                 self.log_rollback(evidence, out);
@@ -462,17 +491,23 @@ impl QuorumClient {
                 return self.take_over(proposer_actions);
             }
         }
+
         if config.replica(me).is_none() {
             out.push(Action::Event(Event::NotAReplica { text: text::not_a_replica(me, &config) }));
         }
+
         let is_restart = is_recorded && config.primary == me && self.is_restart(&config);
         if is_restart || (is_recorded && config.primary != me) {
             self.notify(config, out);
         } else if newest.primary != me {
             out.push(Action::Event(Event::Undecided));
         }
+
         let may_start = goal != Goal::ReadAfterRefusal
-            && !self.succession.as_ref().is_some_and(|it| it.is_holding_off(self.now));
+            && !self
+                .succession
+                .as_ref()
+                .is_some_and(|succession| succession.is_holding_off(self.now));
         if newest.primary == me && !is_restart && may_start {
             // The value lacks a majority, or got one after its round was given up. A new epoch has
             // it accepted again, and lets this proposer record the changes that follow.
@@ -503,7 +538,8 @@ impl QuorumClient {
 
     /// Logs the evidence once, because the replica keeps trying.
     fn log_rollback(&mut self, evidence: RolledBack, out: &mut Vec<Action>) {
-        if self.logged_rollback.replace(evidence) != Some(evidence) {
+        if self.logged_rollback != Some(evidence) {
+            self.logged_rollback = Some(evidence);
             let text = text::rolled_back(self.identity.instance, evidence);
             out.push(Action::Event(Event::RolledBack { text }));
         }
@@ -526,6 +562,7 @@ impl QuorumClient {
             };
             return deny(op, Denial { reason, text }, out);
         }
+
         match ineligibility {
             Ineligibility::NotAReplica(_) | Ineligibility::Superseded(_) => {
                 out.push(Action::Event(Event::NotAReplica { text }));
@@ -535,6 +572,7 @@ impl QuorumClient {
             }
             Ineligibility::RolledBack(evidence) => self.log_rollback(*evidence, out),
         }
+
         // Reads the recorded value, so that the replica follows it.
         self.pursue(Goal::ReadAfterRefusal, proposer_actions);
     }
@@ -543,13 +581,17 @@ impl QuorumClient {
     fn on_preempted(&mut self, by: Epoch, out: &mut Vec<Action>) {
         out.push(Action::Event(Event::Preempted { by }));
         match self.goal {
-            Goal::Activate { op, attempts_left: 0 | 1, .. } => {
+            Goal::Activate { op, nonce, attempts_left: 0 | 1, .. } => {
+                // After a tie both candidates know both nonces, so they agree on who gives way.
+                if op == TAKEOVER_OP && nonce < by.nonce {
+                    self.give_way();
+                }
                 self.goal = Goal::Idle;
                 return deny(op, text::preempted(by).into(), out);
             }
-            Goal::Activate { op, force, attempts_left: left, .. } => {
+            Goal::Activate { op, force, attempts_left, .. } => {
                 let nonce = self.next_random();
-                self.goal = Goal::Activate { op, nonce, force, attempts_left: left - 1 };
+                self.goal = Goal::Activate { op, nonce, force, attempts_left: attempts_left - 1 };
             }
             Goal::Start(_) => {}
             Goal::Idle | Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
@@ -558,15 +600,28 @@ impl QuorumClient {
                 self.goal_since = self.now;
             }
         }
+
         let back_off = self.options.back_off_millis.saturating_mul(1000);
-        let jitter = u64::try_from(self.next_random() >> 64).unwrap_or_default() % back_off.max(1);
-        self.retry_at = Some(self.now.plus(back_off.saturating_add(jitter)));
+        self.retry_at = Some(self.after_random_pause(back_off));
+    }
+
+    /// Leaves the next attempt to a rival. The wait follows the duration of the failed round,
+    /// because on a long link any fixed pause runs out during a round, and both would tie again.
+    ///
+    /// Polls continue meanwhile, since they tell the voters that this candidate has given up.
+    fn give_way(&mut self) {
+        let longest_round = self.options.quorum_timeout_millis.saturating_mul(1000);
+        let round = self.now.since(self.goal_since).min(longest_round);
+        let takeover = u64::from(self.options.takeover_millis.unwrap_or(0)) * 1000;
+
+        self.give_way_until = self.now.plus(takeover).plus(round.saturating_mul(GIVE_WAY_ROUNDS));
     }
 
     fn tick(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
-        if self.retry_at.is_some_and(|at| at <= self.now) {
+        if self.retry_at.is_some_and(|due| due <= self.now) {
             self.pursue(self.goal, proposer_actions);
         }
+
         if self.proposer.is_waiting()
             && self.has_elapsed(self.requested_at, self.options.resend_millis)
         {
@@ -577,16 +632,18 @@ impl QuorumClient {
             }
             self.proposer.resend(proposer_actions);
         }
+
         if self.proposer.recorded().is_some()
             && self.has_elapsed(self.watched_at, self.options.watch_millis)
         {
             self.watched_at = self.now;
             self.proposer.watch(self.is_at_work(), proposer_actions);
         }
+
         if self.goal != Goal::Idle && self.has_elapsed(self.goal_since, self.timeout_millis()) {
             self.on_quorum_timeout(proposer_actions, out);
         }
-        if self.next_read_without_epoch().is_some_and(|at| at <= self.now) {
+        if self.next_read_without_epoch().is_some_and(|due| due <= self.now) {
             self.pursue(Goal::Read, proposer_actions);
         }
     }
@@ -610,14 +667,18 @@ impl QuorumClient {
         if self.proposer.is_writing() {
             self.timeout_factor = self.timeout_factor.saturating_mul(2).min(MAX_TIMEOUT_FACTOR);
         }
+
         let before = proposer_actions.len();
         self.proposer.stop_waiting(proposer_actions);
         if proposer_actions.len() > before {
             return;
         }
+
         let missing: Vec<VoterId> = self.proposer.missing().collect();
-        let (answered, voters) = (self.proposer.answered(), self.voters().len());
+        let answered = self.proposer.answered();
+        let voters = self.voters().len();
         let outdated = self.proposer.missed_epoch().map(text::outdated);
+
         if let Goal::Activate { op, force, .. } = self.goal {
             self.goal = Goal::Idle;
             self.retry_at = None;
@@ -641,10 +702,13 @@ impl QuorumClient {
     /// Returns whether the replica acts as primary in the recorded epoch, or still has time to
     /// begin. One whose disk hangs never does, and must not keep the others from taking over.
     fn is_at_work(&self) -> bool {
-        let (Some(succession), Some(position)) = (&self.succession, self.proposer.position())
-        else {
+        let Some(succession) = &self.succession else {
             return true;
         };
+        let Some(position) = self.proposer.position() else {
+            return true;
+        };
+
         matches!(position.fitness, Fitness::Working(_) | Fitness::Blocked(_))
             || !self.has_elapsed(succession.elected_at, self.options.quorum_timeout_millis)
     }
@@ -653,18 +717,19 @@ impl QuorumClient {
     /// that no majority is there to record. The latter is Raft's CheckQuorum: without it, the nodes
     /// that still hear this primary would keep a majority from replacing it.
     fn consider_step_down(&mut self, out: &mut Vec<Action>) {
-        let (Some(succession), Some(limit), Some(position)) =
-            (&mut self.succession, self.options.takeover_millis, self.proposer.position())
-        else {
-            return;
-        };
-        let (limit, held) = (u64::from(limit) * 1_000, self.proposer.recorded().map(|it| it.epoch));
+        let Some(succession) = &mut self.succession else { return };
+        let Some(takeover) = self.options.takeover_millis else { return };
+        let Some(position) = self.proposer.position() else { return };
+
+        let takeover = u64::from(takeover) * 1_000;
+        let held_epoch = self.proposer.recorded().map(|config| config.epoch);
+
         // Voters that are slow to save a change answer nobody meanwhile, so each step-down allows
         // them more time, until the replica works again.
-        let patience = limit * succession.patience_factor(position.fitness);
+        let patience = takeover * succession.patience_factor(position.fitness);
         let epoch = match position.fitness {
-            Fitness::SteppedDown(epoch) if held == Some(epoch) => {
-                succession.hold_off(self.now, limit);
+            Fitness::SteppedDown(epoch) if held_epoch == Some(epoch) => {
+                succession.hold_off(self.now, takeover);
                 epoch
             }
             Fitness::Blocked(epoch)
@@ -676,7 +741,8 @@ impl QuorumClient {
             }
             _ => return,
         };
-        if held == Some(epoch) {
+
+        if held_epoch == Some(epoch) {
             succession.step_downs += 1;
             self.proposer.stop();
         }
@@ -689,30 +755,33 @@ impl QuorumClient {
         let is_silent = self.primary_silence.is_some_and(|silence| self.is_too_long(silence));
         let mut pause = u64::from(limit).min(MAX_POLL_PAUSE_MILLIS).saturating_mul(1000);
         if let (Some(succession), Some(config)) = (&mut self.succession, &self.last_notified) {
-            let unapplied = self.proposer.position().map_or(0, |it| it.unapplied_bytes);
+            let unapplied = self.proposer.position().map_or(0, |position| position.unapplied_bytes);
             let waited = succession.orphaned_for(self.now, is_silent);
             if waited < takeover_delay(config, self.identity.instance, unapplied) {
                 return;
             }
+
             // The voters miss the primary at nearly the same time, so an early poll is soon
             // repeated.
             pause = pause.min(waited / 4 + MIN_POLL_PAUSE_MICROS);
         }
+
         if is_silent
             && self.goal == Goal::Idle
             && self.proposer.recorded().is_none()
             && self.next_poll <= self.now
         {
             // Two replicas that poll at the same time would compete, so the next poll is random.
-            let jitter = u64::try_from(self.next_random() >> 64).unwrap_or_default() % pause.max(1);
-            self.next_poll = self.now.plus(pause.saturating_add(jitter));
+            self.next_poll = self.after_random_pause(pause);
             self.pursue(Goal::PollSilence, proposer_actions);
         }
     }
 
     /// Activates the process's own replica. The voters refuse that unless it is in sync.
     fn take_over(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
-        let (op, nonce, force) = (TAKEOVER_OP, self.next_random(), false);
+        let op = TAKEOVER_OP;
+        let nonce = self.next_random();
+        let force = false;
         self.pursue(Goal::Activate { op, nonce, force, attempts_left: 1 }, proposer_actions);
     }
 
@@ -738,9 +807,7 @@ impl QuorumClient {
 
     /// Stops waiting once every voter has either replied or is unreachable.
     fn skip_unreachable(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
-        let mut missing = self.proposer.missing();
-        if missing.all(|voter| self.unreachable.contains(&voter)) {
-            drop(missing);
+        if self.proposer.missing().all(|voter| self.unreachable.contains(&voter)) {
             self.proposer.stop_waiting(proposer_actions);
         }
     }
@@ -758,6 +825,13 @@ impl QuorumClient {
         since.plus(millis.saturating_mul(1000))
     }
 
+    /// Returns a time that is one to two times `pause_micros` from now.
+    fn after_random_pause(&mut self, pause_micros: u64) -> Micros {
+        let random = u64::try_from(self.next_random() >> 64).unwrap_or_default();
+        let jitter = random % pause_micros.max(1);
+        self.now.plus(pause_micros.saturating_add(jitter))
+    }
+
     fn next_random(&mut self) -> u128 {
         self.draws = self.draws.wrapping_add(1);
         let mut input = self.seed.to_le_bytes().to_vec();
@@ -768,9 +842,9 @@ impl QuorumClient {
 
 /// Reports a failed activation: to the operator who requested it, or to the log.
 fn deny(op: u64, denial: Denial, out: &mut Vec<Action>) {
-    out.push(if op == TAKEOVER_OP {
-        Action::Event(Event::TakeoverFailed { text: denial.text })
+    if op == TAKEOVER_OP {
+        out.push(Action::Event(Event::TakeoverFailed { text: denial.text }));
     } else {
-        Action::Denied { op, denial }
-    });
+        out.push(Action::Denied { op, denial });
+    }
 }

@@ -24,7 +24,8 @@ pub struct Voter {
     primary_heard: Option<Micros>,
     /// The candidate that holds this voter's promise and is still at work, and when it last asked.
     candidate: Option<(InstanceId, Micros)>,
-    /// The highest commit LSN that a primary has sent. The file may hold a lower one.
+    /// The highest commit LSN that a primary has sent. The file may hold a lower one, or a higher
+    /// one that it has adopted from other voters.
     commit: DurableMark,
     next_commit_save: Micros,
 }
@@ -53,6 +54,7 @@ impl Voter {
         now_after_save: impl FnOnce() -> Micros,
     ) -> Result<VoterReply, Error> {
         let saves = self.file.saves();
+        let may_save = self.may_save(now, request);
         let mut reply = self.file.handle(request)?;
         let config = &self.file.acceptor().accepted().config;
         let is_watching_primary = match (&request.request, &reply.reply) {
@@ -71,6 +73,7 @@ impl Voter {
         }
         let mut finished = now;
         if self.file.saves() != saves {
+            debug_assert!(may_save, "the voter saved although it had promised not to block");
             finished = now_after_save();
             let pause = finished.since(now).saturating_mul(COMMIT_SAVE_PAUSE_FACTOR);
             self.next_commit_save = finished.plus(pause.max(COMMIT_SAVE_PAUSE_MICROS));
@@ -78,7 +81,8 @@ impl Voter {
         match reply.reply {
             PaxosReply::Promised { .. } => self.candidate = Some((request.from, finished)),
             PaxosReply::Accepted { .. } => {
-                (self.primary_heard, self.candidate) = (Some(finished), None);
+                self.primary_heard = Some(finished);
+                self.candidate = None;
             }
             _ if is_watching_primary => self.primary_heard = Some(finished),
             // A candidate that reads again has given up its round. After a tie nobody is at work,
@@ -88,11 +92,22 @@ impl Voter {
             }
             _ => {}
         }
-        let heard = self.primary_heard.max(self.candidate.map(|(_, heard)| heard));
-        let silence = heard.and_then(|heard| u32::try_from(finished.since(heard) / 1_000).ok());
-        reply.primary_silence_millis = silence.unwrap_or(u32::MAX);
+        reply.primary_silence_millis = self.silence_millis(finished);
         reply.commit = reply.commit.max(self.commit);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
         Ok(reply)
+    }
+
+    /// Returns for how long neither the primary nor a candidate has been heard.
+    fn silence_millis(&self, now: Micros) -> u32 {
+        let candidate_heard = self.candidate.map(|(_, heard)| heard);
+        match self.primary_heard.max(candidate_heard) {
+            Some(heard) => u32::try_from(now.since(heard) / 1_000).unwrap_or(u32::MAX),
+            None => u32::MAX,
+        }
     }
 
     /// Returns whether handling this request now may write the file.

@@ -33,15 +33,20 @@ pub(super) fn list(source: &Source) -> Result<(), Error> {
 }
 
 fn describe(page: &mut Page, inventory: &Inventory) {
-    inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
+    if let Some(warning) = inventory.warning {
+        print_error(format_args!("warning: {warning}"));
+    }
+
     let moments: Vec<_> = inventory
         .restorable()
         .iter()
-        .map(|it| Row::new([it.start(), it.end()].map(|it| it.to_string().into())))
+        .map(|span| Row::new([span.start().to_string().into(), span.end().to_string().into()]))
         .collect();
+
     let point = |RestorePoint { name, cut, .. }: &RestorePoint| {
         let is_sound = inventory.plan(&Target::Name(name.clone())).is_ok();
-        let lsns: Vec<_> = cut.positions.values().map(|it| Lsn(it.lsn).to_string()).collect();
+        let lsns: Vec<_> =
+            cut.positions.values().map(|position| Lsn(position.lsn).to_string()).collect();
         Row::new([
             name.as_str().into(),
             cut.began.to_string().into(),
@@ -50,28 +55,33 @@ fn describe(page: &mut Page, inventory: &Inventory) {
         ])
         .bad_if(!is_sound)
     };
-    let shard = |it: ShardSummary| {
+
+    let shard = |summary: ShardSummary| {
         Row::new([
-            Cell::Signed(it.shard.into()),
-            it.restorable_until.map_or(Cell::Missing("none"), |time| time.to_string().into()),
-            Cell::Lsn(Lsn(it.end.lsn)),
-            it.log_bytes.into(),
-            (it.snapshots.len() as u64).into(),
-            it.snapshots.last().map_or(0, |(_, bytes)| *bytes).into(),
+            Cell::Signed(summary.shard.into()),
+            summary.restorable_until.map_or(Cell::Missing("none"), |time| time.to_string().into()),
+            Cell::Lsn(Lsn(summary.end.lsn)),
+            summary.log_bytes.into(),
+            (summary.snapshots.len() as u64).into(),
+            summary.snapshots.last().map_or(0, |(_, bytes)| *bytes).into(),
         ])
     };
+
     if moments.is_empty() {
         page.line("No moment can be restored for all contents");
     }
+
     page.rows("restorable", "Restorable moments", MOMENTS, moments);
     page.rows("points", "Restore points", POINTS, inventory.points().iter().map(point).collect());
     page.rows("contents", "Contents", SHARDS, inventory.shards().map(shard).collect());
+
     for name in inventory.unfinished_points() {
         page.line(format!(
             "the restore point {name} is unfinished, and retains log. Unless it is being created, \
              run `outrigger backup delete {name}`"
         ));
     }
+
     for shard in inventory.missing_shards() {
         page.line(missing_manifest(shard));
     }
@@ -89,11 +99,16 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     if is_deep && !Inventory::read(&archive)?.is_key_value() {
         return Err(super::not_key_value());
     }
-    let (bar, mut objects, mut bytes) = (ProgressBar::new_spinner(), 0_u64, 0_u64);
+
+    let bar = ProgressBar::new_spinner();
+    let mut objects = 0_u64;
+    let mut bytes = 0_u64;
     let mut found = outrigger_archive::verify(&archive, &mut |more| {
-        (objects, bytes) = (objects + 1, bytes.saturating_add(more));
+        objects += 1;
+        bytes = bytes.saturating_add(more);
         bar.set_message(format!("{} are verified", HumanBytes(bytes)));
     })?;
+
     bar.set_message("restoring the snapshots");
     let restores = if is_deep {
         found.replay_all(super::scratch_dir()?.path(), &outrigger_kv::open_store)?
@@ -101,12 +116,14 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         0
     };
     bar.finish_and_clear();
+
     let row = |finding: &ArchiveError| match finding {
         ArchiveError::Corrupt { object, cause } => {
-            Row::new([object, cause].map(|it| it.as_str().into())).bad_if(true)
+            Row::new([object.as_str().into(), cause.as_str().into()]).bad_if(true)
         }
         other => Row::new([Cell::Missing("-"), other.to_string().into()]).bad_if(true),
     };
+
     let mut page = Page::default();
     let counts = [
         (("Objects", "objects"), objects),
@@ -115,6 +132,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         (("Findings", "findings"), found.findings.len() as u64),
     ];
     page.facts("verified", "Verified", counts.map(|(label, count)| (label, count.into())).into());
+
     if source.client.json || !found.findings.is_empty() {
         page.rows(
             "findings",
@@ -123,12 +141,17 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
             found.findings.iter().map(row).collect(),
         );
     }
+
     describe(&mut page, &found.sound);
     if !found.findings.is_empty() && found.sound.missing_shards().next().is_none() {
-        page.line("If the cluster runs, `outrigger backup snapshot` makes later moments restorable again.");
+        page.line(
+            "If the cluster runs, `outrigger backup snapshot` makes later moments restorable \
+             again.",
+        );
         page.line("With --accept-losses, `outrigger state` then stops reporting these findings.");
         page.line("`outrigger restore --nearest` uses only the sound objects.");
     }
+
     page.print(source.client.json)?;
     if source.from.is_none() && found.lost().next().is_some() {
         // `state` must not stay green. The request has room for the first thousand objects.
@@ -138,19 +161,23 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
 }
 
 pub(super) fn snapshot(source: &Source, accepts_losses: bool) -> Result<(), Error> {
-    let (archive, began) = (source.open()?, Instant::now());
+    let archive = source.open()?;
+    let began = Instant::now();
     let inventory = Inventory::read(&archive)?;
     if let Some(shard) = inventory.missing_shards().next() {
         return Err(Error::refused(missing_manifest(shard)));
     }
+
     source.change(ArchiveChange::RequestSnapshots)?;
-    while Inventory::read(&archive)?.shards().any(|it| it.wants_snapshot) {
+    while Inventory::read(&archive)?.shards().any(|shard| shard.wants_snapshot) {
         if began.elapsed() >= source.client.timeouts.stall() {
-            let text = "the snapshots are requested, and not complete yet; `outrigger backup list` counts them";
+            let text = "the snapshots are requested, and not complete yet; \
+                        `outrigger backup list` counts them";
             return Err(Error::Partial(text.to_owned()));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+
     if accepts_losses {
         source.change(ArchiveChange::AcceptLosses)?;
     }

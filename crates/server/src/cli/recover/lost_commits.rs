@@ -13,7 +13,10 @@ pub(in crate::cli) fn warn_of_lost_commits(
 ) {
     let kinds = [CaveatKind::HasLostCommits, CaveatKind::EpochConflict, CaveatKind::AheadOfCatalog];
     for dbid in replaced {
-        for caveat in state.caveats.iter().filter(|it| it.dbid == dbid && kinds.contains(&it.kind))
+        for caveat in state
+            .caveats
+            .iter()
+            .filter(|caveat| caveat.dbid == dbid && kinds.contains(&caveat.kind))
         {
             plan.line(format!(
                 "WARNING: {}. If dbid {dbid} is rebuilt or removed, the commits that only it has \
@@ -34,8 +37,10 @@ mod tests {
     #[test]
     fn a_plan_names_a_replica_whose_commits_would_be_deleted() {
         let mut state = sample_clusters::healthy();
-        let (kind, text) = (CaveatKind::HasLostCommits, "it has commits".to_owned());
+        let kind = CaveatKind::HasLostCommits;
+        let text = "it has commits".to_owned();
         state.caveats.push(Caveat { kind, dbid: Dbid(4), since_micros: 0, text });
+
         let warns = |dbid| {
             let mut plan = Page::default();
             warn_of_lost_commits(&mut plan, &state, [Dbid(dbid)].into_iter());

@@ -32,15 +32,18 @@ pub(super) struct Recover {
     #[arg(long)]
     differential: bool,
     /// Restore the preferred role of every instance, one pair after the other
-    #[arg(short = 'r', long = "rebalance", conflicts_with_all = ["full", "differential", "onto", "input", "output", "shard"])]
+    #[arg(short = 'r', long = "rebalance")]
+    #[arg(conflicts_with_all = ["full", "differential", "onto", "input", "output", "shard"])]
     rebalance: bool,
     /// Rebuild the failed instances on these hosts; failed hosts are assigned in the order of their
     /// names
-    #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',', conflicts_with_all = ["full", "differential", "input"])]
+    #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["full", "differential", "input"])]
     onto: Vec<String>,
     /// File with the instances to recover, one per line: `[I|D|F|][HOST|]ADDRESS|PORT|DATADIR`,
     /// optionally followed by the new place
-    #[arg(short = 'i', long = "input", value_name = "FILE", conflicts_with_all = ["full", "differential", "shard"])]
+    #[arg(short = 'i', long = "input", value_name = "FILE")]
+    #[arg(conflicts_with_all = ["full", "differential", "shard"])]
     input: Option<PathBuf>,
     /// Write a file for -i and change nothing
     #[arg(short = 'o', long = "output", value_name = "FILE", conflicts_with = "input")]
@@ -58,13 +61,18 @@ pub(super) struct Recover {
 
 /// Parses a rate: `64k`, `10M`, or a number of bytes.
 fn parse_rate(text: &str) -> Result<u64, String> {
-    let (digits, unit) = match text.strip_suffix(['k', 'K']) {
-        Some(digits) => (digits, 1 << 10),
-        None => text.strip_suffix('M').map_or((text, 1), |digits| (digits, 1 << 20)),
+    let (digits, unit) = if let Some(digits) = text.strip_suffix(['k', 'K']) {
+        (digits, 1 << 10)
+    } else if let Some(digits) = text.strip_suffix('M') {
+        (digits, 1 << 20)
+    } else {
+        (text, 1)
     };
-    let rate = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    let rate = rate.filter(|rate| (32 << 10..=1 << 30).contains(rate));
-    rate.ok_or_else(|| "give 32k to 1024M".to_owned())
+
+    match digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit)) {
+        Some(rate) if (32 << 10..=1 << 30).contains(&rate) => Ok(rate),
+        _ => Err("give 32k to 1024M".to_owned()),
+    }
 }
 
 impl Recover {
@@ -74,6 +82,7 @@ impl Recover {
         if self.rebalance {
             return self.rebalance(state).await;
         }
+
         self.check_names(&state)?;
         let plan = Plan::new(&self, &state)?;
         if let Some(path) = &self.output {
@@ -84,18 +93,22 @@ impl Recover {
             self.client.print_done(&format!("{}: written; nothing was changed", path.display()))?;
             return Ok(Verdict::Good);
         }
+
         for warning in &plan.warnings {
             print_error(format_args!("warning: {warning}"));
         }
+
         let client = &self.client;
         if plan.is_empty() {
             client.print_done("No segments to recover")?;
             return Ok(Verdict::Good);
         }
+
         if plan.changes_something() || self.confirm.dry_run.is_set {
             check_data_dirs(client, &state, &plan.hosts, &plan.rows).await?;
             self.confirm.plan(&plan.page(&state), client, "Recover these segments?").await?;
         }
+
         claim_agents(client, &state, &plan.hosts).await?;
         let report = self.follow.run(client, plan.into_task(self.max_rate.unwrap_or(0))).await?;
         let done = match report.operation.replicas.len() {
@@ -107,19 +120,22 @@ impl Recover {
 
     /// Refuses a content or a host that does not exist, even if there is nothing to recover.
     fn check_names(&self, state: &ClusterState) -> Result<(), Error> {
-        if let Some(shard) = self.shard.filter(|id| state.shards.iter().all(|at| at.shard.0 != *id))
+        if let Some(shard) = self.shard
+            && state.shards.iter().all(|known| known.shard.0 != shard)
         {
             let cause = format!("there is no content {shard}; `outrigger state` lists them");
             return Err(Error::Option { option: "--content", cause });
         }
-        let mut known: Vec<_> = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+
+        let mut known: Vec<_> = state.hosts.iter().map(|member| member.host.name.clone()).collect();
         if let Some(path) = &self.client.address.file {
             known.extend(hosts_from_file(path)?.1.into_iter().map(|(_, host)| host.name));
         }
-        self.onto
-            .iter()
-            .find(|host| !known.contains(host))
-            .map_or(Ok(()), |host| Err(plan::no_host(host)))
+
+        match self.onto.iter().find(|host| !known.contains(host)) {
+            Some(unknown) => Err(plan::no_host(unknown)),
+            None => Ok(()),
+        }
     }
 
     async fn rebalance(&self, state: ClusterState) -> Result<Verdict, Error> {
@@ -129,6 +145,7 @@ impl Recover {
             self.client.print_done("every instance has its preferred role")?;
             return Ok(Verdict::Good);
         }
+
         let mut plan = Page::default();
         for pair in &switched {
             let way = if pair.is_synchronized() {
@@ -138,6 +155,7 @@ impl Recover {
             };
             plan.line(format!("content {}: {way}", pair.shard));
         }
+
         self.confirm.plan(&plan, &self.client, "Rebalance these segments?").await?;
         let report = self.follow.run(&self.client, Task::Rebalance).await?;
         report.print(&self.client, "every instance has its preferred role")

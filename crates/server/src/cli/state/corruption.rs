@@ -31,15 +31,18 @@ pub(super) async fn findings(client: &RpcClient, state: &ClusterState) -> Vec<Fi
             instance: replica.id(),
             role: Role::Operator,
         };
+
         let place = replica.place();
         let client = client.clone();
         asked.spawn(async move { (place, timeout(STATUS_TIMEOUT, ask(&client, &target)).await) });
     }
+
     let mut found = Vec::new();
     while let Some(answer) = asked.join_next().await {
         let Ok((place, Ok(Ok(ranges)))) = answer else { continue };
         found.extend(ranges.into_iter().map(|range| describe(&place, range)));
     }
+
     found.sort_by(|a, b| a.place.cmp(&b.place));
     found
 }
@@ -54,6 +57,6 @@ fn describe(place: &str, range: UnrepairedRange) -> Finding {
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {
     match client.connect(target).await?.call(&TransferRequest::CorruptRanges).await? {
         TransferResponse::CorruptRanges(ranges) => Ok(ranges),
-        _ => Err(RpcError("it sent an unexpected answer".to_owned())),
+        _ => Err(RpcError("the instance sent an unexpected answer".to_owned())),
     }
 }
