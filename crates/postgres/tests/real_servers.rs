@@ -5,39 +5,82 @@
 use std::path::Path;
 use std::process::Command;
 
-fn passes(script: &str, case: &str) -> std::io::Result<()> {
+fn run_case(script: &str, case: &str) {
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/postgresql");
     let programs = Path::new(env!("CARGO_BIN_EXE_outrigger-pg")).with_file_name("");
     let mut python = Command::new("/usr/bin/python3");
     python.arg("-B").arg(scripts.join(script)).arg(case).env("OUTRIGGER_BIN", programs);
-    let output = python.output()?;
-    let printed = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
-    Ok(())
+    outrigger_testkit::run(&mut python).ok();
 }
 
-macro_rules! cases {
-    ($script:literal: $($case:ident)*) => {$(
-        #[test]
-        #[ignore = "needs PostgreSQL"]
-        fn $case() -> std::io::Result<()> {
-            passes($script, stringify!($case))
-        }
-    )*};
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_base_backup_and_the_group_have_every_commit() {
+    run_case("failovers.py", "a_base_backup_and_the_group_have_every_commit");
 }
 
-cases! { "failovers.py":
-    a_base_backup_and_the_group_have_every_commit
-    a_standby_that_was_promoted_too_early_is_refused
-    a_primary_that_was_restored_to_an_earlier_state_is_refused
-    a_fenced_primary_that_lives_on_commits_nothing
-    a_crash_inside_a_record_loses_nothing
-    a_standby_that_is_ahead_of_the_group_takes_over
-    one_node_and_the_standby_together_have_every_commit
-    a_primary_that_does_not_wait_fails_state_and_take_over
-    an_observer_neither_delays_nor_releases_a_commit
-    no_function_of_an_ordinary_role_is_called
-    the_demo_loses_rows_only_without_the_group
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_standby_that_was_promoted_too_early_is_refused() {
+    run_case("failovers.py", "a_standby_that_was_promoted_too_early_is_refused");
 }
 
-cases! { "guide.py": the_commands_of_the_guide_work_as_printed }
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_primary_that_was_restored_to_an_earlier_state_is_refused() {
+    run_case("failovers.py", "a_primary_that_was_restored_to_an_earlier_state_is_refused");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_fenced_primary_that_lives_on_commits_nothing() {
+    run_case("failovers.py", "a_fenced_primary_that_lives_on_commits_nothing");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_crash_inside_a_record_loses_nothing() {
+    run_case("failovers.py", "a_crash_inside_a_record_loses_nothing");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_standby_that_is_ahead_of_the_group_takes_over() {
+    run_case("failovers.py", "a_standby_that_is_ahead_of_the_group_takes_over");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn one_node_and_the_standby_together_have_every_commit() {
+    run_case("failovers.py", "one_node_and_the_standby_together_have_every_commit");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_primary_that_does_not_wait_fails_state_and_take_over() {
+    run_case("failovers.py", "a_primary_that_does_not_wait_fails_state_and_take_over");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn an_observer_neither_delays_nor_releases_a_commit() {
+    run_case("failovers.py", "an_observer_neither_delays_nor_releases_a_commit");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn no_function_of_an_ordinary_role_is_called() {
+    run_case("failovers.py", "no_function_of_an_ordinary_role_is_called");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn the_demo_loses_rows_only_without_the_group() {
+    run_case("failovers.py", "the_demo_loses_rows_only_without_the_group");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and network namespaces"]
+fn the_commands_of_the_guide_work_as_printed() {
+    run_case("guide.py", "the_commands_of_the_guide_work_as_printed");
+}
