@@ -23,11 +23,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_kv::store::WriteStatus;
 use outrigger_wal::recover::RecoveredLog;
 use outrigger_wal::{Epoch, Lsn, RunningHash};
 
-use crate::effects::{AppliedRecord, WriteEffect, WriteId};
+use crate::effects::{AppliedRecord, WriteEffect, WriteId, WriteStatus};
 
 /// A block that was durable and recorded as such before one of its bits flipped.
 #[derive(Clone, Copy, Debug)]
@@ -577,11 +576,9 @@ impl Checker {
             return Ok(());
         }
         let applied = match outcome {
-            WriteStatus::Applied { .. } => true,
-            WriteStatus::Refused { .. } => false,
-            WriteStatus::Unknown | WriteStatus::TooOld | WriteStatus::SessionEnded { .. } => {
-                return Ok(());
-            }
+            WriteStatus::Applied => true,
+            WriteStatus::Refused => false,
+            WriteStatus::Unknown | WriteStatus::Forgotten => return Ok(()),
         };
         if self.write_positions.contains_key(&name) != applied {
             return Err(format!(

@@ -10,6 +10,18 @@ pub(crate) struct WriteId {
     pub(crate) sequence: u64,
 }
 
+/// What a store knows of a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum WriteStatus {
+    /// The write has not been in the log, but may still arrive.
+    Unknown,
+    Applied,
+    /// The write has no effect, even if it arrives later.
+    Refused,
+    /// The write is older than what the store remembers.
+    Forgotten,
+}
+
 /// A record that the store received.
 #[derive(Clone, Debug)]
 pub(crate) struct AppliedRecord {

@@ -8,31 +8,40 @@
 //! production coordinator with its agents ([`cluster_sim`]). The archive has a simulator of its own
 //! ([`archive_sim`]), and [`model`] puts the failover protocol under a model checker.
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(feature = "simulators"),
+    allow(
+        dead_code,
+        unused_imports,
+        unreachable_pub,
+        reason = "only the simulators use all of the world"
+    )
+)]
 
-#[cfg(feature = "cluster")]
+#[cfg(feature = "simulators")]
 pub mod archive_sim;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "state-machine")]
 mod checker;
 mod clock;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "simulators")]
 pub mod cluster_sim;
 pub mod disk;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "state-machine")]
 mod effects;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "simulators")]
 mod group_sim;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "simulators")]
 pub mod model;
 mod rng;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "state-machine")]
 pub mod shard_sim;
 #[cfg(feature = "state-machine")]
 pub mod state_machine;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "state-machine")]
 pub mod stats;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "simulators")]
 pub mod suite;
-#[cfg(feature = "cluster")]
+#[cfg(feature = "state-machine")]
 pub mod world;
 
 pub use clock::{NodeClock, Pause};
@@ -40,6 +49,6 @@ pub use disk::SimDisk;
 pub use rng::Rng;
 
 /// Compiles and runs the code of the guide, which needs the simulator and the cluster too.
-#[cfg(all(doctest, feature = "state-machine"))]
+#[cfg(all(doctest, feature = "simulators"))]
 #[doc = include_str!("../../../docs/embedding.md")]
 struct Embedding;

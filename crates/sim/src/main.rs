@@ -1,4 +1,4 @@
-//! Command line of the simulators: `cargo run -p outrigger-sim -- --seeds N`.
+//! Command line of the simulators: `cargo run -p outrigger-sim -F simulators -- --seeds N`.
 
 #![forbid(unsafe_code)]
 
@@ -84,7 +84,8 @@ impl Arguments {
             (self.cluster, " --cluster"),
             (self.archive, " --archive"),
         ];
-        let mut command = format!("cargo run -p outrigger-sim -- --seed {seed} --trace");
+        let mut command =
+            format!("cargo run -p outrigger-sim -F simulators -- --seed {seed} --trace");
         command.extend(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)));
         command.extend(self.rule.iter().map(|rule| format!(" --rule {rule}")));
         command.extend(self.bug.iter().map(|bug| format!(" --bug {bug}")));

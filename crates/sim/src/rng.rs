@@ -64,7 +64,7 @@ impl Rng {
     }
 
     /// Returns a rate in the range with a probability of `per_mille` in a thousand, or else 0.
-    #[cfg(feature = "cluster")]
+    #[cfg(feature = "state-machine")]
     pub(crate) fn rate(&mut self, per_mille: u32, range: Range<u64>) -> u32 {
         let rate = u32::try_from(self.range(range)).unwrap_or(u32::MAX);
         if self.chance(per_mille) { rate } else { 0 }

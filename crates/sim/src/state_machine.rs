@@ -39,6 +39,7 @@ use outrigger_node::state_machine::{
     ApplyContext, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
     copy_through_snapshot,
 };
+use outrigger_replica::config::register::Register;
 use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 use serde::Serialize;
@@ -183,7 +184,7 @@ fn simulate<S: ReplicatedState>(
     plan.faults.bit_flip = 0;
     plan.faults.rollback = 0;
     let run = Arc::new(Run { machine: Arc::clone(machine), seed, seen: Mutex::default() });
-    let mut sim = ShardSim::new(plan);
+    let mut sim = ShardSim::with_register(plan, Register::default());
     let first = Replica { state: (machine.first)(), run };
     sim.nodes.iter_mut().for_each(|node| node.store.set_user_state(&first));
     let outcome = sim.run();

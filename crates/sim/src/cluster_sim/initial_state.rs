@@ -14,6 +14,7 @@ use super::agents::{Host, agent_address, host_name};
 use super::faults::ForcedScenario;
 use super::instances::{Instance, dbid};
 use super::operator::Operator;
+use super::rows::key_value_store;
 use super::snapshots::Snapshots;
 use super::{CATALOG_NODES, Cluster, ClusterPlan, ClusterSim, DATA_SHARDS, LAST_SHARD};
 use crate::world::{CLUSTER, LOG, Plan, SEGMENT_BYTES, Store, first_config, instance};
@@ -45,6 +46,9 @@ impl ClusterSim {
             world
                 .add_shard(ShardId(id), (0..nodes).map(|slot| (first_host + shard + slot) % hosts));
             world.add_clients(shard);
+        }
+        for node in &mut world.nodes[CATALOG_NODES.end..] {
+            node.store = key_value_store();
         }
         for (number, node) in world.nodes.iter().enumerate() {
             let address = format!("{}:{}", host_name(node.host), 101 + number);

@@ -13,6 +13,7 @@ use outrigger_wal::Micros;
 
 use super::coordinator_links::CoordinatorLink;
 use super::coordinator_runtime::CoordinatorRuntime;
+use super::rows::key_value_store;
 use super::{Bug, CATALOG_NODES, ClusterSim};
 use crate::checker::Shadow;
 use crate::disk::{SimDisk, SimDiskOptions};
@@ -166,7 +167,9 @@ impl ClusterSim {
 
     fn finish_rebuild(&mut self, node: usize) {
         let is_catalog = CATALOG_NODES.contains(&node);
-        match if is_catalog { Store::for_catalog(self.plan.rules) } else { Ok(Store::for_rows()) } {
+        let empty_store =
+            if is_catalog { Store::for_catalog(self.plan.rules) } else { Ok(key_value_store()) };
+        match empty_store {
             Ok(store) => self.nodes[node].store = store,
             Err(error) => return self.record_violation(error),
         }

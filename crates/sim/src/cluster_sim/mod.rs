@@ -16,6 +16,7 @@ mod operations;
 mod operator;
 mod outage;
 mod plan;
+mod rows;
 mod snapshots;
 mod votes;
 

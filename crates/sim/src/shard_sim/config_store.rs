@@ -1,5 +1,5 @@
-//! Configuration store of the simulated shard: the production catalog and register behind a
-//! coordinator's log, with restarts that lose the last records.
+//! The configuration store of the simulated shard: the production register behind a coordinator's
+//! log, with restarts that lose the last records.
 //!
 //! A request becomes a record of the log, and takes effect in log order once the record is durable
 //! and applied. A restart recovers only the last checkpoint and the durable log. Reports that no
@@ -7,32 +7,73 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outrigger_cluster::catalog::{Catalog, CatalogState, Change, Record, Ticket};
-use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::config::register::{DurableReport, Initiator, Register};
 use outrigger_replica::rules::Rules;
-use outrigger_replica::store::StateStore as _;
-use outrigger_wal::format::{Record as LogRecord, RecordFlag};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
 use crate::checker::Verdict;
-use crate::world::{CLUSTER, LOG, RecordedConfig, SEGMENT_BYTES, SHARD};
+use crate::world::RecordedConfig;
 
-/// The catalog and the log of a coordinator.
+/// A record of the coordinator's log: a proposal, and the reports that arrived before it.
+pub(crate) struct Swap {
+    pub(super) seen: ConfigVersion,
+    pub(super) new: ShardConfig,
+    pub(super) proposer: Initiator,
+    pub(super) reports: Vec<DurableReport>,
+}
+
+impl Swap {
+    /// Returns whether the proposal has won.
+    fn apply_to(&self, register: &mut Register, rules: Rules) -> bool {
+        add_reports(register, &self.reports);
+        register.compare_and_swap(self.seen, &self.new, self.proposer, rules).is_ok()
+    }
+}
+
+/// The place in which the register survives the restarts of its coordinator.
+pub(crate) trait DurableRegister {
+    fn create_shard(&mut self, config: ShardConfig) -> Verdict;
+
+    fn read(&self) -> Register;
+
+    /// Applies a record that has become durable. A proposal that loses is no violation.
+    fn record(&mut self, swap: Swap, rules: Rules) -> Verdict;
+
+    fn checkpoint(&mut self) -> Verdict {
+        Ok(())
+    }
+
+    /// Recovers after a crash, and checks that everything recorded is unchanged.
+    fn recover(&mut self, _rules: Rules) -> Verdict {
+        Ok(())
+    }
+}
+
+/// The simulation of an embedder's state machine has no catalog, and simply keeps the register.
+impl DurableRegister for Register {
+    fn create_shard(&mut self, config: ShardConfig) -> Verdict {
+        self.create(config).map_err(|conflict| conflict.to_string())
+    }
+
+    fn read(&self) -> Register {
+        self.clone()
+    }
+
+    fn record(&mut self, swap: Swap, rules: Rules) -> Verdict {
+        swap.apply_to(self, rules);
+        Ok(())
+    }
+}
+
+/// The register and the log of a coordinator.
 pub(super) struct ConfigStore {
     rules: Rules,
-    catalog: Catalog,
-    slots: MemorySlots,
-    /// Durable records after the last checkpoint.
-    log: Vec<LogRecord>,
-    /// Records that are not durable yet, with the change that each requests.
-    tail: VecDeque<(LogRecord, Change)>,
-    end: Lsn,
+    register: Box<dyn DurableRegister>,
+    /// The records that are not durable yet.
+    tail: VecDeque<Swap>,
     /// The coordinator's epoch.
     pub(super) epoch: u64,
-    tickets: u64,
     /// Reports that no record contains yet.
     reports: BTreeMap<InstanceId, DurableReport>,
     config: ShardConfig,
@@ -43,19 +84,16 @@ pub(super) struct ConfigStore {
 }
 
 impl ConfigStore {
-    #[expect(clippy::expect_used, reason = "empty slots in memory are readable")]
-    pub(super) fn new(config: ShardConfig, rules: Rules) -> Self {
-        let slots = MemorySlots::default();
-        let catalog = open_catalog(&slots, rules).expect("an empty catalog");
+    pub(super) fn new(
+        register: Box<dyn DurableRegister>,
+        config: ShardConfig,
+        rules: Rules,
+    ) -> Self {
         Self {
             rules,
-            catalog,
-            slots,
-            log: Vec::new(),
+            register,
             tail: VecDeque::new(),
-            end: Lsn::ZERO,
             epoch: 1,
-            tickets: 0,
             reports: BTreeMap::new(),
             config,
             lost_configs: Vec::new(),
@@ -63,15 +101,9 @@ impl ConfigStore {
         }
     }
 
-    /// Records the cluster, and the shard with its first configuration.
+    /// Records the first configuration.
     pub(super) fn create_shard(&mut self) -> Verdict {
-        let config = self.config.clone();
-        let create =
-            Change::CreateShard { shard: SHARD, log: LOG, segment_bytes: SEGMENT_BYTES, config };
-        [Change::CreateCluster { cluster: CLUSTER }, create].into_iter().try_for_each(|change| {
-            self.append(change)?;
-            self.decide().map(drop)
-        })
+        self.register.create_shard(self.config.clone())
     }
 
     /// Returns whether records are waiting for a decision.
@@ -86,51 +118,56 @@ impl ConfigStore {
         from: InstanceId,
         seen: ConfigVersion,
         new: ShardConfig,
-    ) -> Result<bool, String> {
-        let (register, proposer) = (self.recorded_register(), Initiator::Instance(from));
-        let waits = |it: &Change| matches!(it, Change::SwapConfig { new: own, .. } if *own == new);
+    ) -> bool {
+        let register = self.recorded_register();
+        let proposer = Initiator::Instance(from);
         if register.is_recorded(&new) || register.decide(seen, &new, proposer, self.rules).is_err()
         {
-            return Ok(true);
+            return true;
         }
-        if !self.tail.iter().any(|(_, change)| waits(change)) {
-            self.append_swap(seen, new, proposer)?;
+
+        if !self.tail.iter().any(|waiting| waiting.new == new) {
+            self.append_swap(seen, new, proposer);
         }
-        Ok(false)
+        false
     }
 
     /// Proposes the promotion of `to` in a new epoch (S3).
-    pub(super) fn promote(&mut self, to: InstanceId, nonce: u128) -> Verdict {
-        let new = self.register_with_reports().promotion(to, nonce);
-        self.propose(new.ok(), Initiator::Coordinator)
+    pub(super) fn promote(&mut self, to: InstanceId, nonce: u128) {
+        if let Ok(new) = self.register_with_reports().promotion(to, nonce) {
+            self.propose(new, Initiator::Coordinator);
+        }
     }
 
     /// Proposes `to` as the new primary after a switchover (S9).
-    pub(super) fn switchover(&mut self, to: InstanceId, nonce: u128) -> Verdict {
-        let new = self.register_with_reports().switchover(to, nonce);
-        self.propose(new.ok(), Initiator::Coordinator)
+    pub(super) fn switchover(&mut self, to: InstanceId, nonce: u128) {
+        if let Ok(new) = self.register_with_reports().switchover(to, nonce) {
+            self.propose(new, Initiator::Coordinator);
+        }
     }
 
     /// Excludes a replica on behalf of an operator, or includes it again.
-    pub(super) fn set_excluded(&mut self, instance: InstanceId, excluded: bool) -> Verdict {
+    pub(super) fn set_excluded(&mut self, instance: InstanceId, excluded: bool) {
         let mut new = ShardConfig { version: self.config.version.next(), ..self.config.clone() };
         for replica in new.replicas.iter_mut().filter(|replica| replica.instance == instance) {
             replica.excluded = excluded;
         }
-        self.propose(Some(new), Initiator::Operator)
+        self.propose(new, Initiator::Operator);
     }
 
     /// Records an accepted loss on behalf of an operator (S10).
     pub(super) fn accept_loss(&mut self, to: InstanceId, nonce: u128, end: Lsn) -> Verdict {
         let new = self.register_with_reports().accept_loss(to, nonce, end);
-        self.propose(Some(new.map_err(|error| error.to_string())?), Initiator::Operator)
+        self.propose(new.map_err(|conflict| conflict.to_string())?, Initiator::Operator);
+        Ok(())
     }
 
     /// Appends a proposal if it can win.
-    fn propose(&mut self, new: Option<ShardConfig>, proposer: Initiator) -> Verdict {
-        let (seen, register) = (self.config.version, self.register_with_reports());
-        let new = new.filter(|new| register.decide(seen, new, proposer, self.rules).is_ok());
-        new.map_or(Ok(()), |new| self.append_swap(seen, new, proposer))
+    fn propose(&mut self, new: ShardConfig, proposer: Initiator) {
+        let seen = self.config.version;
+        if self.register_with_reports().decide(seen, &new, proposer, self.rules).is_ok() {
+            self.append_swap(seen, new, proposer);
+        }
     }
 
     /// Stores a report under the register's rules. Returns `false` if the replica reports two
@@ -154,42 +191,41 @@ impl ConfigStore {
     /// Applies the oldest waiting record, which is now durable. Returns the configuration if it
     /// has changed.
     pub(super) fn decide(&mut self) -> Result<Option<ShardConfig>, String> {
-        let Some((record, _)) = self.tail.pop_front() else { return Ok(None) };
-        self.catalog.apply(std::slice::from_ref(&record)).map_err(|error| error.to_string())?;
-        self.log.push(record);
-        let recorded = self.catalog.read(recorded_config).filter(|config| *config != self.config);
-        Ok(recorded.inspect(|config| self.config = config.clone()))
+        let Some(swap) = self.tail.pop_front() else { return Ok(None) };
+        self.register.record(swap, self.rules)?;
+
+        match self.register.read().config() {
+            Some(recorded) if *recorded != self.config => {
+                self.config = recorded.clone();
+                Ok(Some(recorded.clone()))
+            }
+            _ => Ok(None),
+        }
     }
 
-    /// Writes a checkpoint of the catalog and removes the log records that it covers.
     pub(super) fn checkpoint(&mut self) -> Verdict {
-        let to = self.catalog.checkpoint().map_err(|error| error.to_string())?;
-        self.log.retain(|record| record.end > to);
-        Ok(())
+        self.register.checkpoint()
     }
 
     /// Crashes the coordinator and starts it in a higher epoch. The first `durable` waiting records
     /// survive, and their configurations are returned. Everything recorded before must be
     /// unchanged.
     pub(super) fn restart(&mut self, durable: usize) -> Result<Vec<ShardConfig>, String> {
-        let before = self.catalog.read(CatalogState::clone);
         let lost = self.tail.split_off(durable.min(self.tail.len()));
         self.reports.clear();
         self.epoch += 1;
-        self.catalog = open_catalog(&self.slots, self.rules)?;
-        self.catalog.apply(&self.log).map_err(|error| error.to_string())?;
-        if self.catalog.read(|state| *state != before) {
-            return Err("the coordinator lost recorded changes when it restarted".to_owned());
-        }
+        self.register.recover(self.rules)?;
+
         let mut recorded = Vec::new();
         while self.is_busy() {
             recorded.extend(self.decide()?);
         }
-        self.end = self.catalog.applied();
-        let mut alone = self.catalog.read(CatalogState::clone);
-        for (_, change) in lost {
-            if alone.apply(0, &change, self.rules).is_ok()
-                && let Some(config) = recorded_config(&alone)
+
+        // The deposed coordinator may still apply the lost records by itself.
+        let mut deposed = self.register.read();
+        for swap in lost {
+            if swap.apply_to(&mut deposed, self.rules)
+                && let Some(config) = deposed.config().cloned()
             {
                 self.lost_configs
                     .push(RecordedConfig { coordinator_epoch: self.epoch - 1, config });
@@ -198,50 +234,26 @@ impl ConfigStore {
         Ok(recorded)
     }
 
-    fn append_swap(
-        &mut self,
-        seen: ConfigVersion,
-        new: ShardConfig,
-        proposer: Initiator,
-    ) -> Verdict {
+    fn append_swap(&mut self, seen: ConfigVersion, new: ShardConfig, proposer: Initiator) {
         let reports = std::mem::take(&mut self.reports).into_values().collect();
-        self.append(Change::SwapConfig { shard: SHARD, seen, new, proposer, reports })
-    }
-
-    fn append(&mut self, change: Change) -> Verdict {
-        self.tickets += 1;
-        let ticket = Ticket { epoch: self.epoch, number: self.tickets };
-        let record = Record { ticket, at: 0, change: change.clone() };
-        let body = record.encode().map_err(|error| error.to_string())?;
-        let lsn = self.end;
-        self.end = lsn.saturating_add(body.len() as u64 + 1);
-        let record = LogRecord { lsn, end: self.end, flag: RecordFlag::Record, body };
-        self.tail.push_back((record, change));
-        Ok(())
+        self.tail.push_back(Swap { seen, new, proposer, reports });
     }
 
     pub(super) fn recorded_register(&self) -> Register {
-        let found = |state: &CatalogState| state.shards.get(&SHARD).map(|row| row.register.clone());
-        self.catalog.read(found).unwrap_or_default()
+        self.register.read()
     }
 
     /// Returns the register including reports that no record contains yet.
     pub(super) fn register_with_reports(&self) -> Register {
         let mut register = self.recorded_register();
-        for report in self.reports.values() {
-            // An outdated report has no effect.
-            if register.report(report).is_err() {
-                continue;
-            }
-        }
+        add_reports(&mut register, self.reports.values());
         register
     }
 }
 
-fn open_catalog(slots: &MemorySlots, rules: Rules) -> Result<Catalog, String> {
-    Catalog::open(Box::new(slots.clone()), rules).map_err(|error| error.to_string())
-}
-
-fn recorded_config(state: &CatalogState) -> Option<ShardConfig> {
-    state.shards.get(&SHARD)?.register.config().cloned()
+fn add_reports<'a>(register: &mut Register, reports: impl IntoIterator<Item = &'a DurableReport>) {
+    for report in reports {
+        // The register refuses an outdated report, which then has no effect.
+        register.report(report).ok();
+    }
 }

@@ -10,7 +10,6 @@ use outrigger_replica::core::Action;
 use outrigger_wal::Lsn;
 
 use super::ShardSim;
-use crate::checker::Verdict;
 use crate::world::{RecordedConfig, instance};
 
 impl ShardSim {
@@ -21,9 +20,11 @@ impl ShardSim {
         let store = &mut self.control.store;
         match *request {
             Action::SwapConfig { expected, ref new } => {
-                match store.compare_and_swap(instance(node), expected, new.clone()) {
-                    Ok(true) => self.send_recorded_config(node),
-                    proposed => self.await_decision(proposed.map(drop)),
+                let is_decided = store.compare_and_swap(instance(node), expected, new.clone());
+                if is_decided {
+                    self.send_recorded_config(node);
+                } else {
+                    self.await_decision();
                 }
             }
             Action::SteppedDown { epoch, .. } => self.on_stepped_down(epoch),
@@ -40,10 +41,8 @@ impl ShardSim {
         }
     }
 
-    /// Takes the result of a proposal, and applies the waiting records at once or when they are
-    /// durable.
-    pub(super) fn await_decision(&mut self, proposed: Verdict) {
-        self.record_verdict(proposed);
+    /// Applies the waiting records, at once or when they are durable.
+    pub(super) fn await_decision(&mut self) {
         while self.plan.faults.coordinator == 0 && self.control.store.is_busy() {
             self.decide();
         }
@@ -53,7 +52,7 @@ impl ShardSim {
                 if epoch == world.control.store.epoch && !world.control.is_down {
                     world.control.is_deciding = false;
                     world.decide();
-                    world.await_decision(Ok(()));
+                    world.await_decision();
                 }
             });
             // Most crashes at other times would find no waiting record to lose.

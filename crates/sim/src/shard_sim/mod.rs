@@ -1,9 +1,11 @@
-//! The scripted control plane: one shard whose configuration the production catalog and register
-//! record, while a test or the seed decides when a replica is promoted.
+//! The scripted control plane: one shard whose configuration the production register records, while
+//! a test or the seed decides when a replica is promoted.
 //!
 //! No failure detector and no agent stand between a fault and the replicas, so this control plane
 //! reaches orders of events that a real coordinator would take thousands of runs to produce.
 
+#[cfg(feature = "simulators")]
+mod catalog;
 mod config_store;
 mod coordinator;
 mod operator;
@@ -16,7 +18,7 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::{Action, SwitchoverRequest};
 use outrigger_wal::{Lsn, Micros};
 
-use self::config_store::ConfigStore;
+use self::config_store::{ConfigStore, DurableRegister};
 pub use self::script::StaleAck;
 use crate::world::{
     ControlPlane, DiskSnapshot, Exit, NodeState, Outcome, Plan, SHARD, World, first_config,
@@ -86,16 +88,15 @@ impl ControlPlane for ScriptedCoordinator {
 }
 
 impl ShardSim {
-    /// Creates a new shard: empty logs, all replicas in sync, no process running.
-    #[must_use]
-    pub fn new(plan: Plan) -> Self {
+    /// Creates a new shard, and records its first configuration in this empty register.
+    pub(crate) fn with_register(plan: Plan, register: impl DurableRegister + 'static) -> Self {
         let (replicas, networks) = (plan.replicas, 0..plan.networks);
         let config = first_config(replicas, |node| {
             networks.clone().map(|network| format!("node-{node}.{network}:1")).collect()
         });
         let config = ShardConfig { min_in_sync: plan.min_in_sync, ..config };
         let control = ScriptedCoordinator {
-            store: ConfigStore::new(config.clone(), plan.rules),
+            store: ConfigStore::new(Box::new(register), config.clone(), plan.rules),
             is_down: false,
             is_deciding: false,
             pending_switchover: None,

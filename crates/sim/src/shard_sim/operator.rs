@@ -84,8 +84,8 @@ impl ShardSim {
         }
         self.trace(|| format!("promoting n{node}"));
         self.control.last_served = self.now;
-        let proposed = self.control.store.promote(instance(node), self.rng.u128());
-        self.await_decision(proposed);
+        self.control.store.promote(instance(node), self.rng.u128());
+        self.await_decision();
     }
 
     /// Asks a primary, which may be healthy, to step down for a replica that is not in sync. At
@@ -127,8 +127,8 @@ impl ShardSim {
         } else if let Some(request) = self.control.pending_switchover.take_if(is_answered) {
             self.stats.switchovers += 1;
             self.control.last_served = self.now;
-            let proposed = self.control.store.switchover(request.to, self.rng.u128());
-            self.await_decision(proposed);
+            self.control.store.switchover(request.to, self.rng.u128());
+            self.await_decision();
         }
     }
 
@@ -139,8 +139,8 @@ impl ShardSim {
         }
         self.trace(|| format!("n{node} excluded: {excluded}"));
         self.stats.exclusions += u64::from(excluded);
-        let proposed = self.control.store.set_excluded(instance(node), excluded);
-        self.await_decision(proposed);
+        self.control.store.set_excluded(instance(node), excluded);
+        self.await_decision();
     }
 
     /// Makes a node the primary and accepts the loss of everything that it lacks (S10). From then
@@ -154,6 +154,7 @@ impl ShardSim {
         self.trace(|| format!("n{node} is promoted at {end}; the rest is accepted as lost"));
         self.control.last_served = self.now;
         let proposed = self.control.store.accept_loss(instance(node), self.rng.u128(), end);
-        self.await_decision(proposed);
+        self.record_verdict(proposed);
+        self.await_decision();
     }
 }

@@ -9,14 +9,14 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use outrigger_kv::store::{ClientId, Op, Write, WriteStatus};
 use outrigger_replica::core::{Input, Role};
 use outrigger_wal::{Epoch, Lsn};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::node::Process;
+use super::rows::Write;
 use super::{ControlPlane, World};
-use crate::effects::WriteId;
+use crate::effects::{WriteId, WriteStatus};
 use crate::rng::Rng;
 
 /// The number of rows that clients write.
@@ -46,15 +46,14 @@ impl Request {
 
     fn bodies(&self) -> Vec<Bytes> {
         let body = |record: &ClientRecord| {
-            if self.is_settle { encode(record.write_id, Op::Settle) } else { record.body.clone() }
+            if self.is_settle {
+                Write { id: record.write_id, row: None }.encode()
+            } else {
+                record.body.clone()
+            }
         };
         self.records.iter().map(body).collect()
     }
-}
-
-fn encode(write: WriteId, op: Op) -> Bytes {
-    let (client, sequence) = (ClientId(u128::from(write.client)), write.sequence);
-    Write { client, sequence, op }.encode().unwrap_or_default()
 }
 
 /// An appended request without an answer.
@@ -102,7 +101,8 @@ impl Client {
         // Each value is unique to one write.
         let mut value = [write_id.client.to_le_bytes(), write_id.sequence.to_le_bytes()].concat();
         value.extend(&self.rng.next_u64().to_le_bytes().repeat(bytes.div_ceil(8))[..bytes]);
-        ClientRecord { write_id, body: encode(write_id, Op::Put { key, value: value.into() }) }
+        let write = Write { id: write_id, row: Some((key, value.into())) };
+        ClientRecord { write_id, body: write.encode() }
     }
 }
 
@@ -233,7 +233,7 @@ impl<C: ControlPlane> World<C> {
                 continue;
             }
             let status = self.check_write_status(node, &request);
-            let took_effect = matches!(status, WriteStatus::Applied { .. });
+            let took_effect = status == WriteStatus::Applied;
             // A write that was sent only once must have taken effect. For every other one the
             // status must be known by now.
             if status == WriteStatus::Unknown || !request.is_resend && !took_effect {

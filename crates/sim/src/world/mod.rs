@@ -19,6 +19,7 @@ mod outage;
 mod plan;
 mod process;
 mod repair;
+mod rows;
 mod run;
 mod shard;
 mod stale_frames;
@@ -43,12 +44,11 @@ pub(crate) use self::node::{
 };
 pub use self::plan::{Faults, Plan};
 pub(crate) use self::process::Exit;
+pub(crate) use self::rows::RowStore;
 pub use self::run::Outcome;
 use self::shard::Shard;
 pub(crate) use self::shard::{RecordedConfig, config_order, first_config};
-pub(crate) use self::store::Store;
-#[cfg(feature = "state-machine")]
-pub(crate) use self::store::UserState;
+pub(crate) use self::store::{Store, UserState};
 use self::voting::VoteDisk;
 pub(crate) use self::voting::{Availability, Voters, quorum_input};
 use crate::checker::Verdict;

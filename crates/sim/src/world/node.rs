@@ -14,6 +14,7 @@ use outrigger_wal::{
 
 use super::clients::PendingWrite;
 use super::plan::Plan;
+use super::rows::LibraryRows;
 use super::store::Store;
 use crate::checker::{Shadow, Verdict};
 use crate::clock::NodeClock;
@@ -150,7 +151,7 @@ impl Node {
             host,
             disk: SimDisk::new(SimDiskOptions::new(disk_seed)),
             clock: NodeClock::default(),
-            store: Store::for_rows(),
+            store: Store::for_rows(LibraryRows::default()),
             shadow: Shadow::default(),
             life: 0,
             state: NodeState::Down,

@@ -110,7 +110,7 @@ impl<C: ControlPlane> World<C> {
 
     /// Returns whether clients write to a shard. The only one without rows is a cluster's catalog.
     pub(crate) fn holds_rows(&self, shard: usize) -> bool {
-        self.nodes[self.shards[shard].nodes.start].store.catalog().is_none()
+        self.nodes[self.shards[shard].nodes.start].store.holds_rows()
     }
 
     /// Returns whether a node is in the recorded in-sync set.

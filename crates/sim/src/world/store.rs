@@ -1,26 +1,28 @@
-//! The state of a replica: the production key-value store or the production catalog, in memory. A
-//! crash takes it back to the last checkpoint.
+//! The state of a replica, in memory: rows, or the production catalog. A crash takes it back to the
+//! last checkpoint.
 //!
 //! It also records which record was applied at which LSN, and whether the record took effect. The
 //! checker decides whether that was correct.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_cluster::catalog::{self, Catalog};
-use outrigger_kv::store::{
-    ClientId, MemoryStore, Op, Rows, SCAN_BYTES, SessionLimits, Write, WriteStatus,
-};
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::rules::Rules;
-use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_replica::store::{KeyRange, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, Record, RecordFlag};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::effects::{AppliedRecord, WriteEffect, WriteId};
+#[cfg(feature = "simulators")]
+use {
+    outrigger_cluster::catalog::{self, Catalog},
+    outrigger_net::rpc::Encoding,
+    outrigger_replica::config::dual_slot_file::MemorySlots,
+    outrigger_replica::rules::Rules,
+    std::sync::Arc,
+};
+
+use super::rows::{RowStore, Write};
+use crate::effects::{AppliedRecord, WriteEffect, WriteId, WriteStatus};
 
 pub(crate) struct Store {
     state: State,
@@ -33,20 +35,35 @@ pub(crate) struct Store {
 }
 
 enum State {
-    Rows(Box<MemoryStore>),
-    Catalog { catalog: Arc<Catalog>, slots: MemorySlots, rules: Rules },
+    Rows(Box<dyn RowStore>),
+    #[cfg(feature = "simulators")]
+    Catalog {
+        catalog: Arc<Catalog>,
+        slots: MemorySlots,
+        rules: Rules,
+    },
 }
 
 impl State {
+    #[cfg(feature = "simulators")]
     fn open_catalog(slots: MemorySlots, rules: Rules) -> Result<Self, String> {
         let catalog =
             Catalog::open(Box::new(slots.clone()), rules).map_err(|error| error.to_string())?;
         Ok(Self::Catalog { catalog: Arc::new(catalog), slots, rules })
     }
 
+    fn rows(&self) -> Option<&dyn RowStore> {
+        match self {
+            Self::Rows(rows) => Some(&**rows),
+            #[cfg(feature = "simulators")]
+            Self::Catalog { .. } => None,
+        }
+    }
+
     fn as_store(&self) -> &dyn StateStore {
         match self {
-            Self::Rows(rows) => &**rows,
+            Self::Rows(rows) => rows.as_store(),
+            #[cfg(feature = "simulators")]
             Self::Catalog { catalog, .. } => &**catalog,
         }
     }
@@ -75,10 +92,11 @@ impl UserStates {
 }
 
 impl Store {
-    pub(crate) fn for_rows() -> Self {
-        Self::new(State::Rows(Box::new(MemoryStore::new(SessionLimits::default()))))
+    pub(crate) fn for_rows(rows: impl RowStore + 'static) -> Self {
+        Self::new(State::Rows(Box::new(rows)))
     }
 
+    #[cfg(feature = "simulators")]
     pub(crate) fn for_catalog(rules: Rules) -> Result<Self, String> {
         State::open_catalog(MemorySlots::default(), rules).map(Self::new)
     }
@@ -91,7 +109,8 @@ impl Store {
     /// Returns the state after a crash: the last checkpoint.
     pub(super) fn after_crash(&self) -> Result<Self, String> {
         let mut store = Self::new(match &self.state {
-            State::Rows(rows) => State::Rows(Box::new(rows.after_crash())),
+            State::Rows(rows) => State::Rows(rows.after_crash()),
+            #[cfg(feature = "simulators")]
             State::Catalog { slots, rules, .. } => State::open_catalog(slots.clone(), *rules)?,
         });
         store.records.extend(self.records.range(..store.received_end));
@@ -99,7 +118,6 @@ impl Store {
         Ok(store)
     }
 
-    #[cfg(feature = "state-machine")]
     pub(crate) fn set_user_state(&mut self, state: &dyn UserState) {
         self.user_state = Some(UserStates::new(state));
     }
@@ -139,12 +157,15 @@ impl Store {
         let run: Vec<Record> = self.unapplied.drain(..due).collect();
         self.records.extend(run.iter().map(|record| (record.lsn, xxh3_64(&record.body))));
         let mut effects = Vec::new();
-        match &self.state {
+        match &mut self.state {
             State::Rows(rows) => {
                 for batch in run.split_inclusive(|record| record.flag == RecordFlag::Record) {
-                    effects.extend(apply_batch(rows, batch)?);
+                    effects.extend(
+                        apply_batch(&mut **rows, batch).map_err(|error| error.to_string())?,
+                    );
                 }
             }
+            #[cfg(feature = "simulators")]
             State::Catalog { catalog, .. } => {
                 for record in &run {
                     catalog::Record::decode(&record.body).map_err(|error| error.to_string())?;
@@ -167,7 +188,12 @@ impl Store {
         if let Some(UserStates { current, checkpointed }) = &mut self.user_state {
             *checkpointed = current.duplicate();
         }
-        self.state.as_store().checkpoint().map_err(|error| error.to_string())
+        let written = match &mut self.state {
+            State::Rows(rows) => rows.write_checkpoint(),
+            #[cfg(feature = "simulators")]
+            State::Catalog { catalog, .. } => catalog.checkpoint(),
+        };
+        written.map_err(|error| error.to_string())
     }
 
     pub(crate) fn applied(&self) -> Lsn {
@@ -178,6 +204,11 @@ impl Store {
         self.state.as_store().checkpointed()
     }
 
+    pub(super) fn holds_rows(&self) -> bool {
+        self.state.rows().is_some()
+    }
+
+    #[cfg(feature = "simulators")]
     pub(crate) const fn catalog(&self) -> Option<&Arc<Catalog>> {
         match &self.state {
             State::Rows(_) => None,
@@ -187,56 +218,54 @@ impl Store {
 
     /// Returns the status of a write, as far as this replica knows.
     pub(super) fn write_status(&self, write: WriteId) -> WriteStatus {
-        let State::Rows(rows) = &self.state else { return WriteStatus::Unknown };
-        rows.write_status(ClientId(u128::from(write.client)), write.sequence)
+        self.state.rows().map_or(WriteStatus::Unknown, |rows| rows.write_status(write))
     }
 
     /// Returns whether both stores have applied the same records with the same result.
     pub(super) fn equals(&self, other: &Self) -> bool {
+        if self.records != other.records {
+            return false;
+        }
+
+        #[cfg(feature = "simulators")]
+        if let (Some(ours), Some(theirs)) = (self.catalog(), other.catalog()) {
+            return ours.read(|ours| theirs.read(|theirs| ours == theirs));
+        }
+
         let hash = |store: &Self| store.state.as_store().hash(&KeyRange::all()).ok();
-        self.records == other.records
-            && match (self.catalog(), other.catalog()) {
-                (Some(one), Some(two)) => one.read(|one| two.read(|two| one == two)),
-                _ => hash(self) == hash(other),
-            }
+        let other_pairs = |store: &Self| store.state.rows().map(RowStore::other_pairs);
+        hash(self) == hash(other) && other_pairs(self) == other_pairs(other)
     }
 
     /// Returns the digest of each row's value.
     pub(super) fn rows(&self) -> Result<BTreeMap<Bytes, u64>, String> {
-        let (mut digests, mut from) = (BTreeMap::new(), Vec::new());
-        let State::Rows(rows) = &self.state else { return Ok(digests) };
-        loop {
-            let page = rows.scan(&from, SCAN_BYTES).map_err(|error| error.to_string())?;
-            let Some((last, _)) = page.last() else { return Ok(digests) };
-            from = [last, &[0][..]].concat();
-            digests.extend(page.iter().map(|(key, value)| (key.clone(), xxh3_64(value))));
-        }
+        let Some(store) = self.state.rows() else { return Ok(BTreeMap::new()) };
+        let rows = store.all_rows().map_err(|error| error.to_string())?;
+        Ok(rows.into_iter().map(|(key, value)| (key, xxh3_64(&value))).collect())
     }
 }
 
 /// Applies one batch. Whether it took effect follows from the row of its last record, because each
 /// value is unique to one write. The store's own answer would not do: it may have forgotten an old
 /// name.
-fn apply_batch(rows: &MemoryStore, batch: &[Record]) -> Result<Vec<WriteEffect>, String> {
-    let writes: Result<Vec<_>, _> = batch.iter().map(|it| Write::decode(&it.body)).collect();
-    let writes = writes.map_err(|error| error.to_string())?;
-    let last = writes.iter().rev().find_map(|write| match &write.op {
-        Op::Put { key, value } => Some((key, value)),
-        _ => None,
-    });
-    let is_there =
-        || last.is_some_and(|(key, value)| rows.get(key).ok().flatten().as_ref() == Some(value));
-    let was_there = is_there();
-    rows.apply(batch).map_err(|error| error.to_string())?;
-    let took_effect = !was_there && is_there();
-    let effects = batch.iter().zip(&writes).map(|(record, write)| {
-        let effect = match &write.op {
-            Op::Put { key, value } if took_effect => Some((key.clone(), xxh3_64(value))),
+fn apply_batch(rows: &mut dyn RowStore, batch: &[Record]) -> Result<Vec<WriteEffect>, StoreError> {
+    let writes: Vec<Write> = batch.iter().map(Write::decode).collect::<Result<_, _>>()?;
+    let last_row = writes.iter().rev().find_map(|write| write.row.as_ref());
+    let has_last_row = |rows: &dyn RowStore| match last_row {
+        Some((key, value)) => rows.get(key).map(|stored| stored.as_ref() == Some(value)),
+        None => Ok(false),
+    };
+
+    let had_last_row = has_last_row(rows)?;
+    rows.apply_batch(batch)?;
+    let took_effect = !had_last_row && has_last_row(rows)?;
+
+    let effects = batch.iter().zip(writes).map(|(record, write)| {
+        let effect = match write.row {
+            Some((key, value)) if took_effect => Some((key, xxh3_64(&value))),
             _ => None,
         };
-        let client = u64::try_from(write.client.0).unwrap_or(u64::MAX);
-        let write_id = WriteId { client, sequence: write.sequence };
-        WriteEffect { lsn: record.lsn, write_id, effect }
+        WriteEffect { lsn: record.lsn, write_id: write.id, effect }
     });
     Ok(effects.collect())
 }

@@ -1,0 +1,53 @@
+//! The shards of a simulated cluster keep their rows in the store of the key-value server.
+
+use bytes::Bytes;
+use outrigger_kv::store::{self as kv, ClientId, MemoryStore, Rows};
+use outrigger_replica::store::{Pair, StateStore, StoreError};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::Record;
+
+use crate::effects::{WriteId, WriteStatus};
+use crate::world::{RowStore, Store};
+
+pub(super) fn key_value_store() -> Store {
+    Store::for_rows(MemoryStore::default())
+}
+
+impl RowStore for MemoryStore {
+    fn apply_batch(&mut self, batch: &[Record]) -> Result<(), StoreError> {
+        self.apply(batch)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Rows::get(self, key)
+    }
+
+    fn all_rows(&self) -> Result<Vec<Pair>, StoreError> {
+        // The first byte of an exported key only says that the pair is a row.
+        let without_prefix = |(key, value): Pair| (key.slice(1..), value);
+        self.snapshot(&kv::row_range())?.map(|pair| pair.map(without_prefix)).collect()
+    }
+
+    fn write_status(&self, write: WriteId) -> WriteStatus {
+        match Rows::write_status(self, ClientId(write.client.into()), write.sequence) {
+            kv::WriteStatus::Unknown => WriteStatus::Unknown,
+            kv::WriteStatus::Applied { .. } => WriteStatus::Applied,
+            kv::WriteStatus::Refused { .. } => WriteStatus::Refused,
+            kv::WriteStatus::TooOld | kv::WriteStatus::SessionEnded { .. } => {
+                WriteStatus::Forgotten
+            }
+        }
+    }
+
+    fn write_checkpoint(&mut self) -> Result<Lsn, StoreError> {
+        self.checkpoint()
+    }
+
+    fn after_crash(&self) -> Box<dyn RowStore> {
+        Box::new(Self::after_crash(self))
+    }
+
+    fn as_store(&self) -> &dyn StateStore {
+        self
+    }
+}
