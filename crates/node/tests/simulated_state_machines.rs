@@ -137,6 +137,15 @@ fn a_broken_invariant_names_its_line_and_a_seed_that_repeats_it() {
     assert_eq!(simulation().run_seed(found.seed).unwrap_err(), found);
 }
 
+#[test]
+fn a_panic_anywhere_in_a_run_names_its_seed() {
+    let simulation = Simulation::new(2, Accounts::default()).commands(|_| panic!("no command"));
+
+    let found = simulation.run_seed(7).unwrap_err();
+    assert_eq!(found.seed, 7);
+    assert_eq!(found.cause, "the run panicked: no command");
+}
+
 type Rows = BTreeMap<Bytes, Bytes>;
 
 /// A set of numbers, whose snapshots leave out the one that it is opened with.

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use outrigger_sim::archive_sim::{self, EVENTS, RULES};
 
-use super::{Arguments, FULL_SUITE, MIN_COUNT, find_by_name};
+use super::{Arguments, FULL_SUITE, MIN_COUNT, failure_code, find_by_name};
 
 pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     let disabled = arguments.rule.as_deref().map(|name| find_by_name(&RULES, name)).transpose()?;
@@ -20,7 +20,7 @@ pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<Exi
         if let Some(text) = outcome.violation {
             writeln!(out, "seed {seed} failed: {text}")?;
             writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
-            return Ok(ExitCode::from(1));
+            return Ok(failure_code(outcome.panicked));
         }
         outcome
             .counts

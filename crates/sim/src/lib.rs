@@ -32,6 +32,8 @@ mod effects;
 mod group_sim;
 #[cfg(feature = "simulators")]
 pub mod model;
+#[cfg(feature = "state-machine")]
+mod panics;
 mod rng;
 #[cfg(feature = "state-machine")]
 pub mod shard_sim;

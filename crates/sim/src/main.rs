@@ -122,7 +122,8 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
         report(&mut out, &outcome.stats)?;
         let Some(violation) = outcome.violation else { return Ok(ExitCode::SUCCESS) };
         writeln!(out, "VIOLATION: {violation}")?;
-        return Ok(ExitCode::FAILURE);
+        writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
+        return Ok(failure_code(outcome.panicked));
     }
     let seeds = arguments.from..arguments.from.saturating_add(arguments.seeds);
     let summary = runner.run_seeds(seeds, arguments.stop_after);
@@ -134,7 +135,7 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     writeln!(out, "{} seeds, {} failed", summary.seeds, summary.failures.len())?;
     report(&mut out, &summary.stats)?;
     if !summary.failures.is_empty() {
-        return Ok(ExitCode::FAILURE);
+        return Ok(failure_code(summary.failures.iter().any(|failure| failure.panicked)));
     }
     let min_count = if arguments.cluster { MIN_ROW_COUNT } else { MIN_COUNT };
     let rare = runner.rare_events(&summary.stats, min_count);
@@ -145,6 +146,12 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     rare.iter().try_for_each(|it| writeln!(out, "{:>10} {}", it.count, it.event))?;
     let is_full = arguments.seeds >= FULL_SUITE && !arguments.kills_only;
     Ok(if is_full { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// A panic keeps its usual exit code, so that a script that disables a rule does not take it for
+/// proof that the checker sees the loss.
+fn failure_code(panicked: bool) -> ExitCode {
+    if panicked { ExitCode::from(101) } else { ExitCode::FAILURE }
 }
 
 fn report(out: &mut impl Write, stats: &Stats) -> io::Result<()> {

@@ -49,7 +49,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::effects::WriteId;
 use crate::rng::Rng;
 use crate::shard_sim::ShardSim;
-use crate::world::{Plan, UserState};
+use crate::world::{Outcome, Plan, UserState};
 
 type Commands<S> = Box<dyn Fn(&mut Rng) -> <S as ReplicatedState>::Command + Send + Sync>;
 type Invariant<S> =
@@ -187,7 +187,7 @@ fn simulate<S: ReplicatedState>(
     let mut sim = ShardSim::with_register(plan, Register::default());
     let first = Replica { state: (machine.first)(), run };
     sim.nodes.iter_mut().for_each(|node| node.store.set_user_state(&first));
-    let outcome = sim.run();
+    let outcome = Outcome::of(seed, || sim.run());
     match outcome.violation {
         Some(cause) => Err(SimulationFailure { seed, cause }),
         None => Ok(SimulationReport {

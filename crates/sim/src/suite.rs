@@ -41,9 +41,13 @@ impl Runner {
         Self { suite, rules: Rules::all(), bug: None, kills_only: false, trace: false }
     }
 
-    /// Runs one seed.
+    /// Runs one seed. A panic fails the seed like any other violation.
     #[must_use]
     pub fn run_seed(&self, seed: u64) -> Outcome {
+        Outcome::of(seed, || self.simulate(seed))
+    }
+
+    fn simulate(&self, seed: u64) -> Outcome {
         let adjust = |plan| Plan { rules: self.rules, trace: self.trace, ..plan };
         match self.suite {
             Suite::Shard if self.kills_only => ShardSim::new(adjust(Plan::kills_only(seed))).run(),

@@ -42,6 +42,7 @@ fn no_seed_loses_a_row_and_every_fault_happens() {
 fn assert_detected(bug: Bug, seeds: u64) {
     let summary = Runner { bug: Some(bug), ..Runner::new(Suite::Cluster) }.run_seeds(0..seeds, 1);
     assert!(!summary.failures.is_empty(), "{} runs do not detect {bug:?}", summary.seeds);
+    assert!(!summary.failures[0].panicked, "{:?}", summary.failures[0].violation);
 }
 
 #[test]

@@ -65,6 +65,7 @@ fn assert_detected(suite: Suite, rule: Rule, seeds: u64) {
     let summary =
         Runner { rules: Rules::without(rule), ..Runner::new(suite) }.run_seeds(0..seeds, 1);
     assert!(!summary.failures.is_empty(), "{seeds} seeds do not detect that {rule:?} is disabled");
+    assert!(!summary.failures[0].panicked, "{:?}", summary.failures[0].violation);
 }
 
 #[test]

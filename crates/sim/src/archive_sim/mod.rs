@@ -22,6 +22,7 @@ use self::checks::Checker;
 use self::object_store::{Bucket, Client};
 use self::replicas::{CLUSTER, REPLICAS, Shard};
 use self::scheduler::{SECOND, Scheduler};
+use crate::panics::catch_panic;
 
 /// The rules that can be disabled.
 pub const RULES: [Rule; 5] = [
@@ -60,6 +61,8 @@ const KEEP: Duration = Duration::from_secs(60);
 pub struct Outcome {
     /// The property that was violated.
     pub violation: Option<String>,
+    /// Whether the violation is a panic, and not a verdict of the checker.
+    pub panicked: bool,
     /// How often each of [`EVENTS`] has happened.
     pub counts: BTreeMap<&'static str, u64>,
     /// A line for each event and each write.
@@ -70,12 +73,19 @@ pub struct Outcome {
 #[must_use]
 pub fn run(seed: u64, disabled: Option<Rule>) -> Outcome {
     let sim = Arc::new(Scheduler::new(seed, 3 + 2 * REPLICAS));
-    let bucket = Arc::new(Mutex::new(Bucket::new(&sim)));
+    let result = catch_panic(|| simulate(&sim, disabled));
+
+    let (counts, trace) = sim.take_records();
+    Outcome { panicked: result.is_err(), violation: result.flatten().err(), counts, trace }
+}
+
+fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> {
+    let bucket = Arc::new(Mutex::new(Bucket::new(sim)));
     let open = |is_faulty| {
-        let client = Client { sim: Arc::clone(&sim), bucket: Arc::clone(&bucket), is_faulty };
+        let client = Client { sim: Arc::clone(sim), bucket: Arc::clone(&bucket), is_faulty };
         Archive::new(Arc::new(client), None).without(disabled)
     };
-    let (archive, shard) = (open(true), Mutex::new(Shard::new(&sim)));
+    let (archive, shard) = (open(true), Mutex::new(Shard::new(sim)));
     let mut options = ArchiveOptions::default();
     (options.keep, options.object_bytes, options.snapshot_bytes, options.index_entries) =
         (KEEP, 1000, 4000, 4);
@@ -84,19 +94,19 @@ pub fn run(seed: u64, disabled: Option<Rule>) -> Outcome {
     let points = Mutex::new(Vec::new());
     let mut tasks: Vec<Box<dyn FnMut() -> u64 + Send>> = vec![
         Box::new(|| {
-            bucket.lock().step(&sim);
-            shard.lock().step(&sim);
+            bucket.lock().step(sim);
+            shard.lock().step(sim);
             sim.below(2 * SECOND)
         }),
         Box::new(|| {
             result =
-                result.clone().and_then(|()| checker.check(&sim, &shard.lock(), &points.lock()));
+                result.clone().and_then(|()| checker.check(sim, &shard.lock(), &points.lock()));
             sim.below(12 * SECOND)
         }),
-        Box::new(|| administer(&sim, &archive, &shard, &points)),
+        Box::new(|| administer(sim, &archive, &shard, &points)),
     ];
     for slot in 0..REPLICAS {
-        let (sim, shard) = (&sim, &shard);
+        let shard = &shard;
         let start = || {
             (
                 Uploader::new(archive.clone(), options.clone()),
@@ -126,9 +136,8 @@ pub fn run(seed: u64, disabled: Option<Rule>) -> Outcome {
         }));
     }
     sim.run(tasks, RUN_END);
-    let result = result.and_then(|()| checker.check_complete(&shard.lock()));
-    let (counts, trace) = sim.take_records();
-    Outcome { violation: result.err(), counts, trace }
+    result?;
+    checker.check_complete(&shard.lock())
 }
 
 /// Creates or deletes a restore point, or asks for a snapshot. Returns the next pause.

@@ -8,6 +8,7 @@ use outrigger_wal::Micros;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{ControlPlane, World};
+use crate::panics::catch_panic;
 use crate::stats::Stats;
 
 const MAX_EVENTS: u64 = 8_000_000;
@@ -23,6 +24,22 @@ pub struct Outcome {
     pub trace_hash: u64,
     /// The first violated property.
     pub violation: Option<String>,
+    /// Whether the violation is a panic, and not a verdict of the checker. The counters and the
+    /// trace hash are then lost.
+    pub panicked: bool,
+}
+
+impl Outcome {
+    /// Returns the outcome of a run, even if it panics.
+    pub(crate) fn of(seed: u64, run: impl FnOnce() -> Self) -> Self {
+        catch_panic(run).unwrap_or_else(|panic| Self {
+            seed,
+            stats: Stats::default(),
+            trace_hash: 0,
+            violation: Some(panic),
+            panicked: true,
+        })
+    }
 }
 
 impl<C: ControlPlane> World<C> {
@@ -42,7 +59,13 @@ impl<C: ControlPlane> World<C> {
         (0..self.nodes.len()).for_each(|node| self.collect_counters(node));
         let disks = self.nodes.iter().map(|node| node.disk.trace_hash().to_le_bytes());
         let trace_hash = disks.fold(self.hash, |hash, disk| xxh3_64_with_seed(&disk, hash));
-        Outcome { seed: self.plan.seed, stats: self.stats, trace_hash, violation: self.violation }
+        Outcome {
+            seed: self.plan.seed,
+            stats: self.stats,
+            trace_hash,
+            violation: self.violation,
+            panicked: false,
+        }
     }
 
     /// Runs the next event if it is due by `until` and no property is violated. Returns whether it
