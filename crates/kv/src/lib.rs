@@ -8,6 +8,7 @@ pub mod buckets;
 pub mod client;
 mod connection_pool;
 pub mod connector;
+mod encoding;
 pub mod export;
 pub mod lsm;
 mod migration;

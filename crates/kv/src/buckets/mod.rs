@@ -10,7 +10,7 @@
 //!
 //! [`bucket_of`] never changes. An expansion moves as few buckets as an even distribution allows.
 
-mod codec;
+mod catalog;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -18,15 +18,28 @@ mod tests;
 use std::collections::BTreeMap;
 
 use outrigger_wal::ShardId;
+use serde::{Deserialize, Serialize};
 
-pub use codec::MAX_PAST;
+use crate::encoding::bounded_list;
+
+/// Maximum number of past owners of a bucket.
+pub const MAX_PAST: usize = 64;
 
 /// Number of buckets, the same in every cluster and release.
 pub const BUCKETS: usize = 1024;
 
 /// One of the [`BUCKETS`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[serde(try_from = "u16")]
 pub struct Bucket(u16);
+
+impl TryFrom<u16> for Bucket {
+    type Error = &'static str;
+
+    fn try_from(number: u16) -> Result<Self, Self::Error> {
+        Self::new(number).ok_or("the bucket number is out of range")
+    }
+}
 
 impl Bucket {
     /// Returns the bucket with this number, or `None` from [`BUCKETS`] on.
@@ -58,7 +71,9 @@ pub fn bucket_of(key: &[u8]) -> Bucket {
 }
 
 /// Version of a map; 0 means none.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize,
+)]
 pub struct MapVersion(pub u64);
 
 impl MapVersion {
@@ -84,7 +99,7 @@ pub enum MoveStep {
 }
 
 /// State of a bucket's migration.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MoveState {
     /// Rows are being copied; the old owner serves.
@@ -106,13 +121,14 @@ pub struct BucketMove {
 }
 
 /// Owner of a bucket, with its history.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BucketAssignment {
     /// The shard that serves the bucket; during a handoff, the one that served it last.
     pub owner: ShardId,
     /// Version of the map that made it the owner.
     pub since: MapVersion,
     /// Earlier owners, each once, without the current one.
+    #[serde(deserialize_with = "bounded_list")]
     pub past_owners: Vec<ShardId>,
     /// The other shard of a migration, and its state. The other shard is the target, and after the
     /// move the source.
@@ -147,10 +163,11 @@ pub enum BucketsError {
 }
 
 /// Assignment of buckets to shards.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Buckets {
     version: MapVersion,
     /// Indexed by bucket number; has exactly [`BUCKETS`] entries.
+    #[serde(deserialize_with = "bounded_list")]
     assignments: Vec<BucketAssignment>,
 }
 

@@ -5,7 +5,11 @@ use std::collections::BTreeSet;
 use outrigger_wal::ShardId;
 use proptest::prelude::*;
 
-use super::{BUCKETS, Bucket, BucketMove, Buckets, BucketsError, MapVersion, MoveState, bucket_of};
+use super::{
+    BUCKETS, Bucket, BucketAssignment, BucketMove, Buckets, BucketsError, MapVersion, MoveState,
+    bucket_of,
+};
+use crate::encoding::encode;
 
 fn shards(numbers: impl IntoIterator<Item = i32>) -> Vec<ShardId> {
     numbers.into_iter().map(ShardId).collect()
@@ -126,22 +130,29 @@ fn either_all_moves_begin_or_none() {
 #[test]
 fn inconsistent_maps_are_refused() {
     let map = Buckets::even(&shards([0])).unwrap();
-    let bytes = map.encode().unwrap();
+    let bytes = encode(&map);
     for len in 0..bytes.len() {
         assert!(Buckets::decode(&bytes[..len]).is_err());
     }
     assert!(Buckets::decode(&[&bytes[..], &[0]].concat()).is_err());
-    let changed = |at: usize, byte: u8| {
-        let mut bytes = bytes.to_vec();
-        bytes[at] = byte;
-        Buckets::decode(&bytes)
+
+    let is_refused = |change: fn(&mut BucketAssignment)| {
+        let mut map = map.clone();
+        change(&mut map.assignments[7]);
+        Buckets::decode(&encode(&map)).is_err()
     };
-    assert!(changed(0, 2).is_err(), "a newer version");
-    assert!(changed(12, 0x80).is_err(), "a negative owner");
-    assert!(changed(13, 2).is_err(), "assigned in a later map");
-    assert!(changed(13, 0).is_err(), "assigned in no map");
-    assert!(changed(21, 200).is_err(), "more past owners than bytes");
-    assert!(changed(23, 9).is_err(), "an unknown state");
+    assert!(!is_refused(|bucket| bucket.past_owners = shards(1..=64)));
+    assert!(is_refused(|bucket| bucket.past_owners = shards(1..=65)));
+    assert!(is_refused(|bucket| bucket.past_owners = shards([1, 1])));
+    assert!(is_refused(|bucket| bucket.owner = ShardId(-1)));
+    assert!(is_refused(|bucket| bucket.since = MapVersion(2)));
+    assert!(is_refused(|bucket| bucket.since = MapVersion(0)));
+    assert!(is_refused(|bucket| bucket.moving = Some((ShardId(0), MoveState::Copying))));
+    assert!(is_refused(|bucket| bucket.moving = Some((ShardId(1), MoveState::Moved))));
+
+    let mut incomplete = map;
+    incomplete.assignments.pop();
+    assert!(Buckets::decode(&encode(&incomplete)).is_err());
 }
 
 proptest! {
@@ -171,19 +182,19 @@ proptest! {
                 prop_assert_eq!(holder.owner, step.to);
                 prop_assert!(holder.past_owners.contains(&step.from));
             }
-            prop_assert_eq!(Buckets::decode(&map.encode().unwrap()).unwrap(), map.clone());
+            prop_assert_eq!(Buckets::decode(&encode(&map)).unwrap(), map.clone());
         }
     }
 
     #[test]
-    fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0_usize..26_000, byte: u8) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0_usize..4_100, byte: u8) {
         Buckets::decode(&bytes).ok();
-        let mut whole = Buckets::even(&shards(0..3)).unwrap().encode().unwrap().to_vec();
+        let mut whole = encode(&Buckets::even(&shards(0..3)).unwrap()).to_vec();
         if let Some(place) = whole.get_mut(at) {
             *place = byte;
         }
         if let Ok(map) = Buckets::decode(&whole) {
-            prop_assert_eq!(&map.encode().unwrap()[..], &whole[..]);
+            prop_assert_eq!(&encode(&map)[..], &whole[..]);
         }
     }
 }

@@ -1,23 +1,23 @@
 //! Metadata of the store. It is an entry of the tree, so that one flush makes it durable together
 //! with the rows.
-//!
-//! Little-endian: version `u16` (1), restoring `u8`, applied LSN `u64`. A newer version is refused.
 
 use std::path::Path;
 
-use bytes::Buf;
+use bytes::Bytes;
+use outrigger_net::codec::CodecError;
 use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
+use serde::{Deserialize, Serialize};
 
 use super::tree::Tree;
+use crate::encoding;
 
 /// Key of the metadata, which sorts before all others.
 pub(super) const META_KEY: &[u8] = b"m";
 
 const META_END: &[u8] = b"n";
-const VERSION: u16 = 1;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Meta {
     /// The rows contain everything before this LSN.
     pub(super) applied: Lsn,
@@ -26,11 +26,8 @@ pub(super) struct Meta {
 }
 
 impl Meta {
-    pub(super) fn encode(self) -> Vec<u8> {
-        let mut out = VERSION.to_le_bytes().to_vec();
-        out.push(u8::from(self.restoring));
-        out.extend_from_slice(&self.applied.0.to_le_bytes());
-        out
+    pub(super) fn encode(self) -> Bytes {
+        encoding::encode(&self)
     }
 
     /// Reads the metadata of an opened tree. An empty tree has the default.
@@ -42,15 +39,13 @@ impl Meta {
         }
     }
 
-    fn decode(mut value: &[u8], path: &Path) -> Result<Self, StoreError> {
-        let short = |_| corrupt(path, "its metadata is too short");
-        let found = value.try_get_u16_le().map_err(short)?;
-        if found > VERSION {
-            return Err(StoreError::NewerFormat { path: path.to_owned(), found });
-        }
-        let restoring = value.try_get_u8().map_err(short)? != 0;
-        let applied = Lsn(value.try_get_u64_le().map_err(short)?);
-        Ok(Self { applied, restoring })
+    fn decode(value: &[u8], path: &Path) -> Result<Self, StoreError> {
+        encoding::decode(value).map_err(|error| match error {
+            CodecError::UnknownVersion { found, known } if found > known => {
+                StoreError::NewerFormat { path: path.to_owned(), found: found.into() }
+            }
+            error => corrupt(path, &format!("its metadata cannot be read: {error}")),
+        })
     }
 }
 
@@ -72,9 +67,9 @@ mod tests {
             let truncated = Meta::decode(&bytes[..len], path);
             assert!(matches!(truncated, Err(StoreError::Corrupt { .. })), "{len} bytes");
         }
-        let mut newer = bytes;
-        newer[0] = 2;
+        let mut newer = bytes.to_vec();
+        newer[0] = 99;
         let newer = Meta::decode(&newer, path);
-        assert!(matches!(newer, Err(StoreError::NewerFormat { found: 2, .. })));
+        assert!(matches!(newer, Err(StoreError::NewerFormat { found: 99, .. })));
     }
 }

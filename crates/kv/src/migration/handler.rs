@@ -46,28 +46,20 @@ pub(crate) fn handle(
     let request = match MigrationRequest::decode(body) {
         Ok(request) => request,
         Err(error) => {
-            return respond(caller, op, &MigrationReply::Failed { text: error.to_string() });
+            caller.respond(op, MigrationReply::Failed { text: error.to_string() }.encode());
+            return;
         }
     };
-    let (handler, caller) =
-        (MigrationHandler { replica: replica.clone(), rows: Arc::clone(rows) }, caller.clone());
-    replica.spawn(async move {
-        let reply = handler.execute(request).await;
-        respond(
-            &caller,
-            op,
-            &reply.unwrap_or_else(|MigrationError(text)| MigrationReply::Failed { text }),
-        );
-    });
-}
 
-fn respond(caller: &ClientHandle, op: u64, reply: &MigrationReply) {
-    let too_long = |error: outrigger_net::codec::CodecError| {
-        MigrationReply::Failed { text: error.to_string() }.encode()
-    };
-    if let Ok(body) = reply.encode().or_else(too_long) {
-        caller.respond(op, body);
-    }
+    let handler = MigrationHandler { replica: replica.clone(), rows: Arc::clone(rows) };
+    let caller = caller.clone();
+    replica.spawn(async move {
+        let reply = match handler.execute(request).await {
+            Ok(reply) => reply,
+            Err(MigrationError(text)) => MigrationReply::Failed { text },
+        };
+        caller.respond(op, reply.encode());
+    });
 }
 
 struct MigrationHandler {

@@ -34,16 +34,18 @@
 //! 8. Once the whole group has moved, the source deletes its rows.
 //! 9. The end is recorded.
 
-mod codec;
 mod handler;
 mod mover;
 #[cfg(test)]
 mod tests;
 
 use bytes::Bytes;
+use outrigger_net::codec::CodecError;
 use outrigger_wal::{Micros, ShardId};
+use serde::{Deserialize, Serialize};
 
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
+use crate::encoding::{self, bounded_list, truncated};
 use crate::store::{MoveToken, OwnershipChange};
 
 pub(crate) use handler::handle;
@@ -66,12 +68,17 @@ const READY_POLL_MICROS: u64 = 100_000;
 pub(crate) type Changes = Vec<(Bytes, Option<Bytes>)>;
 
 /// Request to the acting primary of a shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum MigrationRequest {
     /// Record a change of bucket ownership in the shard's log.
-    SetOwnership { buckets: Vec<Bucket>, change: OwnershipChange },
+    SetOwnership {
+        #[serde(deserialize_with = "bounded_list")]
+        buckets: Vec<Bucket>,
+        change: OwnershipChange,
+    },
     /// Delete some rows of buckets that the shard does not own.
     DeleteRows {
+        #[serde(deserialize_with = "bounded_list")]
         buckets: Vec<Bucket>,
         /// Token of this attempt.
         token: MoveToken,
@@ -80,12 +87,14 @@ pub(crate) enum MigrationRequest {
     },
     /// Start tracking changed rows.
     TrackChanges {
+        #[serde(deserialize_with = "bounded_list")]
         buckets: Vec<Bucket>,
         /// Token of this attempt.
         token: MoveToken,
     },
     /// Read some rows, in key order.
     ReadRows {
+        #[serde(deserialize_with = "bounded_list")]
         buckets: Vec<Bucket>,
         /// First key of the range.
         from: Bytes,
@@ -99,12 +108,23 @@ pub(crate) enum MigrationRequest {
     WriteRows {
         /// Token of this attempt.
         token: MoveToken,
+        #[serde(deserialize_with = "bounded_list")]
         rows: Changes,
     },
 }
 
+impl MigrationRequest {
+    pub(crate) fn encode(&self) -> Bytes {
+        encoding::encode(self)
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
+        encoding::decode(body)
+    }
+}
+
 /// Reply to a [`MigrationRequest`].
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum MigrationReply {
     /// The request is committed and applied.
     Done,
@@ -115,18 +135,33 @@ pub(crate) enum MigrationReply {
     },
     /// Some rows.
     Rows {
+        #[serde(deserialize_with = "bounded_list")]
         rows: Vec<(Bytes, Bytes)>,
         /// Key at which to continue; `None` after the last row.
         next: Option<Bytes>,
     },
     /// Some of the changed rows.
     Changes {
+        #[serde(deserialize_with = "bounded_list")]
         rows: Changes,
         /// Number of changed rows that remain.
         left: u32,
     },
     /// The request failed, or no reply arrived.
-    Failed { text: String },
+    Failed {
+        #[serde(serialize_with = "truncated")]
+        text: String,
+    },
+}
+
+impl MigrationReply {
+    pub(crate) fn encode(&self) -> Bytes {
+        encoding::encode(self)
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
+        encoding::decode(body)
+    }
 }
 
 /// Next action of a [`BucketMigration`].

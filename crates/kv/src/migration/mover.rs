@@ -146,7 +146,7 @@ impl Mover {
     /// Distributes the rows evenly over the shards of a new cluster.
     async fn create_map(&self, shards: &[ShardId]) -> Result<(), String> {
         let map = Buckets::even(shards).map_err(|error| error.to_string())?;
-        let map = map.to_partition_map(0).map_err(|error| error.to_string())?;
+        let map = map.to_partition_map(0);
         self.writer.replace(0, map).await
     }
 
@@ -163,7 +163,7 @@ impl Mover {
         let progress = routes.partition_map.as_ref().and_then(|map| map.moves);
         let planned = progress.map_or(moves.len(), |progress| progress.planned as usize);
         let planned = u32::try_from(planned).unwrap_or(u32::MAX);
-        let map = map.to_partition_map(planned).map_err(|error| error.to_string())?;
+        let map = map.to_partition_map(planned);
         self.writer.replace(known, map).await
     }
 
@@ -177,7 +177,7 @@ impl Mover {
         let Some(route) = routes.shards.get(&shard) else {
             return Err(RpcError(format!("content {shard} has no primary")));
         };
-        let body = request.encode().map_err(|error| RpcError(error.to_string()))?;
+        let body = request.encode();
         let exchange = async {
             let connection =
                 self.pool.connection(routes.cluster, shard, route, Purpose::Migration).await?;

@@ -3,17 +3,18 @@
 use std::fmt;
 use std::str::FromStr;
 
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_replica::runtime::{ReadLevel, ReadToken, SyncLevel};
-use outrigger_wal::Lsn;
+use outrigger_wal::{Epoch, Lsn};
+use serde::{Deserialize, Serialize};
 
 /// Identifies a write of one shard, so that later reads can ask for it. Its text is
 /// `SHARD:EPOCH.NONCE.LSN`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Token {
     /// Shard of the write. Other shards refuse the token.
     pub shard: i32,
     /// Epoch in which the write was appended, and the end of its last record.
+    #[serde(with = "ReadTokenDef")]
     pub write: ReadToken,
 }
 
@@ -24,7 +25,7 @@ impl fmt::Display for Token {
 }
 
 /// How recent the data of a read must be.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ReadConsistency {
     /// The current state of the replica, however old.
     Local,
@@ -79,51 +80,19 @@ impl FromStr for ReadConsistency {
     }
 }
 
-pub(super) fn put_sync_level(put: &mut FieldWriter, level: SyncLevel) {
-    put.u8(match level {
-        SyncLevel::Local => 1,
-        SyncLevel::Received => 2,
-        SyncLevel::Durable => 3,
-        SyncLevel::Applied => 4,
-    });
+/// The library does not serialize its types, so the protocol defines their encoding.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "SyncLevel")]
+pub(super) enum SyncLevelDef {
+    Local,
+    Received,
+    Durable,
+    Applied,
 }
 
-pub(super) fn take_sync_level(take: &mut FieldReader<'_>) -> Result<SyncLevel, CodecError> {
-    match take.u8()? {
-        1 => Ok(SyncLevel::Local),
-        2 => Ok(SyncLevel::Received),
-        3 => Ok(SyncLevel::Durable),
-        4 => Ok(SyncLevel::Applied),
-        _ => Err(CodecError::Malformed { what: "an unknown sync level" }),
-    }
-}
-
-pub(super) fn put_consistency(put: &mut FieldWriter, consistency: &ReadConsistency) {
-    match consistency {
-        ReadConsistency::Local => put.u8(1),
-        ReadConsistency::AtLeast(lsn) => {
-            put.u8(2);
-            put.u64(lsn.0);
-        }
-        ReadConsistency::Token(Token { shard, write }) => {
-            put.u8(3);
-            put.i32(*shard);
-            put.epoch(write.epoch);
-            put.u64(write.end.0);
-        }
-        ReadConsistency::Linearizable => put.u8(4),
-    }
-}
-
-pub(super) fn take_consistency(take: &mut FieldReader<'_>) -> Result<ReadConsistency, CodecError> {
-    Ok(match take.u8()? {
-        1 => ReadConsistency::Local,
-        2 => ReadConsistency::AtLeast(take.lsn()?),
-        3 => ReadConsistency::Token(Token {
-            shard: take.i32()?,
-            write: ReadToken { epoch: take.epoch()?, end: take.lsn()? },
-        }),
-        4 => ReadConsistency::Linearizable,
-        _ => return Err(CodecError::Malformed { what: "an unknown read level" }),
-    })
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "ReadToken")]
+struct ReadTokenDef {
+    epoch: Epoch,
+    end: Lsn,
 }

@@ -3,9 +3,9 @@
 //! [`Response`](outrigger_net::message::Message::Response).
 //!
 //! # Encoding
-//! Version `u8` (2), kind `u8`, then the fields in order. Integers are
-//! little-endian. Keys and values follow their length (`u32`), and so do texts and lists (`u16`).
-//! Decoding is total: it copies nothing, and allocates nothing from an unverified length.
+//! A message is a version byte (3), then the [`Request`] or [`Answer`] in [`postcard`]. So the order
+//! of variants and fields is part of the protocol. Bytes that are left over are an error, and a
+//! length allocates nothing until its bytes are there.
 //!
 //! # Exactly-once writes
 //! A write is named by its client's id and a sequence number. The number counts over all shards, so
@@ -23,23 +23,19 @@
 //!
 //! Version 0 means that the client chose the shard itself. It asks the same shard later.
 
-mod codec;
 mod levels;
+mod limits;
 #[cfg(test)]
 mod tests;
 
 use bytes::Bytes;
-use codec::{
-    NO_SHARD, put_buckets, put_changes, put_key, put_position, put_rows, put_status, put_text,
-    put_value, put_write_id, take_buckets, take_changes, take_key, take_position, take_rows,
-    take_status, take_text, take_value, take_write_id,
-};
-use levels::{put_consistency, put_sync_level, take_consistency, take_sync_level};
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_net::codec::CodecError;
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_replica::runtime::SyncLevel;
+use serde::{Deserialize, Serialize};
 
 use crate::buckets::{BUCKETS, Bucket, Buckets, bucket_of};
+use crate::encoding::{self, bounded_list, truncated};
 
 pub use levels::{ReadConsistency, Token};
 
@@ -54,10 +50,8 @@ pub const PAGE_BYTES: usize = 256 * 1024;
 /// Longest body, in bytes. The message around it adds a few more.
 pub const MAX_BODY_BYTES: usize = 1000 * 1024;
 
-const VERSION: u8 = 2;
-
 /// Change of one row.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
     /// Inserts the row, or replaces its value.
     Put {
@@ -88,7 +82,7 @@ pub fn next_key(key: &[u8]) -> Bytes {
 }
 
 /// Request of a client to the router or to an instance.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Makes all changes or none, exactly once for this client and sequence number.
     Write {
@@ -99,11 +93,13 @@ pub enum Request {
         /// Bucket map version that the client used; 0 if it chose the shard itself.
         map_version: u64,
         /// 1 to [`MAX_ROWS`] changes, all to rows of one shard.
+        #[serde(deserialize_with = "bounded_list")]
         changes: Vec<Change>,
     },
     /// Like `Write`, but answered by `LevelReached` once the write has reached this sync level.
     WriteAtLevel {
         /// Sync level that the answer waits for.
+        #[serde(with = "levels::SyncLevelDef")]
         level: SyncLevel,
         /// As in `Write`.
         client: u128,
@@ -112,6 +108,7 @@ pub enum Request {
         /// As in `Write`.
         map_version: u64,
         /// As in `Write`.
+        #[serde(deserialize_with = "bounded_list")]
         changes: Vec<Change>,
     },
     /// Reads a row on the primary.
@@ -177,25 +174,23 @@ pub enum Request {
 }
 
 /// Set of buckets, as a bitmap.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct BucketSet([u8; BUCKETS / 8]);
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketSet([u64; BUCKETS / 64]);
 
 impl BucketSet {
     /// Set without any bucket.
-    pub const EMPTY: Self = Self([0; BUCKETS / 8]);
+    pub const EMPTY: Self = Self([0; BUCKETS / 64]);
 
     /// Adds a bucket, unless the set has it already.
     pub fn insert(&mut self, bucket: Bucket) {
         let number = usize::from(bucket.number());
-        if let Some(byte) = self.0.get_mut(number / 8) {
-            *byte |= 1 << (number % 8);
-        }
+        self.0[number / 64] |= 1 << (number % 64);
     }
 
     /// Whether the bucket is in the set.
     pub fn contains(&self, bucket: Bucket) -> bool {
         let number = usize::from(bucket.number());
-        self.0.get(number / 8).is_some_and(|byte| byte & (1 << (number % 8)) != 0)
+        self.0[number / 64] & (1 << (number % 64)) != 0
     }
 
     /// Whether the row at `key` is in one of the buckets.
@@ -211,8 +206,8 @@ impl std::fmt::Debug for BucketSet {
 }
 
 /// Shard of each bucket.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BucketOwners(Vec<i32>);
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BucketOwners(#[serde(deserialize_with = "bounded_list")] Vec<i32>);
 
 impl BucketOwners {
     /// Lists the owners in the order of the buckets.
@@ -228,7 +223,7 @@ impl BucketOwners {
 }
 
 /// Position of a committed write in the log of its shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CommitPosition {
     /// -1 if it is not known.
     pub shard: i32,
@@ -241,13 +236,14 @@ pub struct CommitPosition {
 }
 
 /// Answer of the router or of an instance to a [`Request`].
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Answer {
     /// The write took effect.
     Committed(CommitPosition),
     /// The write has no effect, even if it arrives again.
     Refused {
         /// The reason. Encoding truncates it to 1024 bytes.
+        #[serde(serialize_with = "truncated")]
         text: String,
     },
     /// The epoch ended before the write was decided.
@@ -262,6 +258,7 @@ pub enum Answer {
     /// This replica does not serve, and nothing was done.
     NotPrimary {
         /// Address of the primary, or why there is none. May be empty.
+        #[serde(serialize_with = "truncated")]
         hint: String,
     },
     /// Too many requests wait, and nothing was done.
@@ -269,7 +266,7 @@ pub enum Answer {
     /// `None` if there is no such row.
     Value(Option<Bytes>),
     /// In key order.
-    Rows(Vec<(Bytes, Bytes)>),
+    Rows(#[serde(deserialize_with = "bounded_list")] Vec<(Bytes, Bytes)>),
     /// Number of rows that a [`Request::Count`] found.
     Count(u64),
     /// State of the instance that a [`Request::Status`] asked.
@@ -277,6 +274,7 @@ pub enum Answer {
     /// The request could not be carried out.
     Failed {
         /// The cause. Encoding truncates it to 1024 bytes.
+        #[serde(serialize_with = "truncated")]
         text: String,
     },
     /// The shard does not own the rows, or did not under the map version that the request named.
@@ -307,7 +305,7 @@ pub enum Answer {
 }
 
 /// State of an instance. All positions are LSNs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
     /// Highest epoch that the replica has accepted.
     pub epoch: u64,
@@ -328,7 +326,7 @@ pub struct Status {
 }
 
 /// Truncation of a diverged log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Truncation {
     /// New end of the log.
     pub from: u64,
@@ -339,7 +337,7 @@ pub struct Truncation {
 }
 
 /// How a replica caught up and joined the in-sync set.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaJoin {
     /// Id of the instance that serves the replica.
     pub instance: u128,
@@ -376,57 +374,8 @@ impl Request {
     /// [`CodecError::TooLong`] if a key, a value, the number of changes or the body exceeds its
     /// limit.
     pub fn encode(&self) -> Result<Bytes, CodecError> {
-        let mut put = FieldWriter::versioned(VERSION);
-        match self {
-            Self::Write { client, sequence, map_version, changes } => {
-                put.u8(1);
-                put_write_id(&mut put, *client, *sequence, *map_version);
-                put_changes(&mut put, changes);
-            }
-            Self::WriteAtLevel { level, client, sequence, map_version, changes } => {
-                put.u8(9);
-                put_write_id(&mut put, *client, *sequence, *map_version);
-                put_sync_level(&mut put, *level);
-                put_changes(&mut put, changes);
-            }
-            Self::Get { key } => {
-                put.u8(2);
-                put_key(&mut put, key);
-            }
-            Self::Read { key, consistency, timeout_millis } => {
-                put.u8(10);
-                put_key(&mut put, key);
-                put_consistency(&mut put, consistency);
-                put.u32(*timeout_millis);
-            }
-            Self::Scan { from, limit, buckets } => {
-                put.u8(3);
-                put_key(&mut put, from);
-                put.u32(*limit);
-                put_buckets(&mut put, buckets.as_ref());
-            }
-            Self::Count { buckets } => {
-                put.u8(4);
-                put_buckets(&mut put, buckets.as_ref());
-            }
-            Self::Status { shard } => {
-                put.u8(5);
-                put.i32(shard.unwrap_or(NO_SHARD));
-            }
-            Self::WriteStatus { client, sequence, map_version, key } => {
-                put.u8(6);
-                put_write_id(&mut put, *client, *sequence, *map_version);
-                put.option(key.as_ref(), put_key);
-            }
-            Self::Settle { client, sequence, map_version, key } => {
-                put.u8(7);
-                put_write_id(&mut put, *client, *sequence, *map_version);
-                put.option(key.as_ref(), put_key);
-            }
-            Self::BucketMap => put.u8(8),
-            Self::BucketOwners => put.u8(11),
-        }
-        finish(put)
+        limits::check_request(self)?;
+        encode_body(self)
     }
 
     /// Decodes a request.
@@ -434,49 +383,8 @@ impl Request {
     /// # Errors
     /// Fails if the body is malformed, exceeds a limit, or has another version.
     pub fn decode(body: Bytes) -> Result<Self, CodecError> {
-        let mut take = FieldReader::from_bytes(&body);
-        take.expect_version(VERSION)?;
-        let request = match take.u8()? {
-            1 => {
-                let (client, sequence, map_version) = take_write_id(&mut take)?;
-                Self::Write { client, sequence, map_version, changes: take_changes(&mut take)? }
-            }
-            2 => Self::Get { key: take_key(&mut take)? },
-            3 => Self::Scan {
-                from: take_key(&mut take)?,
-                limit: take.u32()?,
-                buckets: take_buckets(&mut take)?,
-            },
-            4 => Self::Count { buckets: take_buckets(&mut take)? },
-            5 => Self::Status { shard: Some(take.i32()?).filter(|shard| *shard != NO_SHARD) },
-            6 => {
-                let (client, sequence, map_version) = take_write_id(&mut take)?;
-                Self::WriteStatus { client, sequence, map_version, key: take.option(take_key)? }
-            }
-            7 => {
-                let (client, sequence, map_version) = take_write_id(&mut take)?;
-                Self::Settle { client, sequence, map_version, key: take.option(take_key)? }
-            }
-            8 => Self::BucketMap,
-            11 => Self::BucketOwners,
-            9 => {
-                let (client, sequence, map_version) = take_write_id(&mut take)?;
-                let level = take_sync_level(&mut take)?;
-                Self::WriteAtLevel {
-                    level,
-                    client,
-                    sequence,
-                    map_version,
-                    changes: take_changes(&mut take)?,
-                }
-            }
-            10 => {
-                let (key, consistency) = (take_key(&mut take)?, take_consistency(&mut take)?);
-                Self::Read { key, consistency, timeout_millis: take.u32()? }
-            }
-            found => return Err(CodecError::UnknownKind { found }),
-        };
-        take.expect_end()?;
+        let request = encoding::decode(&body)?;
+        limits::check_request(&request)?;
         Ok(request)
     }
 }
@@ -488,71 +396,8 @@ impl Answer {
     /// [`CodecError::TooLong`] if a key, a value, the number of rows or the body exceeds its
     /// limit.
     pub fn encode(&self) -> Result<Bytes, CodecError> {
-        let mut put = FieldWriter::versioned(VERSION);
-        match self {
-            Self::Committed(position) => {
-                put.u8(1);
-                put_position(&mut put, position);
-            }
-            Self::Refused { text } => {
-                put.u8(2);
-                put_text(&mut put, text);
-            }
-            Self::InDoubt(position) => {
-                put.u8(3);
-                put_position(&mut put, position);
-            }
-            Self::Unknown => put.u8(4),
-            Self::TooOld => put.u8(5),
-            Self::SessionEnded => put.u8(17),
-            Self::NotPrimary { hint } => {
-                put.u8(6);
-                put_text(&mut put, hint);
-            }
-            Self::Busy => put.u8(7),
-            Self::Value(value) => {
-                put.u8(8);
-                put.option(value.as_ref(), put_value);
-            }
-            Self::Rows(rows) => {
-                put.u8(9);
-                put_rows(&mut put, rows);
-            }
-            Self::Count(count) => {
-                put.u8(10);
-                put.u64(*count);
-            }
-            Self::Status(status) => {
-                put.u8(11);
-                put_status(&mut put, status);
-            }
-            Self::Failed { text } => {
-                put.u8(12);
-                put_text(&mut put, text);
-            }
-            Self::Moved { map_version } => {
-                put.u8(13);
-                put.u64(*map_version);
-            }
-            Self::LevelReached { position, epoch_nonce, committed } => {
-                put.u8(15);
-                put_position(&mut put, position);
-                put.u128(*epoch_nonce);
-                put.flag(*committed);
-            }
-            Self::BucketMap { version, shards } => {
-                put.u8(14);
-                put.u64(*version);
-                put.u16(*shards);
-            }
-            Self::BucketOwners(owners) => {
-                put.u8(16);
-                put.option(owners.as_ref(), |put, owners| {
-                    owners.0.iter().for_each(|it| put.i32(*it))
-                });
-            }
-        }
-        finish(put)
+        limits::check_answer(self)?;
+        encode_body(self)
     }
 
     /// Decodes an answer.
@@ -560,45 +405,14 @@ impl Answer {
     /// # Errors
     /// Fails if the body is malformed, exceeds a limit, or has another version.
     pub fn decode(body: Bytes) -> Result<Self, CodecError> {
-        let mut take = FieldReader::from_bytes(&body);
-        take.expect_version(VERSION)?;
-        let answer = match take.u8()? {
-            1 => Self::Committed(take_position(&mut take)?),
-            2 => Self::Refused { text: take_text(&mut take)? },
-            3 => Self::InDoubt(take_position(&mut take)?),
-            4 => Self::Unknown,
-            5 => Self::TooOld,
-            17 => Self::SessionEnded,
-            6 => Self::NotPrimary { hint: take_text(&mut take)? },
-            7 => Self::Busy,
-            8 => Self::Value(take.option(take_value)?),
-            9 => Self::Rows(take_rows(&mut take)?),
-            10 => Self::Count(take.u64()?),
-            11 => Self::Status(take_status(&mut take)?),
-            12 => Self::Failed { text: take_text(&mut take)? },
-            13 => Self::Moved { map_version: take.u64()? },
-            14 => Self::BucketMap { version: take.u64()?, shards: take.u16()? },
-            16 => Self::BucketOwners(take.option(|take| {
-                let owners = (0..BUCKETS).map(|_| take.i32()).collect::<Result<_, _>>()?;
-                Ok(BucketOwners(owners))
-            })?),
-            15 => Self::LevelReached {
-                position: take_position(&mut take)?,
-                epoch_nonce: take.u128()?,
-                committed: take.flag()?,
-            },
-            found => return Err(CodecError::UnknownKind { found }),
-        };
-        take.expect_end()?;
+        let answer = encoding::decode(&body)?;
+        limits::check_answer(&answer)?;
         Ok(answer)
     }
 }
 
-fn finish(put: FieldWriter) -> Result<Bytes, CodecError> {
-    let body = put.finish()?;
-    let (found, cap) = (body.len(), MAX_BODY_BYTES);
-    if found > cap {
-        return Err(CodecError::TooLong { what: "a message's length", found, cap });
-    }
+fn encode_body(message: &impl Serialize) -> Result<Bytes, CodecError> {
+    let body = encoding::encode(message);
+    limits::check_body(&body)?;
     Ok(body)
 }

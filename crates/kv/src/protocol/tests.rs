@@ -4,6 +4,7 @@ use outrigger_replica::runtime::ReadToken;
 use outrigger_wal::{Epoch, Lsn};
 
 use super::*;
+use crate::encoding::VERSION;
 
 fn requests() -> Vec<Request> {
     let key = Bytes::from_static(b"key");
@@ -134,6 +135,8 @@ fn truncated_and_overlong_messages_are_refused() {
         for len in 0..body.len() {
             assert!(Answer::decode(body.slice(..len)).is_err());
         }
+        let longer = Bytes::from([&body[..], &[0]].concat());
+        assert_eq!(Answer::decode(longer), Err(CodecError::Trailing));
     }
 }
 
@@ -156,7 +159,7 @@ fn a_changed_byte_never_decodes_to_the_same_request_and_never_panics() {
 
 #[test]
 fn another_version_is_reported() {
-    for found in [0, 1, 3] {
+    for found in [0, VERSION - 1, VERSION + 1] {
         let other = Bytes::from(vec![found, 4]);
         assert_eq!(
             Request::decode(other),
@@ -179,4 +182,46 @@ fn oversized_values_are_not_encoded() {
     let put = Change::Put { key: Bytes::new(), value };
     let write = Request::Write { client: 1, sequence: 1, map_version: 1, changes: vec![put] };
     assert!(matches!(write.encode(), Err(CodecError::TooLong { .. })));
+}
+
+#[test]
+fn a_receiver_enforces_the_limits_that_a_sender_ignores() {
+    let receive = |changes| {
+        let write = Request::Write { client: 1, sequence: 1, map_version: 1, changes };
+        Request::decode(encoding::encode(&write))
+    };
+    let put = |key_bytes, value_bytes| Change::Put {
+        key: vec![0; key_bytes].into(),
+        value: vec![0; value_bytes].into(),
+    };
+
+    assert!(receive(vec![put(MAX_KEY_BYTES, MAX_VALUE_BYTES)]).is_ok());
+    assert!(receive(vec![put(MAX_KEY_BYTES + 1, 0)]).is_err());
+    assert!(receive(vec![put(0, MAX_VALUE_BYTES + 1)]).is_err());
+
+    assert!(receive(vec![put(0, 0); MAX_ROWS]).is_ok());
+    // `TooLong` would mean that the whole list was built before it was refused.
+    assert!(matches!(receive(vec![put(0, 0); MAX_ROWS + 1]), Err(CodecError::Malformed { .. })));
+}
+
+#[test]
+fn a_length_that_the_bytes_do_not_back_allocates_nothing() {
+    // Each of these ends with a length of 0. An allocation of the new one would abort the process.
+    let answers = [
+        Answer::Rows(Vec::new()),
+        Answer::Value(Some(Bytes::new())),
+        Answer::Failed { text: String::new() },
+    ];
+    for answer in answers {
+        let mut body = answer.encode().unwrap().to_vec();
+        assert_eq!(body.pop(), Some(0));
+        body.extend(postcard::to_stdvec(&(1_u64 << 56)).unwrap());
+        assert_eq!(Answer::decode(body.into()), Err(CodecError::Short));
+    }
+}
+
+#[test]
+fn a_long_reason_is_truncated_between_two_characters() {
+    let body = Answer::Failed { text: "€".repeat(1000) }.encode().unwrap();
+    assert_eq!(Answer::decode(body), Ok(Answer::Failed { text: "€".repeat(341) }));
 }

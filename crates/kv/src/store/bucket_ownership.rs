@@ -18,13 +18,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
+use outrigger_net::codec::CodecError;
 use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::OWNERSHIP_PREFIX;
+use crate::encoding::{self, VERSION};
 
 /// Number of buckets in every cluster. It never changes.
 pub(super) const BUCKETS: u16 = 1024;
@@ -33,10 +36,6 @@ pub(super) const BUCKETS: u16 = 1024;
 const MAX_TRACKED: usize = 1 << 16;
 /// Maximum size of these keys in total, in bytes.
 const MAX_TRACKED_BYTES: usize = 8 << 20;
-
-const VERSION: u8 = 1;
-const OWNED: u8 = 1;
-const NOT_OWNED: u8 = 2;
 
 /// Returns the bucket of a row: the upper ten bits of the XXH3-64 (seed 0) of its key. This
 /// function never changes.
@@ -47,7 +46,9 @@ pub fn bucket_of(key: &[u8]) -> u16 {
 }
 
 /// Identifies one attempt to move buckets. A later attempt has a greater token.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize,
+)]
 pub struct MoveToken {
     /// Number of the coordinator's epoch.
     pub epoch: u64,
@@ -56,7 +57,7 @@ pub struct MoveToken {
 }
 
 /// A change of the ownership of a bucket, as a record of the shard's log.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum OwnershipChange {
     /// The shard no longer owns the bucket. Only the migration with `token` may delete its rows.
     Release {
@@ -79,7 +80,7 @@ pub enum OwnershipChange {
 }
 
 /// Whether a shard owns a bucket.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Ownership {
     /// The shard has owned it since this version of the bucket map.
     OwnedSince(u64),
@@ -125,42 +126,13 @@ impl Ownership {
         }
     }
 
-    fn encode(self) -> Bytes {
-        let mut out = BytesMut::with_capacity(26);
-        out.put_u8(VERSION);
-        match self {
-            Self::OwnedSince(since) => {
-                out.put_u8(OWNED);
-                out.put_u64_le(since);
+    fn decode(value: &[u8]) -> Result<Self, OwnershipError> {
+        encoding::decode(value).map_err(|error| match error {
+            CodecError::UnknownVersion { found, known } if found > known => {
+                OwnershipError::NewerFormat { found }
             }
-            Self::NotOwned { map_version: at, token } => {
-                out.put_u8(NOT_OWNED);
-                out.put_u64_le(at);
-                out.put_u64_le(token.epoch);
-                out.put_u64_le(token.number);
-            }
-        }
-        out.freeze()
-    }
-
-    fn decode(mut value: &[u8]) -> Result<Self, OwnershipError> {
-        let short = |_| OwnershipError::Malformed;
-        let found = value.try_get_u8().map_err(short)?;
-        if found > VERSION {
-            return Err(OwnershipError::NewerFormat { found });
-        }
-        let kind = value.try_get_u8().map_err(short)?;
-        let first = value.try_get_u64_le().map_err(short)?;
-        let held = match (found, kind) {
-            (VERSION, OWNED) => Self::OwnedSince(first),
-            (VERSION, NOT_OWNED) => {
-                let epoch = value.try_get_u64_le().map_err(short)?;
-                let number = value.try_get_u64_le().map_err(short)?;
-                Self::NotOwned { map_version: first, token: MoveToken { epoch, number } }
-            }
-            _ => return Err(OwnershipError::Malformed),
-        };
-        if value.is_empty() { Ok(held) } else { Err(OwnershipError::Malformed) }
+            _ => OwnershipError::Malformed,
+        })
     }
 }
 
@@ -444,7 +416,11 @@ impl BucketOwnership {
     #[must_use]
     pub fn export(&self) -> Vec<(Bytes, Bytes)> {
         let table = self.table.read();
-        table.buckets.iter().map(|(bucket, held)| (export_key(*bucket), held.encode())).collect()
+        table
+            .buckets
+            .iter()
+            .map(|(bucket, held)| (export_key(*bucket), encoding::encode(held)))
+            .collect()
     }
 
     /// Returns the exported pairs that changed since the last call.
@@ -456,7 +432,7 @@ impl BucketOwnership {
         let changed = std::mem::take(&mut table.changed);
         let changes = changed.into_iter().filter_map(|bucket| {
             let held = table.buckets.get(&bucket)?;
-            Some((export_key(bucket), held.encode()))
+            Some((export_key(bucket), encoding::encode(held)))
         });
         changes.collect()
     }

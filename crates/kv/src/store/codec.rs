@@ -1,6 +1,7 @@
 //! Binary format of the records of the key-value store.
 //!
-//! Integers are little-endian. A write has these fields:
+//! The write of a client is encoded by hand, because every replica decodes it without copying its
+//! row, and clients compute its size. Integers are little-endian:
 //!
 //! | field | type | value |
 //! |---|---|---|
@@ -12,24 +13,17 @@
 //! | key | bytes | |
 //! | value | the rest | empty unless the operation is a put |
 //!
-//! Records that move rows between shards have no client id. They begin with version `u8` (2) and
-//! operation `u8`:
-//!
-//! | operation | other fields |
-//! |---|---|
-//! | 4 release | bucket `u16`, map version `u64`, token |
-//! | 5 receive | bucket `u16`, token |
-//! | 6 acquire | bucket `u16`, map version `u64` |
-//! | 7 move a row, 8 delete a moved row | token, key length `u16`, key, value |
-//!
-//! A token is two `u64`. Decoding never panics and clones no bytes. Each write has exactly one
-//! encoding.
+//! The records that move rows between shards are [`MigrationRecord`]s. They use
+//! [`crate::encoding`], whose version byte tells them apart. Decoding never panics.
 
 use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use outrigger_net::codec::CodecError;
+use serde::{Deserialize, Serialize};
 
 use super::bucket_ownership::{BUCKETS, MoveToken, OwnershipChange};
+use crate::encoding;
 
 /// Longest key of a row, in bytes.
 pub const MAX_KEY_BYTES: usize = 32 * 1024;
@@ -38,12 +32,7 @@ const VERSION: u8 = 1;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const SETTLE: u8 = 3;
-const MOVE_VERSION: u8 = 2;
-const RELEASE: u8 = 4;
-const RECEIVE: u8 = 5;
-const ACQUIRE: u8 = 6;
-const MOVE_ROW: u8 = 7;
-const SWEEP_ROW: u8 = 8;
+const MIGRATION_VERSION: u8 = encoding::VERSION;
 const HEAD_BYTES: usize = 1 + 1 + 16 + 8 + 2;
 
 /// Random identity that a client chooses for itself. 0 stands for a client that does not name its
@@ -127,6 +116,27 @@ pub struct Write {
     pub op: Op,
 }
 
+/// The operations that have no client id, as the log has them.
+#[derive(Serialize, Deserialize)]
+enum MigrationRecord {
+    ChangeOwnership { bucket: u16, change: OwnershipChange },
+    MoveRow { token: MoveToken, key: Bytes, value: Option<Bytes> },
+}
+
+impl MigrationRecord {
+    const fn check_limits(&self) -> Result<(), WriteError> {
+        match self {
+            Self::ChangeOwnership { bucket, .. } if *bucket >= BUCKETS => {
+                Err(WriteError::InvalidBucket { bucket: *bucket })
+            }
+            Self::MoveRow { key, .. } if key.len() > MAX_KEY_BYTES => {
+                Err(WriteError::KeyTooLong { bytes: key.len() })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
 /// An error of encoding or decoding a [`Write`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -136,7 +146,7 @@ pub enum WriteError {
     TooShort,
     /// A newer release wrote the record.
     #[error(
-        "record version {found} is newer than this release supports ({MOVE_VERSION}); upgrade \
+        "record version {found} is newer than this release supports ({MIGRATION_VERSION}); upgrade \
          this replica"
     )]
     NewerFormat {
@@ -162,15 +172,12 @@ pub enum WriteError {
         /// Number of these bytes.
         bytes: usize,
     },
-    /// The bucket number is out of range, or a record that moves rows has a client id.
-    #[error(
-        "invalid record for bucket {bucket}: the number is out of range, or the record has a \
-             client id"
-    )]
-    InvalidBucket {
-        /// Number of the bucket.
-        bucket: u16,
-    },
+    #[error("there is no bucket {bucket}")]
+    InvalidBucket { bucket: u16 },
+    #[error("a record that moves rows cannot have a client id")]
+    MigrationWithClient,
+    #[error("cannot read a record that moves rows: {0}")]
+    MalformedMigration(CodecError),
     /// A settlement has no client id.
     #[error("cannot settle a write that has no client id")]
     SettleWithoutClient,
@@ -196,7 +203,16 @@ impl Write {
                 return Err(WriteError::SettleWithoutClient);
             }
             Op::Settle => (SETTLE, &[], &[]),
-            Op::ChangeOwnership { .. } | Op::MoveRow { .. } => return self.encode_migration(),
+            &Op::ChangeOwnership { bucket, change } => {
+                return self.encode_migration(&MigrationRecord::ChangeOwnership { bucket, change });
+            }
+            Op::MoveRow { token, key, value } => {
+                return self.encode_migration(&MigrationRecord::MoveRow {
+                    token: *token,
+                    key: key.clone(),
+                    value: value.clone(),
+                });
+            }
         };
         let key_len = u16::try_from(key.len())
             .ok()
@@ -213,18 +229,18 @@ impl Write {
         Ok(out.freeze())
     }
 
-    /// Decodes a record. Its keys and values are slices of `body`.
+    /// Decodes a record. The key and the value of a client's write are slices of `body`.
     ///
     /// # Errors
     /// Fails if the bytes are no key-value record, or one of a newer release.
     pub fn decode(body: &Bytes) -> Result<Self, WriteError> {
         let mut rest = body.clone();
         let version = rest.try_get_u8().map_err(|_| WriteError::TooShort)?;
-        if version > MOVE_VERSION {
+        if version > MIGRATION_VERSION {
             return Err(WriteError::NewerFormat { found: version });
         }
-        if version == MOVE_VERSION {
-            return Self::decode_migration(rest);
+        if version == MIGRATION_VERSION {
+            return Self::decode_migration(body);
         }
         if body.len() < HEAD_BYTES {
             return Err(WriteError::TooShort);
@@ -262,100 +278,28 @@ impl Write {
         Self { client: ClientId::NONE, sequence: 0, op }
     }
 
-    fn encode_migration(&self) -> Result<Bytes, WriteError> {
-        let mut out = BytesMut::new();
-        out.put_u8(MOVE_VERSION);
-        match &self.op {
-            Op::ChangeOwnership { bucket, change } => {
-                if *bucket >= BUCKETS {
-                    return Err(WriteError::InvalidBucket { bucket: *bucket });
-                }
-                let (kind, version, token) = match change {
-                    OwnershipChange::Release { map_version: at, token } => {
-                        (RELEASE, Some(at), Some(token))
-                    }
-                    OwnershipChange::Receive { token } => (RECEIVE, None, Some(token)),
-                    OwnershipChange::Acquire { map_version: since } => (ACQUIRE, Some(since), None),
-                };
-                out.put_u8(kind);
-                out.put_u16_le(*bucket);
-                version.into_iter().for_each(|version| out.put_u64_le(*version));
-                token.into_iter().for_each(|token| put_token(&mut out, *token));
-            }
-            Op::MoveRow { token, key, value } => {
-                out.put_u8(if value.is_some() { MOVE_ROW } else { SWEEP_ROW });
-                put_token(&mut out, *token);
-                let key_len = u16::try_from(key.len())
-                    .ok()
-                    .filter(|_| key.len() <= MAX_KEY_BYTES)
-                    .ok_or(WriteError::KeyTooLong { bytes: key.len() })?;
-                out.put_u16_le(key_len);
-                out.put_slice(key);
-                out.put_slice(value.as_deref().unwrap_or_default());
-            }
-            Op::Put { .. } | Op::Delete { .. } | Op::Settle => {}
+    fn encode_migration(&self, record: &MigrationRecord) -> Result<Bytes, WriteError> {
+        // The record has no field for the client id, so a write that has one would lose it.
+        if self.client != ClientId::NONE || self.sequence != 0 {
+            return Err(WriteError::MigrationWithClient);
         }
-        // The format has no field for the client id, so a write that has one would lose it.
-        let bucket = match self.op {
-            Op::ChangeOwnership { bucket, .. } => bucket,
-            _ => 0,
-        };
-        if (self.client, self.sequence) != (ClientId::NONE, 0) {
-            return Err(WriteError::InvalidBucket { bucket });
-        }
-        Ok(out.freeze())
+
+        record.check_limits()?;
+        Ok(encoding::encode(record))
     }
 
-    fn decode_migration(mut rest: Bytes) -> Result<Self, WriteError> {
-        let kind = rest.try_get_u8().map_err(|_| WriteError::TooShort)?;
-        let op = match kind {
-            RELEASE | RECEIVE | ACQUIRE => {
-                let bucket = rest.try_get_u16_le().map_err(|_| WriteError::TooShort)?;
-                if bucket >= BUCKETS {
-                    return Err(WriteError::InvalidBucket { bucket });
-                }
-                let mut version = || rest.try_get_u64_le().map_err(|_| WriteError::TooShort);
-                let hold = match kind {
-                    ACQUIRE => OwnershipChange::Acquire { map_version: version()? },
-                    RELEASE => {
-                        let at = version()?;
-                        OwnershipChange::Release { map_version: at, token: take_token(&mut rest)? }
-                    }
-                    _ => OwnershipChange::Receive { token: take_token(&mut rest)? },
-                };
-                Op::ChangeOwnership { bucket, change: hold }
+    fn decode_migration(body: &[u8]) -> Result<Self, WriteError> {
+        let record: MigrationRecord =
+            encoding::decode(body).map_err(WriteError::MalformedMigration)?;
+        record.check_limits()?;
+
+        Ok(Self::unnamed(match record {
+            MigrationRecord::ChangeOwnership { bucket, change } => {
+                Op::ChangeOwnership { bucket, change }
             }
-            MOVE_ROW | SWEEP_ROW => {
-                let token = take_token(&mut rest)?;
-                let len = usize::from(rest.try_get_u16_le().map_err(|_| WriteError::TooShort)?);
-                if len > MAX_KEY_BYTES {
-                    return Err(WriteError::KeyTooLong { bytes: len });
-                }
-                if len > rest.len() {
-                    return Err(WriteError::TooShort);
-                }
-                let key = rest.split_to(len);
-                let value = (kind == MOVE_ROW).then(|| std::mem::take(&mut rest));
-                Op::MoveRow { token, key, value }
-            }
-            op => return Err(WriteError::Unknown { version: MOVE_VERSION, op }),
-        };
-        if !rest.is_empty() {
-            return Err(WriteError::TrailingBytes { bytes: rest.len() });
-        }
-        Ok(Self::unnamed(op))
+            MigrationRecord::MoveRow { token, key, value } => Op::MoveRow { token, key, value },
+        }))
     }
-}
-
-fn put_token(out: &mut BytesMut, token: MoveToken) {
-    out.put_u64_le(token.epoch);
-    out.put_u64_le(token.number);
-}
-
-fn take_token(rest: &mut Bytes) -> Result<MoveToken, WriteError> {
-    let epoch = rest.try_get_u64_le().map_err(|_| WriteError::TooShort)?;
-    let number = rest.try_get_u64_le().map_err(|_| WriteError::TooShort)?;
-    Ok(MoveToken { epoch, number })
 }
 
 #[cfg(test)]
@@ -445,8 +389,8 @@ mod tests {
     #[test]
     fn a_newer_version_is_distinguished_from_garbage() {
         assert_eq!(
-            Write::decode(&Bytes::from_static(&[3])),
-            Err(WriteError::NewerFormat { found: 3 })
+            Write::decode(&Bytes::from_static(&[4])),
+            Err(WriteError::NewerFormat { found: 4 })
         );
         assert_eq!(Write::decode(&Bytes::from_static(&[0])), Err(WriteError::TooShort));
         assert_eq!(

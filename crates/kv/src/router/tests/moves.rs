@@ -149,10 +149,7 @@ fn no_write_is_accepted_after_its_bucket_is_released() {
     let change_ownership = |buckets| {
         let change = OwnershipChange::Release { map_version: 2, token: MoveToken::default() };
         connection
-            .request(
-                Service::MoveRows,
-                MigrationRequest::SetOwnership { buckets, change }.encode().unwrap(),
-            )
+            .request(Service::MoveRows, MigrationRequest::SetOwnership { buckets, change }.encode())
             .unwrap()
     };
     let reply = |asked: PendingResponse| {

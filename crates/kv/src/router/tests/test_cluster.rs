@@ -141,7 +141,7 @@ impl TestCluster {
             instance: self.router.replica.instance(),
             is_serving: true,
             shards: routes.collect(),
-            partition_map: Some(Arc::new(self.buckets.to_partition_map(0).unwrap())),
+            partition_map: Some(Arc::new(self.buckets.to_partition_map(0))),
             move_conditions: None,
         }
     }
@@ -197,7 +197,7 @@ impl TestCluster {
     /// Sends a migration request to the first replica of a shard.
     pub(super) fn request_migration(&self, shard: i32, ask: &MigrationRequest) -> MigrationReply {
         let connection = self.connect_to_shard(shard);
-        let response = connection.request(ServiceNumber::MoveRows, ask.encode().unwrap()).unwrap();
+        let response = connection.request(ServiceNumber::MoveRows, ask.encode()).unwrap();
         MigrationReply::decode(&self.runtime.block_on(response.wait()).unwrap()).unwrap()
     }
 

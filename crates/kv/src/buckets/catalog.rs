@@ -1,0 +1,75 @@
+//! The bucket map as the catalog stores it. Reading accepts only states that a bucket can reach.
+
+use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
+use outrigger_net::codec::CodecError;
+
+use super::{BUCKETS, BucketAssignment, Buckets, MAX_PAST, MapVersion, MoveState};
+use crate::encoding;
+
+impl Buckets {
+    /// Returns the map as the catalog stores it. `planned` is the number of buckets that the
+    /// current expansion moves.
+    #[must_use]
+    pub fn to_partition_map(&self, planned: u32) -> PartitionMap {
+        let moves: Vec<_> = self.moves().collect();
+        let shards = moves.iter().flat_map(|(one, _)| [one.from, one.to]);
+        let left = moves.iter().filter(|(_, state)| *state != MoveState::Moved).count();
+        let left = u32::try_from(left).unwrap_or(u32::MAX);
+        let progress = MoveProgress { moved: planned.saturating_sub(left), planned };
+        PartitionMap {
+            version: self.version.0,
+            shards: self.counts().into_keys().chain(shards).collect(),
+            moves: (!moves.is_empty()).then_some(progress),
+            value: encoding::encode(self),
+        }
+    }
+
+    /// Reads a map from the catalog.
+    ///
+    /// # Errors
+    /// Fails if another service, or another release, has written it.
+    pub fn from_partition_map(map: &PartitionMap) -> Result<Self, CodecError> {
+        let mut buckets = Self::decode(&map.value)?;
+        // The version is higher in a recovered catalog.
+        buckets.version = buckets.version.max(MapVersion(map.version));
+        Ok(buckets)
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let map: Self = encoding::decode(bytes)?;
+        if map.assignments.len() != BUCKETS {
+            return Err(CodecError::Malformed { what: "there is not one owner for each bucket" });
+        }
+
+        for assignment in &map.assignments {
+            if !(MapVersion::FIRST..=map.version).contains(&assignment.since) {
+                let what = "a bucket was assigned in an unknown version of the map";
+                return Err(CodecError::Malformed { what });
+            }
+            if !has_consistent_owners(assignment) {
+                let what = "the owners of a bucket contradict each other";
+                return Err(CodecError::Malformed { what });
+            }
+        }
+        Ok(map)
+    }
+}
+
+fn has_consistent_owners(assignment: &BucketAssignment) -> bool {
+    let BucketAssignment { owner, past_owners, moving, .. } = assignment;
+    if owner.0 < 0 || past_owners.len() > MAX_PAST {
+        return false;
+    }
+
+    for (index, past) in past_owners.iter().enumerate() {
+        if past.0 < 0 || past == owner || past_owners[..index].contains(past) {
+            return false;
+        }
+    }
+
+    match moving {
+        None => true,
+        Some((source, MoveState::Moved)) => past_owners.contains(source),
+        Some((target, MoveState::Copying | MoveState::Handoff)) => target.0 >= 0 && target != owner,
+    }
+}

@@ -1,0 +1,84 @@
+//! The encoding of everything that this crate sends or stores, except for the log records of
+//! clients' writes: a version byte, then the value in [`postcard`].
+//!
+//! Other requests use CBOR. Here, a message passes with every write and the bucket map has a
+//! thousand entries, so the names of the fields would make up much of the bytes. Postcard goes by
+//! position instead: add a variant at the end of its enum, and raise [`VERSION`] for any other
+//! change.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use bytes::Bytes;
+use outrigger_net::codec::CodecError;
+use serde::de::{self, DeserializeOwned, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::protocol::MAX_ROWS;
+
+pub(crate) const VERSION: u8 = 3;
+const MAX_TEXT_BYTES: usize = 1024;
+
+#[expect(clippy::expect_used, reason = "postcard refuses only sequences of unknown length")]
+pub(crate) fn encode(value: &impl Serialize) -> Bytes {
+    let mut bytes = Vec::with_capacity(128);
+    bytes.push(VERSION);
+    postcard::to_io(value, bytes).expect("a derived encoding never fails").into()
+}
+
+/// Decodes what [`encode`] has returned. No input causes a panic.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    let (&found, encoded) = bytes.split_first().ok_or(CodecError::Short)?;
+    if found != VERSION {
+        return Err(CodecError::UnknownVersion { found, known: VERSION });
+    }
+
+    match postcard::take_from_bytes(encoded) {
+        Ok((value, [])) => Ok(value),
+        Ok(_) => Err(CodecError::Trailing),
+        Err(postcard::Error::DeserializeUnexpectedEnd) => Err(CodecError::Short),
+        Err(_) => Err(CodecError::Malformed { what: "a field is invalid or exceeds its limit" }),
+    }
+}
+
+/// For `deserialize_with` on every list. It reads at most [`MAX_ROWS`] items, and allocates only for
+/// those that are really there.
+///
+/// An item of two bytes can take 64 in memory, so the size of a message is not enough of a limit.
+pub(crate) fn bounded_list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    deserializer.deserialize_seq(BoundedList(PhantomData))
+}
+
+struct BoundedList<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
+    type Value = Vec<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a list of at most {MAX_ROWS} items")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Vec<T>, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = sequence.next_element()? {
+            if items.len() == MAX_ROWS {
+                return Err(de::Error::invalid_length(MAX_ROWS + 1, &self));
+            }
+            items.push(item);
+        }
+        Ok(items)
+    }
+}
+
+/// For `serialize_with` on a reason, so that an answer never fails for the length of its text.
+pub(crate) fn truncated<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    let mut end = text.len().min(MAX_TEXT_BYTES);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    serializer.serialize_str(&text[..end])
+}
