@@ -75,7 +75,7 @@ struct PowerCuts<'a> {
     image: &'a str,
     directory: &'a str,
     early: bool,
-    random_state: u64,
+    rng: fastrand::Rng,
     /// The acknowledged numbers, which must survive.
     acked: Numbers,
     acknowledged: u64,
@@ -88,16 +88,11 @@ impl<'a> PowerCuts<'a> {
             image,
             directory,
             early,
-            random_state: seed,
+            rng: fastrand::Rng::with_seed(seed),
             acked: Numbers::new(),
             acknowledged: 0,
             lost: 0,
         }
-    }
-
-    fn random_below(&mut self, bound: u64) -> u64 {
-        self.random_state = splitmix64(self.random_state);
-        self.random_state % bound
     }
 
     fn run(&mut self, cycles: u64) -> Result<bool, Failure> {
@@ -107,12 +102,14 @@ impl<'a> PowerCuts<'a> {
             // The last child only reads. Some power cuts happen while the log is being opened.
             let moment = if cycle == cycles {
                 CutMoment::Never
-            } else if self.random_below(6) == 0 {
-                CutMoment::After(Duration::from_micros(self.random_below(60_000)))
+            } else if self.rng.u64(..6) == 0 {
+                CutMoment::After(Duration::from_micros(self.rng.u64(..60_000)))
             } else {
-                CutMoment::Acks(1 + self.random_below(500))
+                CutMoment::Acks(1 + self.rng.u64(..500))
             };
-            opening += u64::from(matches!(moment, CutMoment::After(_)));
+            if matches!(moment, CutMoment::After(_)) {
+                opening += 1;
+            }
             let ended = self.run_child(&moment);
             self.unmount()?;
             if let Err(error) = ended {
@@ -221,18 +218,10 @@ fn command(name: &str, arguments: &[&str]) -> Result<(), Failure> {
     Err(format!("{name} {}: {stderr}", arguments.join(" ")).into())
 }
 
-/// One step of splitmix64.
-const fn splitmix64(seed: u64) -> u64 {
-    let z = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    let z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
-}
-
 /// Returns the value of a writer's number: the number, then bytes derived from it. Some values are
 /// large.
 fn body(writer: u8, number: u64) -> Vec<u8> {
-    let seed = splitmix64(number ^ u64::from(writer) << 56);
+    let seed = fastrand::Rng::with_seed(number ^ (u64::from(writer) << 56)).u64(..);
     let len = if seed.is_multiple_of(97) { 70_000 } else { 8 + seed % 900 };
     let fill = seed.to_le_bytes();
     let rest = (0..len).zip(fill.iter().cycle()).map(|(_, byte)| *byte);

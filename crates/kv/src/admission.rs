@@ -9,9 +9,9 @@ use std::sync::Arc;
 use outrigger_net::transport::ConnectionId;
 use parking_lot::Mutex;
 
-/// LIMIT: per connection. A router keeps as many requests open on one.
+/// LIMIT: the waiting requests of one connection. A router sends no more than this on one.
 pub(super) const MAX_PER_CONNECTION: usize = 2048;
-/// LIMIT: in total. Beyond it, a connection gets only its reserved slots.
+/// LIMIT: the waiting requests of all connections. Beyond it, each gets only its reserved slots.
 const MAX_TOTAL: usize = 8192;
 /// Slots that every connection gets regardless of the others. A client keeps no more writes open.
 const RESERVED_PER_CONNECTION: usize = 64;
@@ -37,13 +37,13 @@ impl Admission {
     /// Admits one more request of this connection; `None` if a limit is reached.
     pub(super) fn admit(&self, connection: ConnectionId) -> Option<AdmissionPermit> {
         let mut table = self.0.lock();
-        let own = table.by_connection.get(&connection).copied().unwrap_or(0);
-        if own >= MAX_PER_CONNECTION || (own >= RESERVED_PER_CONNECTION && table.total >= MAX_TOTAL)
-        {
+        let waiting = table.by_connection.get(&connection).copied().unwrap_or(0);
+        let has_slot = waiting < RESERVED_PER_CONNECTION || table.total < MAX_TOTAL;
+        if waiting >= MAX_PER_CONNECTION || !has_slot {
             return None;
         }
         table.total = table.total.saturating_add(1);
-        table.by_connection.insert(connection, own.saturating_add(1));
+        table.by_connection.insert(connection, waiting.saturating_add(1));
         Some(AdmissionPermit { admission: self.clone(), connection })
     }
 
@@ -57,7 +57,11 @@ impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         let mut table = self.admission.0.lock();
         table.total = table.total.saturating_sub(1);
-        match table.by_connection.get(&self.connection).map_or(0, |own| own.saturating_sub(1)) {
+        match table
+            .by_connection
+            .get(&self.connection)
+            .map_or(0, |waiting| waiting.saturating_sub(1))
+        {
             0 => table.by_connection.remove(&self.connection),
             remaining => table.by_connection.insert(self.connection, remaining),
         };

@@ -222,19 +222,23 @@ impl Client {
         if let Err(RequestError::Failed(text)) = &connection {
             refusal.get_or_insert_with(|| format!("the write was not sent: {text}"));
         }
-        // After connecting, because a new connection reports the current map version.
+        // The map version is read only now, because a new connection reports the current one.
         let map_version = shared.connector.map_version();
         let request =
             write_request(level, sequence.client, sequence.number, map_version, changes.clone());
-        let (body, refusal) = match request.encode() {
-            _ if refusal.is_some() => (None, refusal),
-            Ok(body) => (Some(body), None),
-            Err(error) => (None, Some(error.to_string())),
-        };
-        let response = connection.ok().zip(body).and_then(|(connection, body)| {
-            let response = connection.request(Service::Rows, body).ok()?;
-            Some((connection, response))
-        });
+        let mut response = None;
+        if refusal.is_none() {
+            match request.encode() {
+                Ok(body) => {
+                    if let Ok(connection) = connection
+                        && let Ok(pending) = connection.request(Service::Rows, body)
+                    {
+                        response = Some((connection, pending));
+                    }
+                }
+                Err(error) => refusal = Some(error.to_string()),
+            }
+        }
         let shared = Arc::clone(shared);
         PendingWrite { shared, level, changes, sequence, map_version, deadline, response, refusal }
     }
@@ -320,7 +324,8 @@ impl Client {
 
 fn random_id() -> Result<ClientId, getrandom::Error> {
     let mut id = [0; 16];
-    getrandom::fill(&mut id).map(|()| ClientId(u128::from_le_bytes(id)))
+    getrandom::fill(&mut id)?;
+    Ok(ClientId(u128::from_le_bytes(id)))
 }
 
 fn write_request(
@@ -393,10 +398,10 @@ impl PendingWrite {
             // A write that the primary may never have received is settled like one in doubt.
             match answer {
                 Ok(Answer::Committed(position)) => return Ok(self.committed_ack(position)),
-                Ok(Answer::LevelReached { position, epoch_nonce: nonce, committed }) => {
+                Ok(Answer::LevelReached { position, epoch_nonce, committed }) => {
                     return Ok(WriteAck {
                         position,
-                        epoch_nonce: Some(nonce),
+                        epoch_nonce: Some(epoch_nonce),
                         is_committed: committed,
                     });
                 }
@@ -405,7 +410,7 @@ impl PendingWrite {
                 Ok(Answer::Moved { .. }) if !self.shared.connector.is_by_key() => {
                     return Err(ClientError::Refused(moved_message()));
                 }
-                // Not appended: send the same number again under the newer map.
+                // The write was not appended, so it keeps its number and goes by the newer map.
                 Ok(Answer::Moved { map_version }) => {
                     if map_version <= self.map_version {
                         backoff.wait().await;
@@ -414,7 +419,7 @@ impl PendingWrite {
                     answer = self.resend().await;
                     continue;
                 }
-                // Not appended: send the same number again to the next primary.
+                // The write was not appended, so it keeps its number and goes to the next primary.
                 Ok(Answer::NotPrimary { .. } | Answer::Busy) => {
                     backoff.wait().await;
                     answer = self.resend().await;
@@ -448,8 +453,10 @@ impl PendingWrite {
         };
         // The router asks every shard that may have received the write under this map version.
         let map_version = self.map_version;
-        let by_key = self.shared.connector.is_by_key();
-        let key = || self.changes.first().filter(|_| by_key).map(|change| change.key().clone());
+        let key = || match self.changes.first() {
+            Some(change) if self.shared.connector.is_by_key() => Some(change.key().clone()),
+            _ => None,
+        };
         let outcome = encode(Request::WriteStatus { client, sequence, map_version, key: key() })?;
         let settle = encode(Request::Settle { client, sequence, map_version, key: key() })?;
         let mut body = &outcome;
@@ -520,23 +527,23 @@ impl Shared {
     /// Returns the next number once it is close enough to the oldest open one.
     async fn next_sequence(self: &Arc<Self>) -> OpenSequence {
         loop {
-            let mut freed = std::pin::pin!(self.sequence_released.notified());
+            let mut released = std::pin::pin!(self.sequence_released.notified());
             // From here on no notification is missed.
-            freed.as_mut().enable();
+            released.as_mut().enable();
             {
-                let mut names = self.sequences.lock();
-                let next = names.last + 1;
-                if names.open.first().is_none_or(|oldest| next - oldest < MAX_OPEN_WRITES) {
-                    names.last = next;
-                    names.open.insert(next);
+                let mut sequences = self.sequences.lock();
+                let next = sequences.last + 1;
+                if sequences.open.first().is_none_or(|oldest| next - oldest < MAX_OPEN_WRITES) {
+                    sequences.last = next;
+                    sequences.open.insert(next);
                     return OpenSequence {
                         shared: Arc::clone(self),
-                        client: names.client,
+                        client: sequences.client,
                         number: next,
                     };
                 }
             }
-            freed.await;
+            released.await;
         }
     }
 
@@ -594,7 +601,7 @@ impl Shared {
         loop {
             sleep(HEDGE_DELAY).await;
             // One task probes on behalf of all that wait.
-            let Ok(_one) = self.connect_lock.try_lock() else { continue };
+            let Ok(_connecting) = self.connect_lock.try_lock() else { continue };
             if let Some(connection) = self.connector.connect_to_alternative().await {
                 return connection;
             }
@@ -614,7 +621,7 @@ impl Shared {
                 return Ok(connection);
             }
             let finding = timeout_at(deadline, async {
-                let _one = self.connect_lock.lock().await;
+                let _connecting = self.connect_lock.lock().await;
                 match self.current_connection() {
                     Some(connection) => Ok(connection),
                     None => self.connect().await,

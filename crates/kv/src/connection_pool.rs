@@ -29,8 +29,8 @@ async fn open(
     let opening = timeout(ADDRESS_TIMEOUT, RpcConnection::connect(&target, tls.as_ref())).await;
     let opened = opening.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
     let mut connection = opened.map_err(|RpcError(cause)| {
-        let at = target.addresses.join(", ");
-        RpcError(format!("the primary of shard {} at {at}: {cause}", target.shard))
+        let addresses = target.addresses.join(", ");
+        RpcError(format!("the primary of shard {} at {addresses}: {cause}", target.shard))
     })?;
     connection.set_alternatives(alternatives);
     Ok(Arc::new(connection))
@@ -54,7 +54,10 @@ impl Slot {
     fn current(&self, primary: InstanceId) -> Option<Arc<RpcConnection>> {
         let open = self.connection.lock();
         let (instance, connection) = open.as_ref()?;
-        (*instance == primary && !connection.is_closed()).then(|| Arc::clone(connection))
+        if *instance != primary || connection.is_closed() {
+            return None;
+        }
+        Some(Arc::clone(connection))
     }
 }
 
@@ -67,6 +70,7 @@ impl ConnectionPool {
     pub(crate) fn new(tls: Option<Tls>) -> Self {
         Self { tls, slots: Mutex::default() }
     }
+
     /// Returns a connection to the primary of a shard.
     pub(crate) async fn connection(
         &self,
@@ -79,7 +83,7 @@ impl ConnectionPool {
         if let Some(connection) = slot.current(route.primary) {
             return Ok(connection);
         }
-        let _one = slot.connect_lock.lock().await;
+        let _connecting = slot.connect_lock.lock().await;
         if let Some(connection) = slot.current(route.primary) {
             return Ok(connection);
         }
@@ -114,7 +118,7 @@ impl ConnectionPool {
     /// Closes the connections to instances that are no longer primaries.
     pub(crate) fn close_stale(&self, table: &RoutingTable) {
         let slots: Vec<_> =
-            self.slots.lock().iter().map(|(at, slot)| (*at, Arc::clone(slot))).collect();
+            self.slots.lock().iter().map(|(key, slot)| (*key, Arc::clone(slot))).collect();
         for ((shard, _), slot) in slots {
             let primary = table.shards.get(&shard).map(|route| route.primary);
             let mut open = slot.connection.lock();

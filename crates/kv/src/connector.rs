@@ -62,8 +62,14 @@ pub(super) struct Connector {
     map_version: AtomicU64,
     /// Location of the shard, as the coordinator reported it last.
     last_location: Mutex<Option<ShardLocation>>,
-    /// Owners of the buckets, for a direct route, and when the coordinators were asked for them.
-    bucket_owners: tokio::sync::Mutex<(Option<BucketOwners>, Option<Instant>)>,
+    bucket_owners: tokio::sync::Mutex<KnownOwners>,
+}
+
+/// The owners of the buckets as a coordinator reported them last. Only a direct route needs them.
+#[derive(Debug, Default)]
+struct KnownOwners {
+    owners: Option<BucketOwners>,
+    asked_at: Option<Instant>,
 }
 
 impl Connector {
@@ -85,9 +91,9 @@ impl Connector {
     }
 
     /// Records a map version unless a newer one is known.
-    pub(super) fn observe_map_version(&self, map: u64) {
+    pub(super) fn observe_map_version(&self, version: u64) {
         if self.is_by_key() {
-            self.map_version.fetch_max(map, Ordering::SeqCst);
+            self.map_version.fetch_max(version, Ordering::SeqCst);
         }
     }
 
@@ -106,14 +112,18 @@ impl Connector {
         if self.coordinators.is_empty() {
             return Some(true);
         }
-        let owns = |it: &BucketOwners| changes.iter().all(|at| it.owner(at.key()) == shard.0);
+        let owns = |owners: &BucketOwners| {
+            changes.iter().all(|change| owners.owner(change.key()) == shard.0)
+        };
         let mut known = self.bucket_owners.lock().await;
-        let (owners, asked) = &mut *known;
+        let KnownOwners { owners, asked_at } = &mut *known;
         // The shard refuses rows that it has given away, so only a refusal needs a fresh map.
-        let is_stale = asked.is_none_or(|at| at.elapsed() >= ADDRESS_TIMEOUT);
+        let is_stale = asked_at.is_none_or(|time| time.elapsed() >= ADDRESS_TIMEOUT);
         if is_stale && !owners.as_ref().is_some_and(owns) {
-            *owners = self.ask_bucket_owners().await.or(owners.take());
-            *asked = Some(Instant::now());
+            if let Some(fresh) = self.ask_bucket_owners().await {
+                *owners = Some(fresh);
+            }
+            *asked_at = Some(Instant::now());
         }
         owners.as_ref().map(owns)
     }
@@ -165,12 +175,12 @@ impl Connector {
     /// Connects to a replica that serves, other than the one that was found last.
     pub(super) async fn connect_to_alternative(&self) -> Option<Arc<RpcConnection>> {
         let Route::Direct { shard, addresses } = &self.route else { return None };
-        let here = self.next.load(Ordering::SeqCst);
+        let current = self.next.load(Ordering::SeqCst);
         for step in 1..addresses.len() {
-            let at = here.wrapping_add(step) % addresses.len();
-            let target = Self::target(addresses.get(at)?, *shard);
+            let index = current.wrapping_add(step) % addresses.len();
+            let target = Self::target(addresses.get(index)?, *shard);
             if let Ok(Ok(connection)) = timeout(ALTERNATIVE_TIMEOUT, self.open(&target)).await {
-                self.next.store(at, Ordering::SeqCst);
+                self.next.store(index, Ordering::SeqCst);
                 return Some(connection);
             }
         }
@@ -196,18 +206,18 @@ impl Connector {
         let first = self.next.load(Ordering::SeqCst);
         let mut attempts = Vec::new();
         for step in 0..addresses.len() {
-            let at = first.wrapping_add(step) % addresses.len();
-            let Some(address) = addresses.get(at) else { break };
+            let index = first.wrapping_add(step) % addresses.len();
+            let Some(address) = addresses.get(index) else { break };
             let target = Self::target(address, shard);
             attempts.push(async move {
                 let opened = self.open(&target).await;
                 let described = |RpcError(cause)| RpcError(format!("{role} at {address}: {cause}"));
-                opened.map(|connection| (at, connection)).map_err(described)
+                opened.map(|connection| (index, connection)).map_err(described)
             });
         }
-        let (at, connection) =
+        let (index, connection) =
             first_success(attempts, RpcError("no address given".to_owned())).await?;
-        self.next.store(at, Ordering::SeqCst);
+        self.next.store(index, Ordering::SeqCst);
         Ok(connection)
     }
 
@@ -230,9 +240,9 @@ impl Connector {
             }
             Ok::<_, RpcError>((connection, answer))
         };
-        let asked = timeout(ADDRESS_TIMEOUT, exchange).await;
+        let exchanged = timeout(ADDRESS_TIMEOUT, exchange).await;
         let (connection, answer) =
-            asked.map_err(|_| RpcError("no answer in time".to_owned()))??;
+            exchanged.map_err(|_| RpcError("no answer in time".to_owned()))??;
         match Answer::decode(answer) {
             Ok(Answer::BucketMap { version, .. }) => {
                 self.observe_map_version(version);
@@ -263,17 +273,17 @@ impl Connector {
             });
         }
         match first_success(attempts, last_error.clone()).await {
-            Ok(place) => *self.last_location.lock() = Some(place),
+            Ok(location) => *self.last_location.lock() = Some(location),
             Err(error) => last_error = error,
         }
-        let Some(place) = self.last_location.lock().clone() else { return Err(last_error) };
-        let mut replicas = place.config.replicas;
-        replicas.sort_by_key(|replica| replica.instance != place.config.primary);
+        let Some(location) = self.last_location.lock().clone() else { return Err(last_error) };
+        let mut replicas = location.config.replicas;
+        replicas.sort_by_key(|replica| replica.instance != location.config.primary);
         for replica in replicas {
             for address in replica.addresses {
                 let target = RpcTarget {
                     addresses: vec![address.clone()],
-                    cluster: place.cluster,
+                    cluster: location.cluster,
                     shard,
                     instance: replica.instance,
                     role: Role::Client,

@@ -20,9 +20,9 @@ pub fn to_json(key: &[u8], value: &[u8]) -> Value {
 /// Returns the line of a row, without its end.
 #[must_use]
 pub fn to_line(key: &[u8], value: &[u8]) -> String {
-    // Readers drop a byte order mark.
-    let is_special = |it: char| it.is_control() || it == '\u{FEFF}';
-    let plain = |bytes| str::from_utf8(bytes).ok().filter(|it| !it.contains(is_special));
+    // A byte order mark counts as special, because many programs drop it when they read text.
+    let is_special = |character: char| character.is_control() || character == '\u{FEFF}';
+    let plain = |bytes| str::from_utf8(bytes).ok().filter(|text| !text.contains(is_special));
     match plain(key).zip(plain(value)) {
         Some((key, value)) => format!("{key}\t{value}"),
         None => to_json(key, value).to_string(),
@@ -33,7 +33,10 @@ pub fn to_line(key: &[u8], value: &[u8]) -> String {
 #[must_use]
 pub fn parse_line(line: &str) -> Option<(Bytes, Bytes)> {
     if let Some((key, value)) = line.split_once('\t') {
-        return (!value.contains('\t')).then(|| (key.to_owned().into(), value.to_owned().into()));
+        if value.contains('\t') {
+            return None;
+        }
+        return Some((key.to_owned().into(), value.to_owned().into()));
     }
     let object: Value = serde_json::from_str(line).ok()?;
     let field = |name: &str| match object.get(format!("{name}_base64")) {

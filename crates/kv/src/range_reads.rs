@@ -54,12 +54,12 @@ impl RangeReads {
         let permit = Arc::clone(permits).acquire_owned().await.ok();
         let rows = Arc::clone(rows);
         let (sender, receiver) = oneshot::channel();
-        drop(spawn_blocking(move || {
+        spawn_blocking(move || {
             let answer = read.execute(&*rows, || !sender.is_closed());
             drop(permit);
             // The caller may be gone.
             sender.send(answer).ok();
-        }));
+        });
         receiver.await.unwrap_or_else(|_| Answer::Failed {
             text: "reading the rows was interrupted; the instance is shutting down, or its log \
                    shows the cause"
@@ -73,10 +73,9 @@ impl RangeRead {
     fn execute(&self, rows: &dyn Rows, is_wanted: impl Fn() -> bool) -> Answer {
         let (Self::Scan { buckets, .. } | Self::Count { buckets }) = self;
         let (buckets, ownership) = (buckets.as_ref(), rows.bucket_ownership());
-        let version = ownership.may_read_all(|bucket| {
-            buckets
-                .zip(Bucket::new(bucket))
-                .is_some_and(|(buckets, bucket)| buckets.contains(bucket))
+        let version = ownership.may_read_all(|number| match (buckets, Bucket::new(number)) {
+            (Some(buckets), Some(bucket)) => buckets.contains(bucket),
+            _ => false,
         });
         let Some(version) = version else { return Answer::Moved { map_version: 0 } };
         let answer = match self {
@@ -113,10 +112,10 @@ fn page(
         let found = rows.scan(&from, batch)?;
         let Some((last, _)) = found.last() else { break };
         from = next_key(last);
-        for (key, value) in found
-            .into_iter()
-            .filter(|(key, _)| buckets.is_none_or(|buckets| buckets.contains_key(key)))
-        {
+        for (key, value) in found {
+            if buckets.is_some_and(|buckets| !buckets.contains_key(&key)) {
+                continue;
+            }
             bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
             if page.len() >= limit || (!page.is_empty() && bytes > PAGE_BYTES) {
                 return Ok(page);

@@ -74,7 +74,9 @@ impl RouteReceiver {
     fn decode(&self, table: Arc<RoutingTable>) -> Routes {
         let buckets = table.partition_map.as_ref().and_then(|map| {
             let mut decoded = self.decoded.lock();
-            if let Some(known) = decoded.as_ref().filter(|known| known.version().0 == map.version) {
+            if let Some(known) = &*decoded
+                && known.version().0 == map.version
+            {
                 return Some(Arc::clone(known));
             }
             match Buckets::from_partition_map(map) {

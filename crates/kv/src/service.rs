@@ -77,10 +77,10 @@ struct IncomingRequest {
 impl Service {
     /// Creates a service over these rows. It answers after [`Service::set_replica`].
     pub(crate) fn new(rows: Arc<dyn Rows>) -> Arc<Self> {
-        Arc::new_cyclic(|me| Self {
+        Arc::new_cyclic(|service| Self {
             requests_total: metrics::counter!("outrigger_replica_requests_total"),
             commit_seconds: metrics::histogram!("outrigger_commit_seconds"),
-            self_ref: me.clone(),
+            self_ref: service.clone(),
             replica: OnceLock::new(),
             rows,
             read_admission: Admission::default(),
@@ -96,7 +96,9 @@ impl Service {
         drop(self.replica.set(replica.clone()));
     }
 
-    fn send(
+    /// Begins to carry out a request. An `Err` is an answer that is ready at once, whether or not
+    /// it reports a failure.
+    fn begin(
         &self,
         replica: &Replica,
         status: &ReplicaStatus,
@@ -177,13 +179,14 @@ impl Service {
             return Err(Answer::Moved { map_version: 0 });
         };
         // Copied, because a slice would keep the whole request in memory until it is answered.
-        let first = changes.first().map(|change| Bytes::copy_from_slice(change.key()));
+        let first_key = changes.first().map(|change| Bytes::copy_from_slice(change.key()));
         let writes: Vec<_> = changes
             .into_iter()
             .map(|change| Write { client, sequence, op: to_op(change) })
             .collect();
         let appended = append(replica, &writes, client, sequence)?;
-        Ok(appended.into_write(first.unwrap_or_default(), ownership, level))
+        let first_row = OwnedRow { key: first_key.unwrap_or_default(), version: ownership };
+        Ok(appended.into_write(first_row, level))
     }
 
     /// Answers a request now, or in the background once its data is there.
@@ -194,7 +197,7 @@ impl Service {
         incoming: IncomingRequest,
     ) {
         let IncomingRequest { caller, op, request, permit } = incoming;
-        match self.send(replica, status, request) {
+        match self.begin(replica, status, request) {
             Err(answer) => respond(&caller, op, &answer),
             Ok(pending_answer) => {
                 let replica_ref = replica.clone();
@@ -233,8 +236,8 @@ impl Service {
 
     async fn finish(&self, replica: &Replica, pending_answer: PendingAnswer) -> Answer {
         match pending_answer {
-            PendingAnswer::Read { applied: at, read } => {
-                match timeout(MAX_READ_TIME, replica.applied(at)).await {
+            PendingAnswer::Read { applied, read } => {
+                match timeout(MAX_READ_TIME, replica.applied(applied)).await {
                     Ok(Ok(_)) => self.read(replica, read).await,
                     Ok(Err(error)) => Answer::Failed { text: error.to_string() },
                     Err(_) => Answer::Failed {
@@ -253,68 +256,73 @@ impl Service {
                 }
             }
             PendingAnswer::Write { appended, ownership, level } => {
-                let AppendedWrite { pending, client, sequence, last_record_bytes, at } = appended;
-                let (epoch, end) = match pending.reached(level.unwrap_or_default()).await {
-                    CommitOutcome::Committed { epoch, end }
-                    | CommitOutcome::Accepted { epoch, end } => (epoch, end),
-                    CommitOutcome::InDoubt { epoch, end } => {
-                        return Answer::InDoubt(commit_position(
-                            replica,
-                            epoch.number,
-                            end,
-                            last_record_bytes,
-                        ));
-                    }
-                };
-                let latency = at.elapsed();
-                self.commit_seconds.record(latency);
-                record_commit(latency);
-                let place = commit_position(replica, epoch.number, end, last_record_bytes);
-                let ack = |committed| match level {
-                    Some(_) => Answer::LevelReached {
-                        position: place,
-                        epoch_nonce: epoch.nonce,
-                        committed,
-                    },
-                    None => Answer::Committed(place),
-                };
-                if level.is_some_and(|level| level < SyncLevel::Durable) {
-                    // Whether the write takes effect is decided when it is applied, and this client
-                    // does not wait for that. But it has to learn that its session has ended, or
-                    // all its further writes would be dropped.
-                    return match self.rows.write_status(client, sequence) {
-                        WriteStatus::SessionEnded { at } if at < end => Answer::SessionEnded,
-                        _ => ack(false),
-                    };
-                }
-                if replica.applied(end).await.is_err() {
-                    return Answer::InDoubt(place);
-                }
-                match self.rows.write_status(client, sequence) {
-                    WriteStatus::Applied { end: buckets } if buckets == end => ack(true),
-                    // For a write without a client session, nothing records whether it came before
-                    // its bucket was released. That is certain only while the ownership has not
-                    // changed.
-                    _ if client == ClientId::NONE => match ownership {
-                        Some((_, mark))
-                            if self.rows.bucket_ownership().is_unchanged_since(mark) =>
-                        {
-                            ack(true)
-                        }
-                        Some((key, _)) if self.rows.bucket_ownership().may_read(&key).is_none() => {
-                            Answer::InDoubt(place)
-                        }
-                        _ => ack(true),
-                    },
-                    // The write is after the record that released its bucket, so it had no effect.
-                    WriteStatus::Unknown if ownership.is_some() => Answer::Moved { map_version: 0 },
-                    // The session ended only after this record, which may have taken effect.
-                    WriteStatus::SessionEnded { at } if at >= end => Answer::TooOld,
-                    // A settlement, or a write that arrived twice: the first one counts.
-                    write_status => write_status_answer(replica, write_status),
-                }
+                self.finish_write(replica, appended, ownership, level).await
             }
         }
+    }
+
+    async fn finish_write(
+        &self,
+        replica: &Replica,
+        appended: AppendedWrite,
+        ownership: Option<OwnedRow>,
+        level: Option<SyncLevel>,
+    ) -> Answer {
+        let AppendedWrite { pending, client, sequence, last_record_bytes, at } = appended;
+        let (epoch, end) = match pending.reached(level.unwrap_or_default()).await {
+            CommitOutcome::Committed { epoch, end } | CommitOutcome::Accepted { epoch, end } => {
+                (epoch, end)
+            }
+            CommitOutcome::InDoubt { epoch, end } => {
+                return Answer::InDoubt(commit_position(
+                    replica,
+                    epoch.number,
+                    end,
+                    last_record_bytes,
+                ));
+            }
+        };
+        let latency = at.elapsed();
+        self.commit_seconds.record(latency);
+        record_commit(latency);
+        let position = commit_position(replica, epoch.number, end, last_record_bytes);
+        let ack = |committed| match level {
+            Some(_) => Answer::LevelReached { position, epoch_nonce: epoch.nonce, committed },
+            None => Answer::Committed(position),
+        };
+        if level.is_some_and(|level| level < SyncLevel::Durable) {
+            // Whether the write takes effect is decided when it is applied, and this client
+            // does not wait for that. But it has to learn that its session has ended, or
+            // all its further writes would be dropped.
+            return match self.rows.write_status(client, sequence) {
+                WriteStatus::SessionEnded { at } if at < end => Answer::SessionEnded,
+                _ => ack(false),
+            };
+        }
+        if replica.applied(end).await.is_err() {
+            return Answer::InDoubt(position);
+        }
+        match self.rows.write_status(client, sequence) {
+            WriteStatus::Applied { end: applied_end } if applied_end == end => ack(true),
+            // For a write without a client session, nothing records whether it came before
+            // its bucket was released. That is certain only while the ownership has not
+            // changed.
+            _ if client == ClientId::NONE => match ownership {
+                Some(row) if self.has_moved(&row) => Answer::InDoubt(position),
+                _ => ack(true),
+            },
+            // The write is after the record that released its bucket, so it had no effect.
+            WriteStatus::Unknown if ownership.is_some() => Answer::Moved { map_version: 0 },
+            // The session ended only after this record, which may have taken effect.
+            WriteStatus::SessionEnded { at } if at >= end => Answer::TooOld,
+            // A settlement, or a write that arrived twice: the first one counts.
+            write_status => write_status_answer(replica, write_status),
+        }
+    }
+
+    fn has_moved(&self, row: &OwnedRow) -> bool {
+        let ownership = self.rows.bucket_ownership();
+        !ownership.is_unchanged_since(row.version) && ownership.may_read(&row.key).is_none()
     }
 
     async fn read(&self, replica: &Replica, read: Read) -> Answer {
@@ -323,9 +331,10 @@ impl Service {
             Read::WriteStatus(client, sequence) => {
                 write_status_answer(replica, self.rows.write_status(client, sequence))
             }
-            Read::Range(walk) => {
+            Read::Range(range_read) => {
                 let epoch_before = replica.status().serving_epoch;
-                let read = timeout(MAX_READ_TIME, self.range_reads.execute(&self.rows, walk)).await;
+                let read =
+                    timeout(MAX_READ_TIME, self.range_reads.execute(&self.rows, range_read)).await;
                 // A scan takes time. If the replica stopped serving meanwhile, its rows may be
                 // outdated.
                 if epoch_before.is_none() || replica.status().serving_epoch != epoch_before {
@@ -343,13 +352,18 @@ impl Service {
     }
 
     fn get(&self, key: &[u8]) -> Answer {
-        let holdings = self.rows.bucket_ownership();
-        let Some(mark) = holdings.may_read(key) else { return Answer::Moved { map_version: 0 } };
+        let ownership = self.rows.bucket_ownership();
+        let Some(version) = ownership.may_read(key) else {
+            return Answer::Moved { map_version: 0 };
+        };
         let value = self.rows.get(key);
-        if !holdings.is_unchanged_since(mark) {
+        if !ownership.is_unchanged_since(version) {
             return Answer::Moved { map_version: 0 };
         }
-        value.map_or_else(|error| Answer::Failed { text: error.to_string() }, Answer::Value)
+        match value {
+            Ok(value) => Answer::Value(value),
+            Err(error) => Answer::Failed { text: error.to_string() },
+        }
     }
 }
 
@@ -359,10 +373,10 @@ impl ApplicationRequests for Service {
     }
 
     fn services(self: Arc<Self>) -> Services {
-        let me = Arc::clone(&self);
-        let moves = move |caller: &ClientHandle, op, body: Bytes| match me.replica.get() {
+        let service = Arc::clone(&self);
+        let moves = move |caller: &ClientHandle, op, body: Bytes| match service.replica.get() {
             Some(replica) if caller.queued_bytes() <= MAX_UNREAD_BYTES => {
-                migration::handle(replica, &me.rows, caller, op, &body)
+                migration::handle(replica, &service.rows, caller, op, &body)
             }
             _ => caller.hang_up(),
         };
@@ -377,7 +391,7 @@ impl RequestHandler for Service {
         if caller.queued_bytes() > MAX_UNREAD_BYTES {
             return caller.hang_up();
         }
-        let (Some(me), Some(replica)) = (self.self_ref.upgrade(), self.replica.get()) else {
+        let (Some(service), Some(replica)) = (self.self_ref.upgrade(), self.replica.get()) else {
             return respond(caller, op, &Answer::NotPrimary { hint: String::new() });
         };
         self.requests_total.increment(1);
@@ -388,21 +402,23 @@ impl RequestHandler for Service {
         };
         let admission =
             if request.is_write() { &self.write_admission } else { &self.read_admission };
-        let is_behind = caller.queued_bytes() > MAX_QUEUED_BYTES;
-        let Some(permit) = admission.admit(caller.id()).filter(|_| !is_behind) else {
+        if caller.queued_bytes() > MAX_QUEUED_BYTES {
+            return respond(caller, op, &Answer::Busy);
+        }
+        let Some(permit) = admission.admit(caller.id()) else {
             return respond(caller, op, &Answer::Busy);
         };
         let status = replica.status();
-        // Any replica answers these.
+        // Any replica answers a read at a level, so it need not wait for a promotion.
         let any_replica = matches!(request, Request::Read { .. });
         let incoming = IncomingRequest { caller: caller.clone(), op, request, permit };
         if any_replica {
-            return me.process(replica, &status, incoming);
+            return service.process(replica, &status, incoming);
         }
         match self.promotion_queue.offer(incoming, body_bytes, is_promoting(&status)) {
-            Offer::NotQueued(incoming) => me.process(replica, &status, incoming),
+            Offer::NotQueued(incoming) => service.process(replica, &status, incoming),
             Offer::Full(_) => respond(caller, op, &Answer::NotPrimary { hint: String::new() }),
-            Offer::QueuedFirst => replica.spawn(me.process_queued(replica.clone())),
+            Offer::QueuedFirst => replica.spawn(service.process_queued(replica.clone())),
             Offer::Queued => {}
         }
     }
@@ -422,12 +438,17 @@ enum PendingAnswer {
     },
     Write {
         appended: AppendedWrite,
-        /// The first key, and the ownership version when the write was accepted. `None` for a
-        /// settlement.
-        ownership: Option<(Bytes, OwnershipVersion)>,
+        /// `None` for a settlement, which has no row.
+        ownership: Option<OwnedRow>,
         /// Sync level that the client waits for, if it named one.
         level: Option<SyncLevel>,
     },
+}
+
+/// The first row of a write, and the version of the ownership under which the write was accepted.
+struct OwnedRow {
+    key: Bytes,
+    version: OwnershipVersion,
 }
 
 /// Write that is in the log and not decided.
@@ -445,13 +466,8 @@ impl AppendedWrite {
         PendingAnswer::Write { appended: self, ownership: None, level: None }
     }
 
-    const fn into_write(
-        self,
-        first: Bytes,
-        ownership: OwnershipVersion,
-        level: Option<SyncLevel>,
-    ) -> PendingAnswer {
-        PendingAnswer::Write { appended: self, ownership: Some((first, ownership)), level }
+    const fn into_write(self, first_row: OwnedRow, level: Option<SyncLevel>) -> PendingAnswer {
+        PendingAnswer::Write { appended: self, ownership: Some(first_row), level }
     }
 }
 
@@ -556,10 +572,11 @@ fn write_status_answer(replica: &Replica, write_status: WriteStatus) -> Answer {
 }
 
 pub(crate) fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
-    let too_long = |error: outrigger_net::codec::CodecError| {
-        Answer::Failed { text: error.to_string() }.encode()
+    let encoded = match answer.encode() {
+        Err(too_long) => Answer::Failed { text: too_long.to_string() }.encode(),
+        encoded => encoded,
     };
-    if let Ok(body) = answer.encode().or_else(too_long) {
+    if let Ok(body) = encoded {
         caller.respond(op, body);
     }
 }
@@ -576,9 +593,9 @@ mod tests {
     use parking_lot::Mutex;
     use tempfile::TempDir;
 
-    use super::super::admission::MAX_PER_CONNECTION;
-    use super::super::protocol::{BucketSet, ReadConsistency};
     use super::*;
+    use crate::admission::MAX_PER_CONNECTION;
+    use crate::protocol::{BucketSet, ReadConsistency};
     use crate::store::{BucketOwnership, MemoryStore};
 
     /// Longer than any operation that completes.
@@ -652,8 +669,8 @@ mod tests {
             self.runtime.block_on(RpcConnection::connect(&target, None)).unwrap()
         }
 
-        fn answer(&self, asked: PendingResponse) -> Answer {
-            Answer::decode(self.runtime.block_on(asked.wait()).unwrap()).unwrap()
+        fn answer(&self, pending: PendingResponse) -> Answer {
+            Answer::decode(self.runtime.block_on(pending.wait()).unwrap()).unwrap()
         }
 
         fn request(&self, connection: &RpcConnection, request: &Request) -> Answer {
@@ -693,19 +710,19 @@ mod tests {
         let instance = TestInstance::open();
         let (connection, key) = (instance.connect(), Bytes::from_static(b"key"));
         let gate = instance.rows.scan_gate.lock();
-        let asked = [
+        let pending = [
             Request::Count { buckets: None },
             Request::Count { buckets: Some(BucketSet::EMPTY) },
             Request::Scan { from: Bytes::new(), limit: 1, buckets: None },
         ];
-        let asked = asked.map(|request| send(&connection, &request));
+        let pending = pending.map(|request| send(&connection, &request));
         // These run on the network thread, which also handles acknowledgements and keepalives.
         assert!(matches!(instance.request(&connection, &put(&key)), Answer::Committed(_)));
         let value = Bytes::from_static(b"x");
         let get = Request::Get { key: key.clone() };
         assert_eq!(instance.request(&connection, &get), Answer::Value(Some(value.clone())));
         drop(gate);
-        let answers = asked.map(|asked| instance.answer(asked));
+        let answers = pending.map(|pending| instance.answer(pending));
         assert_eq!(answers, [Answer::Count(1), Answer::Count(0), Answer::Rows(vec![(key, value)])]);
     }
 
@@ -716,14 +733,14 @@ mod tests {
         let key = Bytes::from_static(b"key");
         let consistency = ReadConsistency::AtLeast(Lsn(u64::MAX));
         let never = Request::Read { key: key.clone(), consistency, timeout_millis: u32::MAX };
-        let asked: Vec<_> = (0..MAX_PER_CONNECTION).map(|_| send(&greedy, &never)).collect();
+        let pending: Vec<_> = (0..MAX_PER_CONNECTION).map(|_| send(&greedy, &never)).collect();
         assert_eq!(instance.request(&greedy, &never), Answer::Busy);
         assert_eq!(instance.service.read_admission.count(), MAX_PER_CONNECTION);
         // The same connection can still write, and other connections can read.
         assert!(matches!(instance.request(&greedy, &put(&key)), Answer::Committed(_)));
         let value = Some(Bytes::from_static(b"x"));
         assert_eq!(instance.request(&other, &Request::Get { key }), Answer::Value(value));
-        drop((greedy, asked));
+        drop((greedy, pending));
         while instance.service.read_admission.count() > 0 {
             instance.runtime.block_on(tokio::task::yield_now());
         }

@@ -12,35 +12,24 @@ use outrigger_wal::format::{Record, RecordFlag};
 
 use crate::store_support::record;
 
-/// A small random number generator with reproducible results.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % limit
-    }
-}
-
 /// Puts, deletes, settlements and batches of a few clients with a few keys. Many names occur twice.
 fn history(seed: u64, records: u64) -> Vec<Record> {
-    let mut random = Random(seed);
+    let mut random = fastrand::Rng::with_seed(seed);
     let mut log = Vec::new();
     while (log.len() as u64) < records {
         // Clients come and go, because most writes would otherwise belong to ended sessions.
-        let client = ClientId(u128::from(
-            random.below(5).checked_sub(1).map_or(0, |it| 1 + it + log.len() as u64 / 100),
-        ));
-        let sequence = 1 + random.below(300);
-        let several = random.below(50) == 0;
+        let client = ClientId(u128::from(match random.u64(..5) {
+            0 => 0,
+            client => client + log.len() as u64 / 100,
+        }));
+        let sequence = 1 + random.u64(..300);
+        let several = random.u64(..50) == 0;
         for left in (0..if several { 3 } else { 1 }).rev() {
-            let key = Bytes::from(format!("key-{}", random.below(60)));
-            let op = match random.below(12) {
+            let key = Bytes::from(format!("key-{}", random.u64(..60)));
+            let op = match random.u64(..12) {
                 0 if client != ClientId::NONE && !several => Op::Settle,
                 1 | 2 => Op::Delete { key },
-                _ => Op::Put { key, value: Bytes::from(random.below(1 << 40).to_string()) },
+                _ => Op::Put { key, value: Bytes::from(random.u64(..1 << 40).to_string()) },
             };
             let made = record(log.len() as u64, Write { client, sequence, op }.encode().unwrap());
             let flag = if left > 0 { RecordFlag::BatchContinues } else { RecordFlag::Record };
@@ -59,7 +48,7 @@ fn parallel_apply_gives_the_same_state_as_sequential_apply() {
         let dir = tempfile::tempdir().unwrap();
         let (model, store) =
             (MemoryStore::new(outcomes), LsmStore::open(dir.path(), small).unwrap());
-        let mut random = Random(seed);
+        let mut random = fastrand::Rng::with_seed(seed);
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             // The applied LSN that a reader sees never goes back.
@@ -74,8 +63,7 @@ fn parallel_apply_gives_the_same_state_as_sequential_apply() {
             });
             let mut from = 0;
             while from < log.len() {
-                let mut to =
-                    (from + 1 + usize::try_from(random.below(5000)).unwrap()).min(log.len());
+                let mut to = (from + 1 + random.usize(..5000)).min(log.len());
                 while log[to - 1].flag == RecordFlag::BatchContinues {
                     to += 1;
                 }

@@ -25,39 +25,20 @@ const SMALL: LsmOptions = LsmOptions {
     sessions: SessionLimits { writes_per_client: 4, clients: 3 },
 };
 
-/// A small random number generator with reproducible results.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % limit
-    }
-
-    fn byte(&mut self) -> u8 {
-        self.below(256).to_le_bytes()[0]
-    }
-}
-
 /// Puts, deletes and settlements of a few clients with a few keys.
 fn mixed_log(seed: u64, records: u64) -> Vec<Record> {
-    let mut random = Random(seed);
+    let mut random = fastrand::Rng::with_seed(seed);
     (0..records)
-        .map(|n| {
-            let key = Bytes::from(format!("key-{}", random.below(40)));
-            let op = match random.below(8) {
+        .map(|number| {
+            let key = Bytes::from(format!("key-{}", random.u64(..40)));
+            let op = match random.u64(..8) {
                 0 => Op::Settle,
                 1 | 2 => Op::Delete { key },
-                _ => Op::Put {
-                    key,
-                    value: Bytes::from(b"value-".repeat(usize::from(random.byte() % 20))),
-                },
+                _ => Op::Put { key, value: Bytes::from(b"value-".repeat(random.usize(..20))) },
             };
             // Clients come and go, and one whose session has ended may write once more.
-            let client = ClientId(u128::from(1 + n / 40 + random.below(4)));
-            record(n, Write { client, sequence: 1 + random.below(200), op }.encode().unwrap())
+            let client = ClientId(u128::from(1 + number / 40 + random.u64(..4)));
+            record(number, Write { client, sequence: 1 + random.u64(..200), op }.encode().unwrap())
         })
         .collect()
 }
@@ -69,21 +50,21 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
         let dir = tempfile::tempdir().unwrap();
         let memory = MemoryStore::new(SMALL.sessions);
         let mut store = LsmStore::open(dir.path(), SMALL).unwrap();
-        for (n, run) in log.chunks(150).enumerate() {
+        for (number, run) in log.chunks(150).enumerate() {
             let before = memory.hash(&KeyRange::all()).unwrap();
             let held = store.snapshot(&KeyRange::all()).unwrap();
             memory.apply(run).unwrap();
             store.apply(run).unwrap();
             assert_eq!(held.into_hash().unwrap(), before, "a snapshot from before the run");
-            if n % 4 == 3 {
+            if number % 4 == 3 {
                 drop(store);
                 store = LsmStore::open(dir.path(), SMALL).unwrap();
                 assert!(store.applied() >= log[0].end, "it has flushed on its own");
-                store.apply(&log[..(n + 1) * 150]).unwrap();
+                store.apply(&log[..(number + 1) * 150]).unwrap();
             }
             let expected = memory.hash(&KeyRange::all()).unwrap();
             let found = store.hash(&KeyRange::all()).unwrap();
-            assert_eq!(found, expected, "seed {seed}, run {n}");
+            assert_eq!(found, expected, "seed {seed}, run {number}");
             assert_eq!(store.count().unwrap(), memory.count().unwrap());
             for key in 0..40 {
                 let key = format!("key-{key}");
@@ -98,15 +79,15 @@ fn the_directory_holds_exactly_the_checkpoint_at_any_time() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir.path().join("live"));
     let mut expected = store.hash(&KeyRange::all()).unwrap();
-    for n in 0..3_u64 {
-        let body = |value: &'static str| put(format!("key-{n}"), value);
-        store.apply(&[record(2 * n, body("kept"))]).unwrap();
-        if n > 0 {
+    for number in 0..3_u64 {
+        let body = |value: &'static str| put(format!("key-{number}"), value);
+        store.apply(&[record(2 * number, body("kept"))]).unwrap();
+        if number > 0 {
             assert_eq!(store.checkpoint().unwrap(), store.applied());
             expected = store.hash(&KeyRange::all()).unwrap();
         }
-        store.apply(&[record(2 * n + 1, body("lost"))]).unwrap();
-        let replica = dir.path().join(format!("copy-{n}"));
+        store.apply(&[record(2 * number + 1, body("lost"))]).unwrap();
+        let replica = dir.path().join(format!("copy-{number}"));
         copy_dir(&dir.path().join("live"), &replica);
         let replica = open(&replica);
         assert_eq!(replica.applied(), store.checkpointed());
@@ -119,15 +100,16 @@ fn a_crash_in_the_middle_of_a_restore_leaves_an_empty_store() {
     let dir = tempfile::tempdir().unwrap();
     let (live, replica) = (dir.path().join("live"), dir.path().join("copy"));
     let store = LsmStore::open(&live, SMALL).unwrap();
-    let pairs =
-        |n: u64| -> Pair { (Bytes::from(format!("rkey-{n:05}")), Bytes::from(vec![b'v'; 100])) };
-    let mut all = (0..500).map(|n| {
-        if n == 400 {
+    let pairs = |number: u64| -> Pair {
+        (Bytes::from(format!("rkey-{number:05}")), Bytes::from(vec![b'v'; 100]))
+    };
+    let mut all = (0..500).map(|number| {
+        if number == 400 {
             let tables = std::fs::read_dir(live.join("tables")).unwrap().count();
             assert_eq!(tables, 2, "the marker of the restore, and the rows so far");
             copy_dir(&live, &replica);
         }
-        Ok::<_, StoreError>(pairs(n))
+        Ok::<_, StoreError>(pairs(number))
     });
     store.restore(Lsn(8192), &mut all).unwrap();
     assert_eq!(store.count(), Ok(500));
@@ -135,7 +117,7 @@ fn a_crash_in_the_middle_of_a_restore_leaves_an_empty_store() {
     assert_eq!((copy_store.applied(), copy_store.count()), (Lsn::ZERO, Ok(0)));
     let files = std::fs::read_dir(replica.join("tables")).unwrap().count();
     assert_eq!(files, 0, "the files of the incomplete restore are deleted");
-    copy_store.restore(Lsn(8192), &mut (0..500).map(|n| Ok(pairs(n)))).unwrap();
+    copy_store.restore(Lsn(8192), &mut (0..500).map(|number| Ok(pairs(number)))).unwrap();
     drop(copy_store);
     let copy_store = LsmStore::open(&replica, SMALL).unwrap();
     let all = KeyRange::all();
@@ -163,8 +145,8 @@ fn point_reads_during_flushes_and_compactions_never_go_back() {
                 }
             });
         }
-        for n in 1..=count {
-            store.apply(&[record(n, put("counter", n.to_be_bytes().to_vec()))]).unwrap();
+        for number in 1..=count {
+            store.apply(&[record(number, put("counter", number.to_be_bytes().to_vec()))]).unwrap();
         }
         done.store(true, Ordering::Release);
     });
@@ -175,9 +157,9 @@ fn point_reads_during_flushes_and_compactions_never_go_back() {
 fn the_largest_rows_survive_flushes_and_compactions() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let value = |n: u64| Bytes::from(vec![n.to_le_bytes()[0]; 15 * 1024 * 1024]);
-    for n in 0..6 {
-        store.apply(&[record(n, put(format!("key-{}", n % 2), value(n)))]).unwrap();
+    let value = |number: u64| Bytes::from(vec![number.to_le_bytes()[0]; 15 * 1024 * 1024]);
+    for number in 0..6 {
+        store.apply(&[record(number, put(format!("key-{}", number % 2), value(number)))]).unwrap();
         store.checkpoint().unwrap();
     }
     drop(store);
@@ -194,7 +176,9 @@ fn deleted_and_overwritten_rows_give_their_space_back() {
         LsmStore::open(dir.path(), LsmOptions { memtable_bytes: 100_000, ..SMALL }).unwrap();
     for round in 0..40_u64 {
         let run: Vec<_> = (0..100)
-            .map(|n| record(round * 100 + n, put(format!("key-{n}"), vec![b'v'; 1000])))
+            .map(|number| {
+                record(round * 100 + number, put(format!("key-{number}"), vec![b'v'; 1000]))
+            })
             .collect();
         store.apply(&run).unwrap();
     }
@@ -212,8 +196,10 @@ fn corrupt_files_never_yield_wrong_rows() {
     let dir = tempfile::tempdir().unwrap();
     let sound = dir.path().join("sound");
     let store = open(&sound);
-    for n in 0..300 {
-        store.apply(&[record(n, put(format!("key-{n}"), format!("value-{n}")))]).unwrap();
+    for number in 0..300 {
+        store
+            .apply(&[record(number, put(format!("key-{number}"), format!("value-{number}")))])
+            .unwrap();
     }
     store.checkpoint().unwrap();
     let rows = store.scan(b"", 1000).unwrap();
@@ -320,13 +306,13 @@ fn an_implausible_part_count_is_reported() {
 fn adjacent_lsns_are_read_correctly() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    for n in 0..200_u64 {
-        let body = put("key", n.to_be_bytes().to_vec());
-        let dense = Record { lsn: Lsn(n), end: Lsn(n + 1), ..record(n, body) };
+    for number in 0..200_u64 {
+        let body = put("key", number.to_be_bytes().to_vec());
+        let dense = Record { lsn: Lsn(number), end: Lsn(number + 1), ..record(number, body) };
         store.apply(&[dense]).unwrap();
-        assert_eq!(store.checkpoint(), Ok(Lsn(n + 1)));
+        assert_eq!(store.checkpoint(), Ok(Lsn(number + 1)));
         let value = store.get(b"key").unwrap().unwrap();
-        assert_eq!(value.as_ref(), n.to_be_bytes());
+        assert_eq!(value.as_ref(), number.to_be_bytes());
         assert_eq!(store.count(), Ok(1));
     }
 }
@@ -390,7 +376,8 @@ fn a_corrupt_manifest_is_detected_and_not_offered_for_a_backup() {
     store.apply(&[record(0, put("key", "value"))]).unwrap();
     store.checkpoint().unwrap();
     let mut names = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
-    let manifest = names.find(|it| it.file_name().to_str().unwrap().starts_with('v')).unwrap();
+    let manifest =
+        names.find(|entry| entry.file_name().to_str().unwrap().starts_with('v')).unwrap();
     let mut bytes = std::fs::read(manifest.path()).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 0x08;

@@ -10,7 +10,8 @@ use super::{Arguments, FULL_SUITE, MIN_COUNT, failure_code, find_by_name};
 
 pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     let disabled = arguments.rule.as_deref().map(|name| find_by_name(&RULES, name)).transpose()?;
-    let (first, count) = arguments.seed.map_or((arguments.from, arguments.seeds), |seed| (seed, 1));
+    let first = arguments.seed.unwrap_or(arguments.from);
+    let count = if arguments.seed.is_some() { 1 } else { arguments.seeds };
     let mut totals = BTreeMap::from(EVENTS.map(|event| (event, 0)));
     for seed in first..first.saturating_add(count) {
         let outcome = archive_sim::run(seed, disabled);
@@ -22,13 +23,14 @@ pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<Exi
             writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
             return Ok(failure_code(outcome.panicked));
         }
-        outcome
-            .counts
-            .into_iter()
-            .for_each(|(event, count)| *totals.entry(event).or_default() += count);
+        for (event, count) in outcome.counts {
+            *totals.entry(event).or_default() += count;
+        }
     }
     writeln!(out, "{count} seeds, 0 failed")?;
-    totals.iter().try_for_each(|(event, seen)| writeln!(out, "{seen:>10} {event}"))?;
+    for (event, seen) in &totals {
+        writeln!(out, "{seen:>10} {event}")?;
+    }
     if count >= FULL_SUITE && totals.values().any(|seen| *seen < MIN_COUNT) {
         writeln!(out, "an event happened fewer than {MIN_COUNT} times")?;
         return Ok(ExitCode::from(1));

@@ -21,6 +21,7 @@
 //! The simulators check convergence themselves.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use outrigger_wal::recover::RecoveredLog;
@@ -89,9 +90,9 @@ impl Shadow {
                     corruption.start, recovered_log.end
                 ));
             }
-            if truncate_at.map_or(durable_floor, |truncate_at| truncate_at.min(durable_floor))
-                >= corruption.end
-            {
+            let must_remain =
+                truncate_at.map_or(durable_floor, |truncate_at| truncate_at.min(durable_floor));
+            if must_remain >= corruption.end {
                 return Err(format!(
                     "the block at {} has a flipped bit and was truncated; the durable floor is \
                      {durable_floor} (truncation: {truncate_at:?})",
@@ -190,9 +191,9 @@ impl Checker {
         from: Lsn,
         shadow: &Shadow,
     ) -> Verdict {
-        if let Some((other, whose)) = self.epochs.get(&epoch.number) {
+        if let Some((other, other_node)) = self.epochs.get(&epoch.number) {
             return Err(format!(
-                "node {node} became primary in epoch {epoch:?}, but node {whose} already was in \
+                "node {node} became primary in epoch {epoch:?}, but node {other_node} already was in \
                  {other:?}"
             ));
         }
@@ -233,10 +234,11 @@ impl Checker {
         floor: usize,
     ) -> Verdict {
         let hash = shadows[node].boundaries.get(&to);
-        let has_held = |it: &&&Shadow| {
-            it.rolled_back_from >= to || (it.durable >= to && it.boundaries.get(&to) == hash)
+        let has_held = |shadow: &Shadow| {
+            shadow.rolled_back_from >= to
+                || (shadow.durable >= to && shadow.boundaries.get(&to) == hash)
         };
-        let copies = shadows.iter().filter(has_held).count();
+        let copies = shadows.iter().filter(|shadow| has_held(shadow)).count();
         if copies < floor && to > self.committed_end && !shadows[node].holds_lost_commits {
             return Err(format!("node {node} commits {to} on {copies} disks, not on {floor}"));
         }
@@ -317,28 +319,29 @@ impl Checker {
     fn check_late_commit(&self, node: usize, to: Lsn, primary_epoch: Option<Epoch>) -> Verdict {
         let Some(epoch) = primary_epoch else { return Ok(()) };
         let loss = self.announced_losses.range(epoch.number.saturating_add(1)..).next();
-        if let Some((lost_in, most)) = loss.filter(|(_, most)| to > **most) {
+        if let Some((lost_in, announced_end)) = loss
+            && to > *announced_end
+        {
             return Err(format!(
                 "node {node} commits {to} in {epoch:?}, but the loss accepted in epoch {lost_in} \
-                 ends at {most}"
+                 ends at {announced_end}"
             ));
         }
         self.check_not_stepped_down(node, to, epoch)
     }
 
     fn check_not_stepped_down(&self, node: usize, to: Lsn, epoch: Epoch) -> Verdict {
-        match self.stepped_down_at.get(&epoch.number).filter(|at| to > **at) {
-            Some(at) => {
+        match self.stepped_down_at.get(&epoch.number) {
+            Some(at) if to > *at => {
                 Err(format!("node {node} commits {to} in {epoch:?} after it stepped down at {at}"))
             }
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 
     fn commit_up_to(&mut self, to: Lsn, shadow: &Shadow) {
-        let new = shadow
-            .boundaries
-            .range((std::ops::Bound::Excluded(self.committed_end), std::ops::Bound::Included(to)));
+        let new =
+            shadow.boundaries.range((Bound::Excluded(self.committed_end), Bound::Included(to)));
         self.committed.extend(new.map(|(at, hash)| (*at, *hash)));
         self.committed_end = self.committed_end.max(to);
         self.restore_committed();
@@ -347,13 +350,12 @@ impl Checker {
     /// Restores records of commits that were accepted as lost and are committed after all. A
     /// replica that applied them before does not apply them again.
     fn restore_committed(&mut self) {
-        let LostHistory { committed, records, effects, write_positions: names, acked } =
-            &mut self.lost;
+        let LostHistory { committed, records, effects, write_positions, acked } = &mut self.lost;
         // Only up to the divergence point: after it, two histories can have equal hashes by chance.
         let held = committed.iter().take_while(|(at, hash)| self.committed.get(at) == Some(hash));
         let Some(end) = held.map(|(at, _)| *at).last() else { return };
         committed.retain(|at, _| *at > end);
-        names.retain(|name, at| {
+        write_positions.retain(|name, at| {
             let is_held = *at < end;
             if is_held {
                 self.write_positions.entry(*name).or_insert(*at);
@@ -390,10 +392,10 @@ impl Checker {
         if self.last_epoch > epoch.number {
             return Ok(());
         }
-        let whole = at >= self.committed_end
+        let is_complete = at >= self.committed_end
             && to.durable >= at
             && from.boundaries.get(&at) == to.boundaries.get(&at);
-        if whole || to.rolled_back_from >= at {
+        if is_complete || to.rolled_back_from >= at {
             return Ok(());
         }
         Err(format!(
@@ -405,19 +407,19 @@ impl Checker {
 
     /// Checks that a replica does not serve in an epoch that has ended by a step-down.
     pub(crate) fn check_serving_epoch(&self, node: usize, serving: Option<Epoch>) -> Verdict {
-        match serving.filter(|epoch| self.stepped_down_at.contains_key(&epoch.number)) {
-            Some(epoch) => {
+        match serving {
+            Some(epoch) if self.stepped_down_at.contains_key(&epoch.number) => {
                 Err(format!("node {node} serves in {epoch:?} after the primary stepped down"))
             }
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 
-    /// Records a loss that is accepted in epoch `of`. The primary of the epoch `before` it has
+    /// Records a loss that is accepted in epoch `epoch`. The primary of the epoch `before` it has
     /// stepped down, or an administrator has fenced it.
-    pub(crate) fn announce_loss(&mut self, of: u64, before: Epoch) {
+    pub(crate) fn announce_loss(&mut self, epoch: u64, before: Epoch) {
         if let Some(at) = self.stepped_down_at.get(&before.number) {
-            self.announced_losses.insert(of, *at);
+            self.announced_losses.insert(epoch, *at);
         }
     }
 
@@ -426,32 +428,34 @@ impl Checker {
     pub(crate) fn record_loss(&mut self, end: Lsn, next: &Shadow) {
         // The hash must match at every boundary before, because two histories can have equal hashes
         // after their divergence point.
-        let parts = |(at, hash): &(&Lsn, &RunningHash)| {
+        let diverges = |(at, hash): &(&Lsn, &RunningHash)| {
             next.boundaries.get(at).is_some_and(|other| other != *hash)
         };
-        let parted = self.committed.iter().find(parts).map_or(end, |(at, _)| end.min(*at));
-        let common = self.committed.range(..=parted).rev();
+        let divergence = self.committed.iter().find(diverges).map_or(end, |(at, _)| end.min(*at));
+        let common = self.committed.range(..=divergence).rev();
         let common = common.filter(|(at, hash)| next.boundaries.get(at) == Some(hash));
         let end = common.map(|(at, _)| *at).next().unwrap_or(Lsn::ZERO);
         self.retained_end = Some(end);
         let committed = self.committed.split_off(&Lsn(end.0.saturating_add(1)));
         self.committed_end = self.committed.last_key_value().map_or(Lsn::ZERO, |(at, _)| *at);
-        let top = self.committed_end;
-        let (names, kept) =
-            std::mem::take(&mut self.write_positions).into_iter().partition(|(_, at)| *at >= top);
+        let committed_end = self.committed_end;
+        let (write_positions, kept) = std::mem::take(&mut self.write_positions)
+            .into_iter()
+            .partition(|(_, at)| *at >= committed_end);
         self.write_positions = kept;
         self.lost = LostHistory {
             committed,
-            records: self.records.split_off(&top),
-            effects: self.effects.split_off(&top),
-            write_positions: names,
-            acked: self.acked.split_off(&top),
+            records: self.records.split_off(&committed_end),
+            effects: self.effects.split_off(&committed_end),
+            write_positions,
+            acked: self.acked.split_off(&committed_end),
         };
-        let names = &self.write_positions;
-        self.client_answers.retain(|name, _| names.contains_key(name));
-        self.visible_ends.values_mut().for_each(|end| *end = top.min(*end));
+        self.client_answers.retain(|name, _| self.write_positions.contains_key(name));
+        for end in self.visible_ends.values_mut() {
+            *end = committed_end.min(*end);
+        }
         // A replica that is forced back brings along the commits that an earlier loss gave up.
-        if next.holds_lost_commits && next.commit > top {
+        if next.holds_lost_commits && next.commit > committed_end {
             self.commit_up_to(next.commit, next);
         }
     }
@@ -467,7 +471,9 @@ impl Checker {
     /// committed, and is then as stale as any primary that does not know yet that it is deposed.
     pub(crate) fn check_visible(&self, node: usize, epoch: Epoch, applied: Lsn) -> Verdict {
         let seen = self.visible_ends.range(..=epoch.number).map(|(_, end)| *end).max();
-        if let Some(seen) = seen.filter(|seen| applied < *seen) {
+        if let Some(seen) = seen
+            && applied < seen
+        {
             return Err(format!(
                 "node {node} serves with {applied} applied, but readers have seen {seen}"
             ));
@@ -481,15 +487,15 @@ impl Checker {
         if commit == Lsn::ZERO || shadow.holds_lost_commits {
             return Ok(());
         }
-        let here = shadow.boundaries.get(&commit);
-        if here.is_some() && self.lost.committed.get(&commit) == here {
+        let hash = shadow.boundaries.get(&commit);
+        if hash.is_some() && self.lost.committed.get(&commit) == hash {
             // The replica holds more than the register knew when the loss was accepted.
             self.commit_up_to(commit, shadow);
             return Ok(());
         }
-        if here.is_none() || self.committed.get(&commit) != here {
+        if hash.is_none() || self.committed.get(&commit) != hash {
             return Err(format!(
-                "node {node} opened with commit LSN {commit} ({here:?}), but the committed log \
+                "node {node} opened with commit LSN {commit} ({hash:?}), but the committed log \
                  ends at {} ({:?})",
                 self.committed_end,
                 self.committed.get(&commit)
@@ -539,24 +545,24 @@ impl Checker {
     /// Checks which records took effect: the same on every replica, and each named write at most
     /// once.
     pub(crate) fn record_effects(&mut self, node: usize, decided: &[WriteEffect]) -> Verdict {
-        for WriteEffect { lsn, write_id: name, effect } in decided {
+        for WriteEffect { lsn, write_id, effect } in decided {
             let known = self.effects.entry(*lsn).or_insert_with(|| effect.clone());
             if known != effect {
                 return Err(format!(
-                    "node {node} applies write {name:?} at {lsn} with effect {effect:?}, but \
+                    "node {node} applies write {write_id:?} at {lsn} with effect {effect:?}, but \
                      another replica had {known:?}"
                 ));
             }
             if effect.is_none() {
                 continue;
             }
-            let first = *self.write_positions.entry(*name).or_insert(*lsn);
+            let first = *self.write_positions.entry(*write_id).or_insert(*lsn);
             if first != *lsn {
-                return Err(format!("write {name:?} took effect at {first} and at {lsn}"));
+                return Err(format!("write {write_id:?} took effect at {first} and at {lsn}"));
             }
-            if self.client_answers.get(name) == Some(&false) {
+            if self.client_answers.get(write_id) == Some(&false) {
                 return Err(format!(
-                    "write {name:?} takes effect at {lsn} after it was reported as refused"
+                    "write {write_id:?} takes effect at {lsn} after it was reported as refused"
                 ));
             }
         }
@@ -568,7 +574,7 @@ impl Checker {
         &mut self,
         node: usize,
         shadow: &Shadow,
-        name: WriteId,
+        write_id: WriteId,
         outcome: WriteStatus,
     ) -> Verdict {
         if shadow.holds_lost_commits {
@@ -580,13 +586,13 @@ impl Checker {
             WriteStatus::Refused => false,
             WriteStatus::Unknown | WriteStatus::Forgotten => return Ok(()),
         };
-        if self.write_positions.contains_key(&name) != applied {
+        if self.write_positions.contains_key(&write_id) != applied {
             return Err(format!(
-                "node {node} reports {outcome:?} for write {name:?}, which took effect at {:?}",
-                self.write_positions.get(&name)
+                "node {node} reports {outcome:?} for write {write_id:?}, which took effect at {:?}",
+                self.write_positions.get(&write_id)
             ));
         }
-        self.client_answers.insert(name, applied);
+        self.client_answers.insert(write_id, applied);
         Ok(())
     }
 
@@ -646,7 +652,7 @@ impl Checker {
 /// Moves the entries below `end`, except those that the target already has.
 fn move_below<T>(end: Lsn, from: &mut BTreeMap<Lsn, T>, to: &mut BTreeMap<Lsn, T>) {
     let rest = from.split_off(&end);
-    for (at, what) in std::mem::replace(from, rest) {
-        to.entry(at).or_insert(what);
+    for (at, value) in std::mem::replace(from, rest) {
+        to.entry(at).or_insert(value);
     }
 }

@@ -86,9 +86,17 @@ impl Arguments {
         ];
         let mut command =
             format!("cargo run -p outrigger-sim -F simulators -- --seed {seed} --trace");
-        command.extend(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)));
-        command.extend(self.rule.iter().map(|rule| format!(" --rule {rule}")));
-        command.extend(self.bug.iter().map(|bug| format!(" --bug {bug}")));
+        for (is_set, flag) in flags {
+            if is_set {
+                command += flag;
+            }
+        }
+        if let Some(rule) = &self.rule {
+            command += &format!(" --rule {rule}");
+        }
+        if let Some(bug) = &self.bug {
+            command += &format!(" --bug {bug}");
+        }
         command
     }
 }
@@ -103,8 +111,7 @@ fn main() -> ExitCode {
     match result {
         Ok(code) => code,
         Err(error) => {
-            let written = writeln!(io::stderr(), "{error}");
-            drop(written);
+            writeln!(io::stderr(), "{error}").ok();
             ExitCode::from(2)
         }
     }
@@ -143,7 +150,9 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     writeln!(out, "too rare; {FULL_SUITE} seeds must exercise each at least {min_count} times:")?;
-    rare.iter().try_for_each(|it| writeln!(out, "{:>10} {}", it.count, it.event))?;
+    for counter in rare {
+        writeln!(out, "{:>10} {}", counter.count, counter.event)?;
+    }
     let is_full = arguments.seeds >= FULL_SUITE && !arguments.kills_only;
     Ok(if is_full { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
@@ -155,8 +164,12 @@ fn failure_code(panicked: bool) -> ExitCode {
 }
 
 fn report(out: &mut impl Write, stats: &Stats) -> io::Result<()> {
-    let mut happened = stats.counters().into_iter().filter(|counter| counter.count > 0);
-    happened.try_for_each(|counter| writeln!(out, "{:>10} {}", counter.count, counter.event))
+    for counter in stats.counters() {
+        if counter.count > 0 {
+            writeln!(out, "{:>10} {}", counter.count, counter.event)?;
+        }
+    }
+    Ok(())
 }
 
 fn find_by_name<T: Copy + std::fmt::Debug>(known: &[T], name: &str) -> io::Result<T> {

@@ -45,36 +45,39 @@ pub(crate) fn run(rest: impl Iterator<Item = String>) -> io::Result<ExitCode> {
 }
 
 fn explore_all(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
-    let (mut unique, mut broken, mut seconds) = (0, false, 0.0);
+    let (mut unique_states, mut has_violation, mut seconds) = (0, false, 0.0);
     let mut seen = std::collections::BTreeMap::<&str, u64>::new();
-    let named = |name: &str| arguments.only.as_ref().is_none_or(|only| name.contains(only));
+    let is_selected = |name: &str| arguments.only.as_ref().is_none_or(|only| name.contains(only));
     let all = PLANS.into_iter().map(|plan| (0, plan)).chain((1..64).map(with_links_down));
-    for (down, plan) in all.filter(|(_, plan)| named(plan.name)) {
-        let found = run_exploration(down, &plan, Rules::all(), arguments);
-        let name =
-            if down == 0 { plan.name.to_owned() } else { format!("{} {down:06b}", plan.name) };
-        print_exploration(out, &name, &found, arguments)?;
-        unique += found.unique_states;
-        seconds += found.seconds;
-        broken |= found.violation.is_some();
-        for (what, times) in found.coverage.counts() {
-            *seen.entry(what).or_default() += times;
+    for (links_down, plan) in all.filter(|(_, plan)| is_selected(plan.name)) {
+        let exploration = run_exploration(links_down, &plan, Rules::all(), arguments);
+        let name = if links_down == 0 {
+            plan.name.to_owned()
+        } else {
+            format!("{} {links_down:06b}", plan.name)
+        };
+        print_exploration(out, &name, &exploration, arguments)?;
+        unique_states += exploration.unique_states;
+        seconds += exploration.seconds;
+        has_violation |= exploration.violation.is_some();
+        for (event, times) in exploration.coverage.counts() {
+            *seen.entry(event).or_default() += times;
         }
     }
-    writeln!(out, "{unique} states in {seconds:.0} s")?;
-    for (what, times) in &seen {
-        writeln!(out, "{times:>10} {what}")?;
+    writeln!(out, "{unique_states} states in {seconds:.0} s")?;
+    for (event, times) in &seen {
+        writeln!(out, "{times:>10} {event}")?;
     }
     let missing: Vec<_> =
-        REQUIRED_EVENTS.iter().filter(|what| seen.get(*what) == Some(&0)).collect();
-    if arguments.only.is_none() && (!missing.is_empty() || unique < MIN_STATES) {
+        REQUIRED_EVENTS.iter().filter(|event| seen.get(*event) == Some(&0)).collect();
+    if arguments.only.is_none() && (!missing.is_empty() || unique_states < MIN_STATES) {
         writeln!(
             out,
-            "insufficient: {unique} of {MIN_STATES} states, never happened: {missing:?}"
+            "insufficient: {unique_states} of {MIN_STATES} states, never happened: {missing:?}"
         )?;
         return Ok(ExitCode::from(1));
     }
-    Ok(if broken { ExitCode::from(1) } else { ExitCode::SUCCESS })
+    Ok(if has_violation { ExitCode::from(1) } else { ExitCode::SUCCESS })
 }
 
 /// The events that a conclusive exploration must include.
@@ -90,7 +93,7 @@ const REQUIRED_EVENTS: [&str; 7] = [
 
 #[cfg(feature = "seeded-bugs")]
 fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
-    let mut unseen = false;
+    let mut has_undetected_rule = false;
     for rule in Rule::ALL {
         let name = format!("{rule:?}");
         if arguments.rule.as_ref().is_some_and(|only| *only != name) {
@@ -100,11 +103,11 @@ fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Res
             writeln!(out, "without {name}: this model has no exploration that detects it")?;
             continue;
         };
-        let found = run_exploration(0, &plan, Rules::without(rule), arguments);
-        print_exploration(out, &format!("without {name}"), &found, arguments)?;
-        unseen |= found.violation.is_none();
+        let exploration = run_exploration(0, &plan, Rules::without(rule), arguments);
+        print_exploration(out, &format!("without {name}"), &exploration, arguments)?;
+        has_undetected_rule |= exploration.violation.is_none();
     }
-    Ok(if unseen { ExitCode::from(1) } else { ExitCode::SUCCESS })
+    Ok(if has_undetected_rule { ExitCode::from(1) } else { ExitCode::SUCCESS })
 }
 
 #[cfg(not(feature = "seeded-bugs"))]
@@ -115,27 +118,34 @@ fn explore_without_rules(_: &mut impl Write, _: &Arguments) -> io::Result<ExitCo
     )))
 }
 
-fn run_exploration(down: u8, plan: &Plan, rules: Rules, arguments: &Arguments) -> Exploration {
+fn run_exploration(
+    links_down: u8,
+    plan: &Plan,
+    rules: Rules,
+    arguments: &Arguments,
+) -> Exploration {
     let steps = plan.steps.saturating_mul(arguments.times);
-    explore(plan.start, down, plan.bounds, rules, steps)
+    explore(plan.start, links_down, plan.bounds, rules, steps)
 }
 
 fn print_exploration(
     out: &mut impl Write,
     name: &str,
-    found: &Exploration,
+    exploration: &Exploration,
     arguments: &Arguments,
 ) -> io::Result<()> {
-    let Exploration { unique_states: unique, steps, depth, seconds, exhaustive, .. } = found;
-    let whole = if *exhaustive { "exhausted" } else { "limited" };
+    let Exploration { unique_states, steps, depth, seconds, exhaustive, .. } = exploration;
+    let extent = if *exhaustive { "exhausted" } else { "limited" };
     writeln!(
         out,
-        "{name}: {unique} states, {steps} steps, depth {depth}, {whole}, {seconds:.1} s"
+        "{name}: {unique_states} states, {steps} steps, depth {depth}, {extent}, {seconds:.1} s"
     )?;
-    if let Some((text, path)) = &found.violation {
+    if let Some((text, path)) = &exploration.violation {
         writeln!(out, "  VIOLATED after {} steps: {text}", path.len().saturating_sub(1))?;
-        for line in path.iter().filter(|_| arguments.trace) {
-            writeln!(out, "    {line}")?;
+        if arguments.trace {
+            for line in path {
+                writeln!(out, "    {line}")?;
+            }
         }
     }
     Ok(())

@@ -152,10 +152,10 @@ impl<S: ReplicatedState> Simulation<S> {
         let machine = Arc::new(self);
         let mut report = SimulationReport::default();
         for seed in 0..seeds {
-            let one = simulate(&machine, seed)?;
-            report.commands += one.commands;
-            report.crashes += one.crashes;
-            report.promotions += one.promotions;
+            let run = simulate(&machine, seed)?;
+            report.commands += run.commands;
+            report.crashes += run.crashes;
+            report.promotions += run.promotions;
         }
         Ok(report)
     }
@@ -186,7 +186,9 @@ fn simulate<S: ReplicatedState>(
     let run = Arc::new(Run { machine: Arc::clone(machine), seed, seen: Mutex::default() });
     let mut sim = ShardSim::with_register(plan, Register::default());
     let first = Replica { state: (machine.first)(), run };
-    sim.nodes.iter_mut().for_each(|node| node.store.set_user_state(&first));
+    for node in &mut sim.nodes {
+        node.store.set_user_state(&first);
+    }
     let outcome = Outcome::of(seed, || sim.run());
     match outcome.violation {
         Some(cause) => Err(SimulationFailure { seed, cause }),
@@ -241,7 +243,7 @@ impl<S: ReplicatedState> UserState for Replica<S> {
     }
 
     fn duplicate(&self) -> Box<dyn UserState> {
-        // As a snapshot does it. So each replica has its own order of a `HashMap`, too.
+        // The copy goes through a snapshot, which also gives each `HashMap` an order of its own.
         let state = self.state.as_ref().map_err(String::clone).and_then(|state| state.copy());
         Box::new(Self { state, run: Arc::clone(&self.run) })
     }
@@ -294,7 +296,8 @@ impl<M: OnDiskStateMachine> State<OnDisk<M>> for Database<M> {
         let machine = self.store.machine();
         let applied = machine.begin().and_then(|mut transaction| {
             let reply = M::apply(&mut transaction, command)?;
-            machine.commit(transaction).map(|()| reply)
+            machine.commit(transaction)?;
+            Ok(reply)
         });
         applied.map_err(|error| format!("a command failed: {error}"))
     }
@@ -317,7 +320,8 @@ fn compare(seen: &mut BTreeMap<Lsn, u64>, at: Lsn, new: u64, what: &str) -> Resu
         Ok(())
     } else {
         Err(format!(
-            "this replica {what} than another one, at LSN {at}; `apply` may depend only on the state and the command"
+            "this replica {what} than another one, at LSN {at}; `apply` may depend only on \
+             the state and the command"
         ))
     }
 }

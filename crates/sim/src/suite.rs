@@ -86,7 +86,9 @@ impl Runner {
     #[must_use]
     pub fn rare_events(&self, stats: &Stats, min_count: u64) -> Vec<Counter> {
         let mut counters = stats.counters();
-        counters.retain(|it| it.required_by.contains(&self.suite) && it.count < min_count);
+        counters.retain(|counter| {
+            counter.required_by.contains(&self.suite) && counter.count < min_count
+        });
         counters
     }
 }

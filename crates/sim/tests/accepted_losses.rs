@@ -7,51 +7,53 @@ use outrigger_sim::shard_sim::ShardSim;
 use outrigger_wal::Epoch;
 
 use crate::scripted::{
-    CONFIG_STORE, append_records, assert_converges, in_sync_pair, replicas_with_rules,
+    CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair, replicas_with_rules,
 };
 
 /// Returns a shard whose node 1 left the in-sync set, and whose node 0 is down with newer commits.
 fn primary_lost_with_newer_commits(seed: u64) -> ShardSim {
-    let mut cluster = in_sync_pair(seed);
-    append_records(&mut cluster, 0, 5);
-    cluster.kill(1);
-    assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-    cluster.run_millis(50);
-    append_records(&mut cluster, 0, 5);
-    cluster.run_millis(50);
+    let mut shard = in_sync_pair(seed);
+    append_records(&mut shard, 0, 5);
+    shard.kill(1);
+    shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+    shard.run_millis(50);
+    append_records(&mut shard, 0, 5);
+    shard.run_millis(50);
     if seed.is_multiple_of(2) {
-        cluster.kill(0);
+        shard.kill(0);
     } else {
-        cluster.cut_power(0);
+        shard.cut_power(0);
     }
-    cluster.restart(1);
-    cluster.run_millis(300);
-    assert!(cluster.log_end(1) < cluster.committed_end(), "nothing would be lost");
-    cluster
+    shard.restart(1);
+    shard.run_millis(300);
+    assert!(shard.log_end(1) < shard.committed_end(), "nothing would be lost");
+    shard
 }
 
-fn accept_loss_and_serve(cluster: &mut ShardSim, to: usize) {
-    cluster.accept_loss(to);
-    let in_it = |c: &ShardSim| c.core(to).and_then(|m| m.serving_epoch()) == Some(c.config().epoch);
-    let serves = cluster.run_while(5_000, |c| !in_it(c));
-    assert!(serves, "n{to} does not serve: {:?}", cluster.violation());
+fn accept_loss_and_serve(shard: &mut ShardSim, to: usize) {
+    shard.accept_loss(to);
+    let serves_in_epoch = |shard: &ShardSim| {
+        shard.core(to).and_then(|core| core.serving_epoch()) == Some(shard.config().epoch)
+    };
+    let serves = shard.run_while(5_000, |shard| !serves_in_epoch(shard));
+    assert!(serves, "n{to} does not serve: {:?}", shard.violation());
 }
 
 /// Checks that node 0, which holds lost commits, neither serves nor rejoins the in-sync set, even
 /// if it is not excluded.
-fn assert_stays_out(mut cluster: ShardSim, seed: u64) {
-    cluster.restart(0);
-    cluster.run_millis(2_000);
-    assert!(!cluster.is_in_sync(0) && !cluster.is_serving(0), "seed {seed}: node 0 returned");
-    cluster.set_excluded(0, false);
+fn assert_stays_out(mut shard: ShardSim, seed: u64) {
+    shard.restart(0);
+    shard.run_millis(2_000);
+    assert!(!shard.is_in_sync(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
+    shard.set_excluded(0, false);
     for _ in 0..40 {
-        cluster.run_millis(100);
-        assert!(!cluster.is_in_sync(0) && !cluster.is_serving(0), "seed {seed}: node 0 returned");
+        shard.run_millis(100);
+        assert!(!shard.is_in_sync(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
     }
-    let old = cluster.core(0).map(|core| (core.role(), core.commit()));
+    let old = shard.core(0).map(|core| (core.role(), core.commit()));
     assert!(old.is_some_and(|(role, _)| role == Role::Mirror), "seed {seed}: {old:?}");
-    assert!(cluster.is_serving(1));
-    assert_eq!(cluster.violation(), None);
+    assert!(shard.is_serving(1));
+    assert_eq!(shard.violation(), None);
 }
 
 /// The only replica with all commits seems lost, and an operator promotes the one that lacks some.
@@ -60,17 +62,17 @@ fn assert_stays_out(mut cluster: ShardSim, seed: u64) {
 #[test]
 fn after_an_accepted_loss_the_old_primary_needs_a_rebuild() {
     for seed in 0..10 {
-        let mut cluster = primary_lost_with_newer_commits(seed);
-        accept_loss_and_serve(&mut cluster, 1);
-        append_records(&mut cluster, 1, 8);
+        let mut shard = primary_lost_with_newer_commits(seed);
+        accept_loss_and_serve(&mut shard, 1);
+        append_records(&mut shard, 1, 8);
         assert!(
-            cluster
+            shard
                 .config()
                 .accepted_loss
-                .is_some_and(|loss| loss.epoch == cluster.config().epoch.number)
+                .is_some_and(|loss| loss.epoch == shard.config().epoch.number)
         );
-        assert!(cluster.config().is_excluded(cluster.config().replicas[0].instance));
-        assert_stays_out(cluster, seed);
+        assert!(shard.config().is_excluded(shard.config().replicas[0].instance));
+        assert_stays_out(shard, seed);
     }
 }
 
@@ -79,24 +81,24 @@ fn after_an_accepted_loss_the_old_primary_needs_a_rebuild() {
 #[test]
 fn an_accepted_loss_survives_a_crash_before_the_new_epoch_begins() {
     for seed in 0..20 {
-        let mut cluster = primary_lost_with_newer_commits(seed);
-        cluster.accept_loss(1);
-        let until = cluster.now().plus(300 + seed * 150);
-        cluster.run_until(until);
+        let mut shard = primary_lost_with_newer_commits(seed);
+        shard.accept_loss(1);
+        let until = shard.now().plus(300 + seed * 150);
+        shard.run_until(until);
         if seed % 2 == 0 {
-            cluster.kill(1);
+            shard.kill(1);
         } else {
-            cluster.cut_power(1);
+            shard.cut_power(1);
         }
-        cluster.run_millis(20);
-        cluster.restart(1);
-        let serves = cluster.run_while(5_000, |c| !c.is_serving(1));
-        assert!(serves, "seed {seed}: {:?}", cluster.violation());
-        append_records(&mut cluster, 1, 5);
-        cluster.cut_power(1);
-        cluster.restart(1);
-        assert!(cluster.run_while(5_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
-        assert_stays_out(cluster, seed);
+        shard.run_millis(20);
+        shard.restart(1);
+        let serves = shard.run_while(5_000, |shard| !shard.is_serving(1));
+        assert!(serves, "seed {seed}: {:?}", shard.violation());
+        append_records(&mut shard, 1, 5);
+        shard.cut_power(1);
+        shard.restart(1);
+        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        assert_stays_out(shard, seed);
     }
 }
 
@@ -105,19 +107,19 @@ fn an_accepted_loss_survives_a_crash_before_the_new_epoch_begins() {
 #[test]
 fn accepting_a_loss_twice_loses_nothing_more() {
     for seed in 0..10 {
-        let mut cluster = primary_lost_with_newer_commits(seed);
-        cluster.accept_loss(1);
+        let mut shard = primary_lost_with_newer_commits(seed);
+        shard.accept_loss(1);
         if seed % 2 == 0 {
-            assert!(cluster.run_while(5_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
-            append_records(&mut cluster, 1, 5);
-            cluster.run_millis(20);
+            shard.wait_until(5_000, |shard| shard.is_serving(1));
+            append_records(&mut shard, 1, 5);
+            shard.run_millis(20);
         }
-        let (epoch, committed) = (cluster.config().epoch.number, cluster.committed_end());
-        accept_loss_and_serve(&mut cluster, 1);
-        assert!(cluster.config().epoch.number > epoch);
-        assert!(cluster.committed_end() >= committed, "seed {seed}: it lost more");
-        append_records(&mut cluster, 1, 5);
-        assert_stays_out(cluster, seed);
+        let (epoch, committed) = (shard.config().epoch.number, shard.committed_end());
+        accept_loss_and_serve(&mut shard, 1);
+        assert!(shard.config().epoch.number > epoch);
+        assert!(shard.committed_end() >= committed, "seed {seed}: it lost more");
+        append_records(&mut shard, 1, 5);
+        assert_stays_out(shard, seed);
     }
 }
 
@@ -127,24 +129,27 @@ fn accepting_a_loss_twice_loses_nothing_more() {
 #[test]
 fn a_primary_stops_serving_when_it_learns_of_an_accepted_loss() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        cluster.kill(1);
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-        append_records(&mut cluster, 0, 5);
-        cluster.block(1, 0);
-        cluster.block(0, 1);
-        cluster.restart(1);
-        cluster.run_millis(300);
-        cluster.pause_node(0);
-        accept_loss_and_serve(&mut cluster, 1);
-        cluster.resume(0);
-        cluster.unblock(1, 0);
-        cluster.unblock(0, 1);
-        assert!(cluster.run_while(1_000, |c| c.is_serving(0)), "seed {seed}: node 0 still serves");
-        assert!(!cluster.append(0, 100));
-        cluster.kill(0);
-        assert_stays_out(cluster, seed);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        shard.kill(1);
+        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        append_records(&mut shard, 0, 5);
+        shard.block(1, 0);
+        shard.block(0, 1);
+        shard.restart(1);
+        shard.run_millis(300);
+        shard.pause_node(0);
+        accept_loss_and_serve(&mut shard, 1);
+        shard.resume(0);
+        shard.unblock(1, 0);
+        shard.unblock(0, 1);
+        assert!(
+            shard.run_while(1_000, |shard| shard.is_serving(0)),
+            "seed {seed}: node 0 still serves"
+        );
+        assert!(!shard.append(0, 100));
+        shard.kill(0);
+        assert_stays_out(shard, seed);
     }
 }
 
@@ -153,36 +158,36 @@ fn a_primary_stops_serving_when_it_learns_of_an_accepted_loss() {
 #[test]
 fn an_excluded_replica_stays_out_until_it_is_included() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        cluster.kill(1);
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
+        let mut shard = in_sync_pair(seed);
+        shard.kill(1);
+        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
         if seed % 2 == 0 {
-            cluster.set_excluded(1, true);
-            cluster.run_millis(50);
-            cluster.restart(1);
+            shard.set_excluded(1, true);
+            shard.run_millis(50);
+            shard.restart(1);
         } else {
             // The replica is already streaming, but not recorded as in sync, because the
             // configuration store does not receive the primary's messages.
-            cluster.block(0, CONFIG_STORE);
-            cluster.restart(1);
-            let streams = |c: &ShardSim| c.last_ack(1, 0).is_some();
-            assert!(cluster.run_while(5_000, |c| !streams(c)), "{:?}", cluster.violation());
-            cluster.run_millis(100);
-            cluster.set_excluded(1, true);
-            cluster.unblock(0, CONFIG_STORE);
+            shard.block(0, CONFIG_STORE);
+            shard.restart(1);
+            let streams = |shard: &ShardSim| shard.last_ack(1, 0).is_some();
+            shard.wait_until(5_000, |shard| streams(shard));
+            shard.run_millis(100);
+            shard.set_excluded(1, true);
+            shard.unblock(0, CONFIG_STORE);
         }
         for _ in 0..20 {
-            cluster.append(0, 2_000);
-            cluster.run_millis(100);
-            assert!(!cluster.is_in_sync(1), "seed {seed}: the replica returned by itself");
+            shard.append(0, 2_000);
+            shard.run_millis(100);
+            assert!(!shard.is_in_sync(1), "seed {seed}: the replica returned by itself");
         }
-        let mirror_end = cluster.log_end(1);
-        cluster.run_millis(200);
-        assert_eq!(cluster.log_end(1), mirror_end, "seed {seed}: the primary still streams to it");
-        assert!(cluster.log_end(0) > mirror_end);
-        cluster.set_excluded(1, false);
-        assert!(cluster.run_while(5_000, |c| !c.is_in_sync(1)), "{:?}", cluster.violation());
-        assert_converges(cluster);
+        let mirror_end = shard.log_end(1);
+        shard.run_millis(200);
+        assert_eq!(shard.log_end(1), mirror_end, "seed {seed}: the primary still streams to it");
+        assert!(shard.log_end(0) > mirror_end);
+        shard.set_excluded(1, false);
+        shard.wait_until(5_000, |shard| shard.is_in_sync(1));
+        assert_converges(shard);
     }
 }
 
@@ -193,19 +198,19 @@ fn partitioned_pair(seed: u64) -> ShardSim {
 }
 
 fn partitioned_pair_with_rules(rules: Rules, seed: u64) -> ShardSim {
-    let mut cluster = replicas_with_rules(rules, seed, 2);
-    append_records(&mut cluster, 0, 5);
-    cluster.block(0, 1);
-    cluster.block(1, 0);
-    assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-    append_records(&mut cluster, 0, 5);
-    cluster.run_millis(50);
-    assert!(cluster.log_end(1) < cluster.committed_end(), "nothing would be lost");
-    cluster
+    let mut shard = replicas_with_rules(rules, seed, 2);
+    append_records(&mut shard, 0, 5);
+    shard.block(0, 1);
+    shard.block(1, 0);
+    shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+    append_records(&mut shard, 0, 5);
+    shard.run_millis(50);
+    assert!(shard.log_end(1) < shard.committed_end(), "nothing would be lost");
+    shard
 }
 
-fn stepped_down_epoch(cluster: &ShardSim) -> Epoch {
-    cluster.core(0).map_or(Epoch::NONE, |core| core.control().stepped_down_epoch)
+fn stepped_down_epoch(shard: &ShardSim) -> Epoch {
+    shard.core(0).map_or(Epoch::NONE, |core| core.control().stepped_down_epoch)
 }
 
 /// The old primary is healthy and steps down durably before the loss is recorded. It commits
@@ -213,30 +218,30 @@ fn stepped_down_epoch(cluster: &ShardSim) -> Epoch {
 #[test]
 fn a_live_primary_steps_down_before_a_loss_is_recorded() {
     for seed in 0..20 {
-        let mut cluster = partitioned_pair(seed);
-        let epoch = cluster.config().epoch;
-        assert!(cluster.append(0, 9_000));
-        cluster.request_step_down(1, 500);
-        let lost = cluster.run_while(2_000, |c| c.config().accepted_loss.is_none());
-        assert!(lost, "seed {seed}: {:?}", cluster.violation());
-        assert_eq!(stepped_down_epoch(&cluster), epoch, "seed {seed}");
-        assert!(!cluster.is_serving(0) && !cluster.append(0, 100));
-        assert!(cluster.run_while(5_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
-        append_records(&mut cluster, 1, 5);
-        cluster.unblock(0, 1);
-        cluster.unblock(1, 0);
-        cluster.kill(0);
-        assert_stays_out(cluster, seed);
+        let mut shard = partitioned_pair(seed);
+        let epoch = shard.config().epoch;
+        assert!(shard.append(0, 9_000));
+        shard.request_step_down(1, 500);
+        let lost = shard.run_while(2_000, |shard| shard.config().accepted_loss.is_none());
+        assert!(lost, "seed {seed}: {:?}", shard.violation());
+        assert_eq!(stepped_down_epoch(&shard), epoch, "seed {seed}");
+        assert!(!shard.is_serving(0) && !shard.append(0, 100));
+        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        append_records(&mut shard, 1, 5);
+        shard.unblock(0, 1);
+        shard.unblock(1, 0);
+        shard.kill(0);
+        assert_stays_out(shard, seed);
     }
 }
 
 /// Without the rule the primary reports a step-down but keeps serving. Its later commits are lost.
 #[test]
 fn serving_after_an_unrecorded_step_down_is_detected() {
-    let mut cluster = partitioned_pair_with_rules(Rules::without(Rule::S9StepDown), 1);
-    cluster.request_step_down(1, 500);
-    cluster.run_millis(500);
-    assert!(cluster.violation().is_some_and(|text| text.contains("after it stepped down")
+    let mut shard = partitioned_pair_with_rules(Rules::without(Rule::S9StepDown), 1);
+    shard.request_step_down(1, 500);
+    shard.run_millis(500);
+    assert!(shard.violation().is_some_and(|text| text.contains("after it stepped down")
         || text.contains("after the primary stepped down")));
 }
 
@@ -245,30 +250,29 @@ fn serving_after_an_unrecorded_step_down_is_detected() {
 #[test]
 fn a_primary_starts_a_new_epoch_when_its_step_down_is_not_used() {
     for seed in 0..20 {
-        let mut cluster = partitioned_pair(seed);
-        let epoch = cluster.config().epoch;
-        let asked = cluster.request_step_down(1, 100);
+        let mut shard = partitioned_pair(seed);
+        let epoch = shard.config().epoch;
+        let asked = shard.request_step_down(1, 100);
         // The coordinator does not receive the step-down report.
-        cluster.run_while(100, |c| stepped_down_epoch(c) != epoch && c.is_serving(0));
-        cluster.block(0, CONFIG_STORE);
-        cluster.run_millis(150);
-        assert!(!cluster.is_serving(0), "seed {seed}");
-        cluster.restart_coordinator();
-        cluster.unblock(0, CONFIG_STORE);
-        assert!(cluster.run_while(3_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
+        shard.run_while(100, |shard| stepped_down_epoch(shard) != epoch && shard.is_serving(0));
+        shard.block(0, CONFIG_STORE);
+        shard.run_millis(150);
+        assert!(!shard.is_serving(0), "seed {seed}");
+        shard.restart_coordinator();
+        shard.unblock(0, CONFIG_STORE);
+        shard.wait_until(3_000, |shard| shard.is_serving(0));
         assert!(
-            cluster.config().accepted_loss.is_none()
-                && cluster.config().epoch.number > epoch.number
+            shard.config().accepted_loss.is_none() && shard.config().epoch.number > epoch.number
         );
         for _ in 0..2 {
-            cluster.deliver_step_down(0, asked);
-            cluster.run_millis(20);
-            assert!(cluster.is_serving(0), "seed {seed}: a late request ended another epoch");
+            shard.deliver_step_down(0, asked);
+            shard.run_millis(20);
+            assert!(shard.is_serving(0), "seed {seed}: a late request ended another epoch");
         }
-        append_records(&mut cluster, 0, 3);
-        cluster.unblock(0, 1);
-        cluster.unblock(1, 0);
-        assert_converges(cluster);
+        append_records(&mut shard, 0, 3);
+        shard.unblock(0, 1);
+        shard.unblock(1, 0);
+        assert_converges(shard);
     }
 }
 
@@ -277,27 +281,27 @@ fn a_primary_starts_a_new_epoch_when_its_step_down_is_not_used() {
 #[test]
 fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
     for seed in 0..10 {
-        let mut cluster = partitioned_pair(seed);
-        let config = cluster.config();
+        let mut shard = partitioned_pair(seed);
+        let config = shard.config();
         let (epoch, version, to) = (config.epoch, config.version, config.replicas[1].instance);
         let old =
             SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
-        cluster.restart_coordinator();
-        cluster.run_millis(400);
-        let coordinator_epoch = cluster.core(0).map_or(0, |m| m.control().coordinator_epoch);
+        shard.restart_coordinator();
+        shard.run_millis(400);
+        let coordinator_epoch = shard.core(0).map_or(0, |core| core.control().coordinator_epoch);
         assert!(coordinator_epoch > 1, "seed {seed}");
         let other = SwitchoverRequest { coordinator_epoch, version: version.next(), ..old };
         let earlier = SwitchoverRequest { coordinator_epoch, epoch: Epoch::NONE, ..old };
         for asked in [old, other, earlier] {
-            cluster.deliver_step_down(0, asked);
-            cluster.run_millis(20);
-            assert!(cluster.is_serving(0), "seed {seed}: {asked:?}");
+            shard.deliver_step_down(0, asked);
+            shard.run_millis(20);
+            assert!(shard.is_serving(0), "seed {seed}: {asked:?}");
         }
-        assert_eq!(cluster.stats().forced_step_downs, 0);
-        append_records(&mut cluster, 0, 3);
-        cluster.unblock(0, 1);
-        cluster.unblock(1, 0);
-        assert_converges(cluster);
+        assert_eq!(shard.stats().forced_step_downs, 0);
+        append_records(&mut shard, 0, 3);
+        shard.unblock(0, 1);
+        shard.unblock(1, 0);
+        assert_converges(shard);
     }
 }
 
@@ -308,40 +312,40 @@ fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
 fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
     let (mut lost, mut kept) = (0, 0);
     for seed in 0..60 {
-        let mut cluster = partitioned_pair(seed);
-        let epoch = cluster.config().epoch;
-        assert!(cluster.append(0, 9_000));
-        cluster.request_step_down(1, 200);
-        let until = cluster.now().plus(100 + seed * 150);
-        cluster.run_until(until);
+        let mut shard = partitioned_pair(seed);
+        let epoch = shard.config().epoch;
+        assert!(shard.append(0, 9_000));
+        shard.request_step_down(1, 200);
+        let until = shard.now().plus(100 + seed * 150);
+        shard.run_until(until);
         if seed % 2 == 0 {
-            cluster.kill(0);
+            shard.kill(0);
         } else {
-            cluster.cut_power(0);
+            shard.cut_power(0);
         }
-        cluster.run_millis(20);
-        cluster.restart(0);
-        let has_taken_over = |c: &ShardSim| {
-            let of = usize::from(c.config().primary != c.config().replicas[0].instance);
-            c.core(of).and_then(|m| m.serving_epoch()) == Some(c.config().epoch)
+        shard.run_millis(20);
+        shard.restart(0);
+        let has_taken_over = |shard: &ShardSim| {
+            let of = usize::from(shard.config().primary != shard.config().replicas[0].instance);
+            shard.core(of).and_then(|core| core.serving_epoch()) == Some(shard.config().epoch)
         };
-        let serves = cluster.run_while(6_000, |c| !has_taken_over(c));
-        assert!(serves, "seed {seed}: {:?}", cluster.violation());
-        cluster.unblock(0, 1);
-        cluster.unblock(1, 0);
-        if cluster.config().accepted_loss.is_some() {
+        let serves = shard.run_while(6_000, |shard| !has_taken_over(shard));
+        assert!(serves, "seed {seed}: {:?}", shard.violation());
+        shard.unblock(0, 1);
+        shard.unblock(1, 0);
+        if shard.config().accepted_loss.is_some() {
             lost += 1;
-            append_records(&mut cluster, 1, 3);
-            cluster.kill(0);
-            assert_stays_out(cluster, seed);
+            append_records(&mut shard, 1, 3);
+            shard.kill(0);
+            assert_stays_out(shard, seed);
         } else {
             kept += 1;
             assert!(
-                cluster.config().epoch.number > epoch.number,
+                shard.config().epoch.number > epoch.number,
                 "seed {seed}: node 0 still serves in {epoch}"
             );
-            append_records(&mut cluster, 0, 3);
-            assert_converges(cluster);
+            append_records(&mut shard, 0, 3);
+            assert_converges(shard);
         }
     }
     assert!(lost > 5 && kept > 5, "{lost} lost, {kept} kept: one of the two cases never happened");
@@ -353,38 +357,39 @@ fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
 #[test]
 fn a_paused_old_primary_acknowledges_nothing_after_a_loss() {
     for seed in 0..20 {
-        let mut cluster = partitioned_pair(seed);
+        let mut shard = partitioned_pair(seed);
         if seed % 2 == 0 {
-            cluster.request_step_down(1, 200);
-            cluster.pause_node(0);
+            shard.request_step_down(1, 200);
+            shard.pause_node(0);
         } else {
             // Blocks in flight to its disk when it steps down are never committed, however long it
             // pauses.
-            assert!(cluster.append(0, 9_000));
-            cluster.request_step_down(1, 200);
-            cluster.block(0, CONFIG_STORE);
-            let gave = cluster.run_while(400, |c| c.stats().forced_step_downs == 0);
-            assert!(gave, "seed {seed}: {:?}", cluster.violation());
-            cluster.pause_node(0);
-            cluster.unblock(0, CONFIG_STORE);
+            assert!(shard.append(0, 9_000));
+            shard.request_step_down(1, 200);
+            shard.block(0, CONFIG_STORE);
+            let has_stepped_down =
+                shard.run_while(400, |shard| shard.stats().forced_step_downs == 0);
+            assert!(has_stepped_down, "seed {seed}: {:?}", shard.violation());
+            shard.pause_node(0);
+            shard.unblock(0, CONFIG_STORE);
         }
-        cluster.run_millis(30_000);
-        if cluster.config().accepted_loss.is_none() {
-            cluster.accept_loss(1);
+        shard.run_millis(30_000);
+        if shard.config().accepted_loss.is_none() {
+            shard.accept_loss(1);
         }
-        assert!(cluster.run_while(5_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
-        append_records(&mut cluster, 1, 5);
-        cluster.resume(0);
-        let steps_down = cluster.run_while(2_000, |c| c.is_serving(0));
-        assert!(steps_down, "seed {seed}: node 0 still serves: {:?}", cluster.violation());
+        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        append_records(&mut shard, 1, 5);
+        shard.resume(0);
+        let steps_down = shard.run_while(2_000, |shard| shard.is_serving(0));
+        assert!(steps_down, "seed {seed}: node 0 still serves: {:?}", shard.violation());
         for _ in 0..20 {
-            cluster.run_millis(100);
-            assert!(!cluster.is_serving(0), "seed {seed}: node 0 serves again");
+            shard.run_millis(100);
+            assert!(!shard.is_serving(0), "seed {seed}: node 0 serves again");
         }
-        cluster.unblock(0, 1);
-        cluster.unblock(1, 0);
-        cluster.kill(0);
-        assert_stays_out(cluster, seed);
+        shard.unblock(0, 1);
+        shard.unblock(1, 0);
+        shard.kill(0);
+        assert_stays_out(shard, seed);
     }
 }
 
@@ -398,46 +403,48 @@ fn late_commits_of_an_earlier_primary_are_part_of_the_loss() {
     for at_once in [true, false] {
         let mut late = 0;
         for seed in 0..40 {
-            late += usize::from(old_primary_commits_late(seed, at_once));
+            if old_primary_commits_late(seed, at_once) {
+                late += 1;
+            }
         }
         assert!(late > 3, "{late} of 40 committed late (at once: {at_once})");
     }
 }
 
 fn old_primary_commits_late(seed: u64, at_once: bool) -> bool {
-    let mut cluster = replicas_with_rules(Rules::all(), seed, 3);
-    append_records(&mut cluster, 0, 5);
-    cluster.kill(2);
-    assert!(cluster.run_while(5_000, |c| c.is_in_sync(2)), "{:?}", cluster.violation());
-    cluster.set_excluded(2, true);
-    append_records(&mut cluster, 0, 5);
-    cluster.run_millis(50);
-    assert!(cluster.append(0, 9_000));
-    cluster.run_until(cluster.now().plus(seed * 40));
-    cluster.pause_node(0);
-    let committed = cluster.core(0).map(|core| core.commit());
-    cluster.restart(2);
-    cluster.run_millis(20);
-    cluster.promote_to(1);
+    let mut shard = replicas_with_rules(Rules::all(), seed, 3);
+    append_records(&mut shard, 0, 5);
+    shard.kill(2);
+    shard.wait_until(5_000, |shard| !shard.is_in_sync(2));
+    shard.set_excluded(2, true);
+    append_records(&mut shard, 0, 5);
+    shard.run_millis(50);
+    assert!(shard.append(0, 9_000));
+    shard.run_until(shard.now().plus(seed * 40));
+    shard.pause_node(0);
+    let committed = shard.core(0).map(|core| core.commit());
+    shard.restart(2);
+    shard.run_millis(20);
+    shard.promote_to(1);
     if at_once {
-        let epoch = |c: &ShardSim| c.core(1).map(|core| core.epoch());
-        let before = epoch(&cluster);
-        assert!(cluster.run_while(5_000, |c| epoch(c) == before), "{:?}", cluster.violation());
+        let epoch = |shard: &ShardSim| shard.core(1).map(|core| core.epoch());
+        let before = epoch(&shard);
+        assert!(shard.run_while(5_000, |shard| epoch(shard) == before), "{:?}", shard.violation());
     } else {
-        assert!(cluster.run_while(10_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
+        shard.wait_until(10_000, |shard| shard.is_serving(1));
     }
-    cluster.request_step_down(2, 500);
-    let lost = cluster.run_while(2_000, |c| c.config().accepted_loss.is_none());
-    assert!(lost, "seed {seed}: {:?}", cluster.violation());
-    assert!(cluster.run_while(5_000, |c| !c.is_serving(2)), "{:?}", cluster.violation());
-    cluster.resume(0);
-    cluster.run_millis(100);
-    let is_late = cluster.core(0).map(|core| core.commit()) > committed;
+    shard.request_step_down(2, 500);
+    let lost = shard.run_while(2_000, |shard| shard.config().accepted_loss.is_none());
+    assert!(lost, "seed {seed}: {:?}", shard.violation());
+    shard.wait_until(5_000, |shard| shard.is_serving(2));
+    shard.resume(0);
+    shard.run_millis(100);
+    let is_late = shard.core(0).map(|core| core.commit()) > committed;
     // Starts another epoch of the promoted replica.
-    cluster.kill(2);
-    cluster.restart(2);
-    assert!(cluster.run_while(5_000, |c| !c.is_serving(2)), "{:?}", cluster.violation());
-    append_records(&mut cluster, 2, 5);
-    assert_eq!(cluster.violation(), None, "seed {seed}, at once: {at_once}");
+    shard.kill(2);
+    shard.restart(2);
+    shard.wait_until(5_000, |shard| shard.is_serving(2));
+    append_records(&mut shard, 2, 5);
+    assert_eq!(shard.violation(), None, "seed {seed}, at once: {at_once}");
     is_late
 }

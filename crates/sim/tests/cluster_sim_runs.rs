@@ -13,9 +13,9 @@ fn run_seed(seed: u64) -> Outcome {
 #[test]
 fn one_seed_is_one_run() {
     for seed in [0, 3, 8, 41] {
-        let (one, two) = (run_seed(seed), run_seed(seed));
-        assert_eq!(one.trace_hash, two.trace_hash, "seed {seed}");
-        assert_eq!(one.stats, two.stats, "seed {seed}");
+        let (first, second) = (run_seed(seed), run_seed(seed));
+        assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
+        assert_eq!(first.stats, second.stats, "seed {seed}");
     }
     assert_ne!(run_seed(1).trace_hash, run_seed(2).trace_hash);
 }

@@ -15,7 +15,11 @@ fn a_mirror_stores_compressed_blocks_unchanged() {
         (plan.clients, plan.core.log.compress) = (1, Compress::On);
         let mut cluster = ShardSim::new(plan);
         cluster.start();
-        assert!(cluster.run_while(5_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
+        assert!(
+            cluster.run_while(5_000, |shard| !shard.is_serving(0)),
+            "{:?}",
+            cluster.violation()
+        );
         for n in 0..30 {
             assert!(cluster.append(0, if n % 3 == 0 { 60_000 } else { 700 }));
             cluster.run_millis(3);

@@ -5,11 +5,11 @@ use outrigger_sim::disk::SimDisk;
 use outrigger_sim::shard_sim::ShardSim;
 use outrigger_wal::disk::{DiskError, DiskExt, FileId};
 
-use crate::scripted::{append_records, assert_converges, in_sync_pair};
+use crate::scripted::{WaitUntil, append_records, assert_converges, in_sync_pair};
 
 /// Returns what a power cut leaves on a node's disk.
-fn disk_after_power_cut(cluster: &ShardSim, node: usize, seed: u64) -> SimDisk {
-    let disk = cluster.disk(node).duplicate(seed);
+fn disk_after_power_cut(shard: &ShardSim, node: usize, seed: u64) -> SimDisk {
+    let disk = shard.disk(node).duplicate(seed);
     disk.power_cut();
     let disk = disk.reopen();
     disk.set_immediate(true);
@@ -26,22 +26,22 @@ fn read_control(disk: &mut SimDisk) -> Result<ControlFile, ControlError> {
 #[test]
 fn durable_marks_survive_the_loss_of_either_slot() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        cluster.kill(1);
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.kill(0);
-        cluster.restart(0);
-        cluster.restart(1);
-        assert!(cluster.run_while(9_000, |c| !c.is_in_sync(1)), "{:?}", cluster.violation());
+        let mut shard = in_sync_pair(seed);
+        shard.kill(1);
+        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        shard.kill(0);
+        shard.restart(0);
+        shard.restart(1);
+        shard.wait_until(9_000, |shard| shard.is_in_sync(1));
         for slot in [0, 1] {
-            let mut disk = disk_after_power_cut(&cluster, 1, seed);
+            let mut disk = disk_after_power_cut(&shard, 1, seed);
             assert!(disk.flip_bit(FileId::Control(slot), 40 + seed, 3));
             let control = read_control(&mut disk).unwrap();
             assert!(
                 control.in_sync,
                 "seed {seed}, slot {slot}: the replica no longer knows that it is in sync"
             );
-            assert_eq!(control.epoch, cluster.config().epoch, "seed {seed}, slot {slot}");
+            assert_eq!(control.epoch, shard.config().epoch, "seed {seed}, slot {slot}");
         }
     }
 }
@@ -51,21 +51,21 @@ fn durable_marks_survive_the_loss_of_either_slot() {
 #[test]
 fn a_replica_continues_with_either_slot() {
     for (seed, slot) in [(1, 0), (2, 1), (3, 0), (4, 1)] {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 3);
-        cluster.kill(1);
-        cluster.run_millis(50);
-        assert!(cluster.flip_control_bit(1, slot));
-        assert!(!cluster.flip_control_bit(1, 1 - slot), "the last good slot was corrupted");
-        cluster.restart(1);
-        assert!(cluster.run_while(9_000, |c| !c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.run_millis(300);
-        cluster.cut_power(0);
-        assert!(cluster.flip_control_bit(0, slot));
-        cluster.promote_to(1);
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
-        cluster.restart(0);
-        assert_converges(cluster);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 3);
+        shard.kill(1);
+        shard.run_millis(50);
+        assert!(shard.flip_control_bit(1, slot));
+        assert!(!shard.flip_control_bit(1, 1 - slot), "the last good slot was corrupted");
+        shard.restart(1);
+        shard.wait_until(9_000, |shard| shard.is_in_sync(1));
+        shard.run_millis(300);
+        shard.cut_power(0);
+        assert!(shard.flip_control_bit(0, slot));
+        shard.promote_to(1);
+        shard.wait_until(9_000, |shard| shard.is_serving(1));
+        shard.restart(0);
+        assert_converges(shard);
     }
 }
 
@@ -74,12 +74,12 @@ fn a_replica_continues_with_either_slot() {
 #[test]
 fn after_a_kill_both_slots_are_rewritten_before_the_file_is_used() {
     for seed in 0..200 {
-        let mut cluster = in_sync_pair(seed);
-        assert!(cluster.append(0, 3_000));
-        cluster.promote_to(1);
-        cluster.run_millis(seed % 13);
-        cluster.kill(1);
-        let mut disk = cluster.disk(1).duplicate(seed).reopen();
+        let mut shard = in_sync_pair(seed);
+        assert!(shard.append(0, 3_000));
+        shard.promote_to(1);
+        shard.run_millis(seed % 13);
+        shard.kill(1);
+        let mut disk = shard.disk(1).duplicate(seed).reopen();
         disk.set_immediate(true);
         let before = read_control(&mut disk).unwrap();
         disk.crash_after(seed % 4);
@@ -101,15 +101,15 @@ fn after_a_kill_both_slots_are_rewritten_before_the_file_is_used() {
 /// With both slots corrupt a replica cannot know its durable marks. The error names both files.
 #[test]
 fn an_error_names_both_corrupt_slots() {
-    let mut cluster = in_sync_pair(1);
-    cluster.kill(1);
-    let mut disk = disk_after_power_cut(&cluster, 1, 1);
+    let mut shard = in_sync_pair(1);
+    shard.kill(1);
+    let mut disk = disk_after_power_cut(&shard, 1, 1);
     for slot in [0, 1] {
         assert!(disk.flip_bit(FileId::Control(slot), 50, 1));
     }
     let text = read_control(&mut disk).unwrap_err().to_string();
     assert!(text.contains("control-0") && text.contains("control-1"), "{text}");
-    let mut disk = disk_after_power_cut(&cluster, 1, 1);
+    let mut disk = disk_after_power_cut(&shard, 1, 1);
     assert!(disk.break_sector(FileId::Control(0), 0) && disk.break_sector(FileId::Control(1), 0));
     let error = read_control(&mut disk).unwrap_err();
     assert!(
@@ -120,9 +120,9 @@ fn an_error_names_both_corrupt_slots() {
 /// With any flipped bit the slot is ignored, and the other slot is used.
 #[test]
 fn any_single_bit_flip_in_a_slot_is_tolerated() {
-    let mut cluster = in_sync_pair(2);
-    cluster.kill(1);
-    let mut whole = disk_after_power_cut(&cluster, 1, 2);
+    let mut shard = in_sync_pair(2);
+    shard.kill(1);
+    let mut whole = disk_after_power_cut(&shard, 1, 2);
     let before = read_control(&mut whole).unwrap();
     let bytes = whole.file_bytes(FileId::Control(0)).unwrap();
     for at in 0..before.encode(1).len() as u64 {
@@ -139,9 +139,9 @@ fn any_single_bit_flip_in_a_slot_is_tolerated() {
 #[test]
 fn a_missing_or_unreadable_slot_is_rewritten() {
     for slot in [0, 1] {
-        let mut cluster = in_sync_pair(3);
-        cluster.kill(1);
-        let mut disk = disk_after_power_cut(&cluster, 1, 3);
+        let mut shard = in_sync_pair(3);
+        shard.kill(1);
+        let mut disk = disk_after_power_cut(&shard, 1, 3);
         let before = read_control(&mut disk).unwrap();
         if slot == 0 {
             disk.remove_file(FileId::Control(slot));

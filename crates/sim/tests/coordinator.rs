@@ -5,11 +5,13 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_sim::shard_sim::ShardSim;
 use outrigger_wal::{Epoch, InstanceId};
 
-use crate::scripted::{append_records, assert_converges, in_sync_pair, in_sync_replicas};
+use crate::scripted::{
+    WaitUntil, append_records, assert_converges, in_sync_pair, in_sync_replicas,
+};
 
 /// Returns a promotion of node 1 that only an isolated coordinator has recorded.
-fn deposed_promotion(cluster: &ShardSim) -> ShardConfig {
-    let now = cluster.config().clone();
+fn deposed_promotion(shard: &ShardSim) -> ShardConfig {
+    let now = shard.config().clone();
     let epoch = Epoch { number: now.epoch.number + 1, nonce: 99 };
     ShardConfig { version: now.version.next(), epoch, primary: InstanceId(2), ..now }
 }
@@ -21,25 +23,25 @@ fn deposed_promotion(cluster: &ShardSim) -> ShardConfig {
 #[test]
 fn a_replica_that_knows_the_successor_refuses_a_deposed_coordinator() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        let alone = deposed_promotion(&cluster);
-        cluster.restart_coordinator();
-        cluster.run_millis(50);
+        let mut shard = in_sync_pair(seed);
+        let alone = deposed_promotion(&shard);
+        shard.restart_coordinator();
+        shard.run_millis(50);
         if seed % 2 == 1 {
-            cluster.kill(1);
-            cluster.restart(1);
+            shard.kill(1);
+            shard.restart(1);
         }
-        cluster.deliver_config_from(1, 1, alone);
-        cluster.run_millis(50);
-        let version = cluster.core(1).map(|core| core.control().version);
+        shard.deliver_config_from(1, 1, alone);
+        shard.run_millis(50);
+        let version = shard.core(1).map(|core| core.control().version);
         assert_eq!(
             version,
-            Some(cluster.config().version),
+            Some(shard.config().version),
             "seed {seed}: the configuration was accepted"
         );
-        assert!(!cluster.is_serving(1), "seed {seed}: two primaries");
-        assert!(cluster.append(0, 3_000));
-        assert_converges(cluster);
+        assert!(!shard.is_serving(1), "seed {seed}: two primaries");
+        assert!(shard.append(0, 3_000));
+        assert_converges(shard);
     }
 }
 
@@ -49,31 +51,31 @@ fn a_replica_that_knows_the_successor_refuses_a_deposed_coordinator() {
 #[test]
 fn durable_floors_survive_a_coordinator_restart() {
     for seed in 0..10 {
-        let mut cluster = in_sync_replicas(seed, 3);
-        cluster.snapshot_disk(1);
-        append_records(&mut cluster, 0, 5);
-        cluster.run_millis(2_500);
-        let committed = cluster.committed_end();
+        let mut shard = in_sync_replicas(seed, 3);
+        shard.snapshot_disk(1);
+        append_records(&mut shard, 0, 5);
+        shard.run_millis(2_500);
+        let committed = shard.committed_end();
         // One replica leaves, and the record of that change contains all reports so far.
-        cluster.kill(2);
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(2)), "{:?}", cluster.violation());
+        shard.kill(2);
+        shard.wait_until(5_000, |shard| !shard.is_in_sync(2));
         if seed % 2 == 1 {
-            cluster.checkpoint_coordinator();
+            shard.checkpoint_coordinator();
         }
-        cluster.restart_coordinator();
-        cluster.kill(1);
-        assert_eq!(cluster.stats().rollbacks, 1, "seed {seed}");
-        cluster.restart(1);
-        cluster.kill(0);
-        cluster.promote_to(1);
-        cluster.run_millis(3_000);
+        shard.restart_coordinator();
+        shard.kill(1);
+        assert_eq!(shard.stats().rollbacks, 1, "seed {seed}");
+        shard.restart(1);
+        shard.kill(0);
+        shard.promote_to(1);
+        shard.run_millis(3_000);
         assert!(
-            !cluster.is_serving(1),
+            !shard.is_serving(1),
             "seed {seed}: node 1 serves without records that it had reported as durable"
         );
-        cluster.restart(0);
-        cluster.promote_to(0);
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
-        assert!(cluster.committed_end() >= committed);
+        shard.restart(0);
+        shard.promote_to(0);
+        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert!(shard.committed_end() >= committed);
     }
 }

@@ -9,15 +9,15 @@ use crate::scripted::{append_records, replicas_with_rules};
 /// The mirror holds 30 writes, and both slots of its control file record most of them as durable.
 /// One bit of a durable block flips, and the mirror restarts.
 fn restart_with_corrupt_block(rules: Rules, seed: u64) -> ShardSim {
-    let mut cluster = replicas_with_rules(rules, seed, 2);
-    append_records(&mut cluster, 0, 30);
-    cluster.run_millis(2_500);
-    cluster.corrupt_block(1);
-    assert_eq!(cluster.stats().corrupted_blocks, 1, "there was no durable block to corrupt");
-    cluster.kill(1);
-    cluster.restart(1);
-    cluster.run_millis(500);
-    cluster
+    let mut shard = replicas_with_rules(rules, seed, 2);
+    append_records(&mut shard, 0, 30);
+    shard.run_millis(2_500);
+    shard.corrupt_block(1);
+    assert_eq!(shard.stats().corrupted_blocks, 1, "there was no durable block to corrupt");
+    shard.kill(1);
+    shard.restart(1);
+    shard.run_millis(500);
+    shard
 }
 
 /// The mirror reports corruption and stays down. Its primary continues without it and loses
@@ -25,17 +25,13 @@ fn restart_with_corrupt_block(rules: Rules, seed: u64) -> ShardSim {
 #[test]
 fn a_replica_with_a_corrupt_durable_block_refuses_to_open() {
     for seed in 0..10 {
-        let mut cluster = restart_with_corrupt_block(Rules::all(), seed);
-        assert_eq!(cluster.violation(), None, "seed {seed}");
-        assert_eq!(
-            cluster.stats().refused_logs,
-            1,
-            "seed {seed}: the mirror did not refuse to open"
-        );
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "seed {seed}");
-        assert!(cluster.append(0, 3_000));
-        cluster.run_millis(100);
-        assert_eq!(cluster.violation(), None, "seed {seed}");
+        let mut shard = restart_with_corrupt_block(Rules::all(), seed);
+        assert_eq!(shard.violation(), None, "seed {seed}");
+        assert_eq!(shard.stats().refused_logs, 1, "seed {seed}: the mirror did not refuse to open");
+        assert!(shard.run_while(5_000, |shard| shard.is_in_sync(1)), "seed {seed}");
+        assert!(shard.append(0, 3_000));
+        shard.run_millis(100);
+        assert_eq!(shard.violation(), None, "seed {seed}");
     }
 }
 
@@ -45,30 +41,25 @@ fn a_replica_with_a_corrupt_durable_block_refuses_to_open() {
 fn a_corrupt_block_is_repaired_from_the_other_replica() {
     let mut unproven = 0;
     for seed in 0..20 {
-        let mut cluster = restart_with_corrupt_block(Rules::all(), seed);
-        assert_eq!(
-            cluster.stats().refused_logs,
-            1,
-            "seed {seed}: the mirror did not refuse to open"
-        );
-        if !cluster.repair(1) {
+        let mut shard = restart_with_corrupt_block(Rules::all(), seed);
+        assert_eq!(shard.stats().refused_logs, 1, "seed {seed}: the mirror did not refuse to open");
+        if !shard.repair(1) {
             // The last block of the log has no successor that proves it. Or the repair was killed
             // after its last step.
             unproven += 1;
             continue;
         }
-        cluster.restart(1);
-        assert!(cluster.append(0, 3_000));
+        shard.restart(1);
+        assert!(shard.append(0, 3_000));
         assert!(
-            cluster.run_while(5_000, |c| !c.is_in_sync(1) || c.core(1).is_none()),
+            shard.run_while(5_000, |shard| !shard.is_in_sync(1) || shard.core(1).is_none()),
             "seed {seed}"
         );
-        assert!(cluster.append(0, 3_000));
-        cluster.run_millis(500);
-        let ends =
-            [0, 1].map(|node| cluster.core(node).map(|at| (at.log().end(), at.log().hash())));
+        assert!(shard.append(0, 3_000));
+        shard.run_millis(500);
+        let ends = [0, 1].map(|node| shard.core(node).map(|at| (at.log().end(), at.log().hash())));
         assert_eq!(ends[0], ends[1], "seed {seed}");
-        assert_eq!((cluster.violation(), cluster.stats().refused_logs), (None, 1), "seed {seed}");
+        assert_eq!((shard.violation(), shard.stats().refused_logs), (None, 1), "seed {seed}");
     }
     assert!(unproven < 5, "{unproven} of 20 were not repaired");
 }
@@ -78,8 +69,8 @@ fn a_corrupt_block_is_repaired_from_the_other_replica() {
 #[test]
 fn truncating_at_the_first_bad_checksum_is_detected() {
     for seed in 0..10 {
-        let cluster = restart_with_corrupt_block(Rules::without(Rule::L5Judge), seed);
-        let found = cluster.violation().is_some_and(|text| text.contains("flipped bit"));
-        assert!(found, "seed {seed}: {:?}", cluster.violation());
+        let shard = restart_with_corrupt_block(Rules::without(Rule::L5Judge), seed);
+        let found = shard.violation().is_some_and(|text| text.contains("flipped bit"));
+        assert!(found, "seed {seed}: {:?}", shard.violation());
     }
 }

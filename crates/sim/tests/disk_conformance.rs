@@ -164,22 +164,22 @@ fn device_reads_return_written_bytes_or_fail(target: DiskUnderTest) {
 
 fn many_durable_page_writes_in_any_layout_complete(mut target: DiskUnderTest) {
     const WRITES: u64 = 70;
-    let page = |n: u64| Bytes::from(vec![u8::try_from(n).unwrap() + 1; 3 * 4096]);
+    let page = |number: u64| Bytes::from(vec![u8::try_from(number).unwrap() + 1; 3 * 4096]);
     target.run_ok(DiskOp::Create(FILE));
     target.run_ok(DiskOp::Zero { file: FILE, at: 0, len: WRITES * 3 * 4096 });
-    for n in 0..WRITES {
-        let whole = page(n);
+    for number in 0..WRITES {
+        let whole = page(number);
         // As one part, as parts of uneven length, and as more parts than the operating system
         // accepts at once.
-        let parts = match n % 3 {
+        let parts = match number % 3 {
             0 => vec![whole],
             1 => {
                 vec![whole.slice(..5), whole.slice(5..5), whole.slice(5..9000), whole.slice(9000..)]
             }
             _ => (0..3 * 4096 / 4).map(|at| whole.slice(4 * at..4 * (at + 1))).collect(),
         };
-        let io = DiskOp::Write { file: FILE, at: n * 3 * 4096, parts, dsync: true };
-        target.disk.submit(OpId(n), io);
+        let io = DiskOp::Write { file: FILE, at: number * 3 * 4096, parts, dsync: true };
+        target.disk.submit(OpId(number), io);
     }
     let mut done = Vec::new();
     while done.len() < usize::try_from(WRITES).unwrap() {
@@ -188,8 +188,8 @@ fn many_durable_page_writes_in_any_layout_complete(mut target: DiskUnderTest) {
     assert!(done.iter().all(|(_, result)| *result == Ok(DiskOutput::Done)), "{done:?}");
     assert_eq!(done.iter().map(|(op, _)| op.0).collect::<BTreeSet<_>>(), (0..WRITES).collect());
     let mut target = DiskUnderTest { disk: (target.reopen)(), ..target };
-    for n in 0..WRITES {
-        assert_eq!(target.read(FILE, n * 3 * 4096, 3 * 4096), page(n), "{n}");
+    for number in 0..WRITES {
+        assert_eq!(target.read(FILE, number * 3 * 4096, 3 * 4096), page(number), "{number}");
     }
 }
 
@@ -202,7 +202,8 @@ fn parts_are_written_in_order(target: DiskUnderTest) {
 
 fn any_number_of_parts_is_written(target: DiskUnderTest) {
     let mut target = target.with_shard("");
-    let parts: Vec<Bytes> = (0..3000_u32).map(|n| n.to_le_bytes().to_vec().into()).collect();
+    let parts: Vec<Bytes> =
+        (0..3000_u32).map(|number| number.to_le_bytes().to_vec().into()).collect();
     target.run_ok(DiskOp::Write { file: FILE, at: 0, parts: parts.clone(), dsync: true });
     assert_eq!(target.read(FILE, 0, 12_000), parts.concat());
 }

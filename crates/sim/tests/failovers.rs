@@ -4,47 +4,48 @@
 use outrigger_sim::disk::Latency;
 use outrigger_sim::shard_sim::ShardSim;
 
-use crate::scripted::{CONFIG_STORE, append_records, assert_converges, in_sync_pair};
+use crate::scripted::{CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair};
 
 /// Returns a shard whose node 0 is down with blocks that no other node has. Node 1 was promoted and
 /// began its epoch below them. It reaches neither node 0 nor the configuration store.
 fn deposed_primary_with_longer_log(seed: u64) -> ShardSim {
-    let mut cluster = in_sync_pair(seed);
-    append_records(&mut cluster, 0, 3);
+    let mut shard = in_sync_pair(seed);
+    append_records(&mut shard, 0, 3);
     // Varies the moment relative to the next report to the configuration store.
-    cluster.run_millis(seed % 20 * 50);
-    cluster.block(0, 1);
-    cluster.block(1, 0);
+    shard.run_millis(seed % 20 * 50);
+    shard.block(0, 1);
+    shard.block(1, 0);
     // Long enough for the connection to fail, but not for the mirror to leave the in-sync set.
-    cluster.run_millis(520);
+    shard.run_millis(520);
     for _ in 0..4 {
-        assert!(cluster.append(0, 9_000));
-        cluster.run_millis(1);
+        assert!(shard.append(0, 9_000));
+        shard.run_millis(1);
     }
-    cluster.run_millis(70);
-    assert!(cluster.is_in_sync(1));
-    let end = cluster.core(0).map(|core| core.log().end());
-    cluster.block(1, CONFIG_STORE);
-    cluster.promote_to(1);
-    cluster.kill(0);
-    let has_taken_over = |c: &ShardSim| c.core(1).is_some_and(|m| m.counters().promotions == 1);
-    assert!(cluster.run_while(5_000, |c| !has_taken_over(c)), "{:?}", cluster.violation());
-    cluster.run_millis(300);
-    let other = cluster.core(1).map(|core| core.log().end());
+    shard.run_millis(70);
+    assert!(shard.is_in_sync(1));
+    let end = shard.core(0).map(|core| core.log().end());
+    shard.block(1, CONFIG_STORE);
+    shard.promote_to(1);
+    shard.kill(0);
+    let has_taken_over =
+        |shard: &ShardSim| shard.core(1).is_some_and(|core| core.counters().promotions == 1);
+    shard.wait_until(5_000, |shard| has_taken_over(shard));
+    shard.run_millis(300);
+    let other = shard.core(1).map(|core| core.log().end());
     assert!(other < end, "{other:?} {end:?}");
-    cluster
+    shard
 }
 
 /// Returns the same shard after node 0 was recorded as primary again. When it starts, the log of
 /// node 1 must replace its own tail.
 fn diverged_histories(seed: u64) -> ShardSim {
-    let mut cluster = deposed_primary_with_longer_log(seed);
-    cluster.promote_to(0);
-    cluster.run_millis(50);
+    let mut shard = deposed_primary_with_longer_log(seed);
+    shard.promote_to(0);
+    shard.run_millis(50);
     for (from, to) in [(0, 1), (1, 0), (1, CONFIG_STORE)] {
-        cluster.unblock(from, to);
+        shard.unblock(from, to);
     }
-    cluster
+    shard
 }
 
 /// The primary learns that it is primary of a later epoch, without having learned that it was
@@ -52,18 +53,22 @@ fn diverged_histories(seed: u64) -> ShardSim {
 #[test]
 fn a_primary_deposed_and_promoted_again_without_noticing_serves() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 3);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 3);
         let cut_off = [(CONFIG_STORE, 0), (0, 1), (1, 0), (1, CONFIG_STORE)];
-        cut_off.iter().for_each(|(from, to)| cluster.block(*from, *to));
-        cluster.promote_to(1);
-        cluster.run_millis(5);
-        cluster.unblock(CONFIG_STORE, 0);
-        cluster.promote_to(0);
-        cluster.run_millis(5);
-        cut_off.iter().for_each(|(from, to)| cluster.unblock(*from, *to));
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
-        assert_converges(cluster);
+        for (from, to) in cut_off.iter() {
+            shard.block(*from, *to);
+        }
+        shard.promote_to(1);
+        shard.run_millis(5);
+        shard.unblock(CONFIG_STORE, 0);
+        shard.promote_to(0);
+        shard.run_millis(5);
+        for (from, to) in cut_off.iter() {
+            shard.unblock(*from, *to);
+        }
+        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert_converges(shard);
     }
 }
 
@@ -73,12 +78,14 @@ fn a_primary_deposed_and_promoted_again_without_noticing_serves() {
 fn a_primary_that_adopted_a_shorter_log_of_a_later_epoch_serves() {
     let mut floors_above_log = 0;
     for seed in 0..20 {
-        let mut cluster = diverged_histories(seed);
-        let other = cluster.core(1).map(|core| core.log().end());
-        floors_above_log += u32::from(Some(cluster.config().replicas[0].durable.lsn) > other);
-        cluster.restart(0);
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
-        assert_converges(cluster);
+        let mut shard = diverged_histories(seed);
+        let other = shard.core(1).map(|core| core.log().end());
+        if Some(shard.config().replicas[0].durable.lsn) > other {
+            floors_above_log += 1;
+        }
+        shard.restart(0);
+        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert_converges(shard);
     }
     assert!(floors_above_log > 0, "the configuration store never knew of the longer log");
 }
@@ -90,16 +97,16 @@ fn a_primary_that_adopted_a_shorter_log_of_a_later_epoch_serves() {
 #[test]
 fn blocks_adopted_after_a_truncation_are_not_truncated_again() {
     for seed in 0..150 {
-        let mut cluster = diverged_histories(seed);
-        cluster.disk(0).set_latency(Latency { sync_micros: 100..60_000, ..Latency::default() });
-        cluster.restart(0);
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
-        cluster.kill(1);
-        cluster.cut_power(0);
-        cluster.restart(0);
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
-        cluster.restart(1);
-        assert_converges(cluster);
+        let mut shard = diverged_histories(seed);
+        shard.disk(0).set_latency(Latency { sync_micros: 100..60_000, ..Latency::default() });
+        shard.restart(0);
+        shard.wait_until(9_000, |shard| shard.is_serving(0));
+        shard.kill(1);
+        shard.cut_power(0);
+        shard.restart(0);
+        shard.wait_until(9_000, |shard| shard.is_serving(0));
+        shard.restart(1);
+        assert_converges(shard);
     }
 }
 
@@ -108,21 +115,21 @@ fn blocks_adopted_after_a_truncation_are_not_truncated_again() {
 #[test]
 fn a_primary_below_its_durable_floor_keeps_the_complete_replica_in_sync() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        cluster.snapshot_disk(0);
-        append_records(&mut cluster, 0, 5);
-        cluster.run_millis(3_000);
-        let committed = cluster.committed_end();
-        cluster.kill(0);
-        assert_eq!(cluster.stats().rollbacks, 1);
-        cluster.kill(1);
-        cluster.restart(0);
-        cluster.run_millis(4_000);
-        assert!(cluster.is_in_sync(1), "seed {seed}: no replica can become primary");
-        cluster.restart(1);
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
-        assert!(cluster.committed_end() >= committed);
-        assert_converges(cluster);
+        let mut shard = in_sync_pair(seed);
+        shard.snapshot_disk(0);
+        append_records(&mut shard, 0, 5);
+        shard.run_millis(3_000);
+        let committed = shard.committed_end();
+        shard.kill(0);
+        assert_eq!(shard.stats().rollbacks, 1);
+        shard.kill(1);
+        shard.restart(0);
+        shard.run_millis(4_000);
+        assert!(shard.is_in_sync(1), "seed {seed}: no replica can become primary");
+        shard.restart(1);
+        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert!(shard.committed_end() >= committed);
+        assert_converges(shard);
     }
 }
 
@@ -133,42 +140,45 @@ fn a_primary_below_its_durable_floor_keeps_the_complete_replica_in_sync() {
 #[test]
 fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark() {
     for seed in 0..100 {
-        let mut cluster = in_sync_pair(seed);
-        cluster.block(0, 1);
-        cluster.block(1, 0);
-        cluster.block(CONFIG_STORE, 0);
-        cluster.block(CONFIG_STORE, 1);
-        let asked = cluster.run_while(5_000, |c| c.is_in_sync(1));
-        assert!(asked, "{:?}", cluster.violation());
-        cluster.unblock(0, 1);
-        cluster.unblock(1, 0);
-        cluster.run_millis(3_000);
-        cluster.disk(1).set_latency(Latency { sync_micros: 100..30_000, ..Latency::default() });
+        let mut shard = in_sync_pair(seed);
+        shard.block(0, 1);
+        shard.block(1, 0);
+        shard.block(CONFIG_STORE, 0);
+        shard.block(CONFIG_STORE, 1);
+        let asked = shard.run_while(5_000, |shard| shard.is_in_sync(1));
+        assert!(asked, "{:?}", shard.violation());
+        shard.unblock(0, 1);
+        shard.unblock(1, 0);
+        shard.run_millis(3_000);
+        shard.disk(1).set_latency(Latency { sync_micros: 100..30_000, ..Latency::default() });
         for _ in 0..20 {
-            cluster.append(0, 3_000);
-            cluster.run_millis(1);
+            shard.append(0, 3_000);
+            shard.run_millis(1);
         }
-        cluster.unblock(CONFIG_STORE, 0);
-        let knows = |c: &ShardSim| {
-            c.core(0).and_then(|m| m.config()).is_some_and(|config| !config.replicas[1].in_sync)
+        shard.unblock(CONFIG_STORE, 0);
+        let knows = |shard: &ShardSim| {
+            shard
+                .core(0)
+                .and_then(|core| core.config())
+                .is_some_and(|config| !config.replicas[1].in_sync)
         };
         for _ in 0..600 {
-            cluster.append(0, 3_000);
-            cluster.run_millis(1);
-            if knows(&cluster) {
+            shard.append(0, 3_000);
+            shard.run_millis(1);
+            if knows(&shard) {
                 break;
             }
         }
-        assert!(knows(&cluster), "{:?}", cluster.violation());
+        assert!(knows(&shard), "{:?}", shard.violation());
         for _ in 0..seed % 40 + 1 {
-            cluster.append(0, 3_000);
-            cluster.run_millis(1);
+            shard.append(0, 3_000);
+            shard.run_millis(1);
         }
-        cluster.cut_power(1);
-        cluster.unblock(CONFIG_STORE, 1);
-        cluster.disk(1).set_latency(Latency::default());
-        cluster.restart(1);
-        assert_converges(cluster);
+        shard.cut_power(1);
+        shard.unblock(CONFIG_STORE, 1);
+        shard.disk(1).set_latency(Latency::default());
+        shard.restart(1);
+        assert_converges(shard);
     }
 }
 
@@ -177,44 +187,50 @@ fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark() {
 /// floor, because the replica is in sync and can be promoted (S6).
 #[test]
 fn a_truncation_finished_by_recovery_lowers_the_recorded_durable_floor() {
-    promote_after_finished_truncation(|cluster| cluster.run_millis(2_500));
+    promote_after_finished_truncation(|shard| shard.run_millis(2_500));
 }
 
 /// As before, but the promotion precedes the first report of the replica. The configuration carries
 /// the durable mark from before the truncation, which counts only up to the divergence point.
 #[test]
 fn an_unreported_truncation_does_not_block_a_promotion() {
-    promote_after_finished_truncation(|cluster| {
-        let follows = |c: &ShardSim| c.core(0).is_some_and(|m| m.config().is_some());
-        assert!(cluster.run_while(900, |c| !follows(c)), "the replica receives no configuration");
-        cluster.run_millis(50);
+    promote_after_finished_truncation(|shard| {
+        let follows = |shard: &ShardSim| shard.core(0).is_some_and(|core| core.config().is_some());
+        assert!(
+            shard.run_while(900, |shard| !follows(shard)),
+            "the replica receives no configuration"
+        );
+        shard.run_millis(50);
     });
 }
 
 fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
     let mut floors_above_log = 0;
     for seed in 0..20 {
-        let mut cluster = deposed_primary_with_longer_log(seed);
-        let floor = cluster.config().replicas[0].durable.lsn;
-        cluster.block(0, CONFIG_STORE);
-        cluster.unblock(0, 1);
-        cluster.unblock(1, 0);
-        cluster.restart(0);
-        let is_truncated = |c: &ShardSim| c.core(0).is_some_and(|m| m.counters().truncations == 1);
-        assert!(cluster.run_while(9_000, |c| !is_truncated(c)), "{:?}", cluster.violation());
-        cluster.kill(0);
-        cluster.kill(1);
-        cluster.run_millis(5);
-        cluster.unblock(0, CONFIG_STORE);
-        cluster.unblock(1, CONFIG_STORE);
-        cluster.restart(0);
-        let end = cluster.core(0).map(|core| core.log().end());
-        floors_above_log += u32::from(Some(floor) > end);
-        wait(&mut cluster);
-        cluster.promote_to(0);
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
-        cluster.restart(1);
-        assert_converges(cluster);
+        let mut shard = deposed_primary_with_longer_log(seed);
+        let floor = shard.config().replicas[0].durable.lsn;
+        shard.block(0, CONFIG_STORE);
+        shard.unblock(0, 1);
+        shard.unblock(1, 0);
+        shard.restart(0);
+        let is_truncated =
+            |shard: &ShardSim| shard.core(0).is_some_and(|core| core.counters().truncations == 1);
+        shard.wait_until(9_000, |shard| is_truncated(shard));
+        shard.kill(0);
+        shard.kill(1);
+        shard.run_millis(5);
+        shard.unblock(0, CONFIG_STORE);
+        shard.unblock(1, CONFIG_STORE);
+        shard.restart(0);
+        let end = shard.core(0).map(|core| core.log().end());
+        if Some(floor) > end {
+            floors_above_log += 1;
+        }
+        wait(&mut shard);
+        shard.promote_to(0);
+        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        shard.restart(1);
+        assert_converges(shard);
     }
     assert!(floors_above_log > 0, "the configuration store never knew of the longer log");
 }
@@ -227,23 +243,26 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
 fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation() {
     let mut floors_above_log = 0;
     for seed in 0..120 {
-        let mut cluster = deposed_primary_with_longer_log(seed);
-        cluster.block(0, CONFIG_STORE);
-        cluster.unblock(0, 1);
-        cluster.unblock(1, 0);
-        cluster.restart(0);
-        let is_truncated = |c: &ShardSim| c.core(0).is_some_and(|m| m.counters().truncations == 1);
-        assert!(cluster.run_while(9_000, |c| !is_truncated(c)), "{:?}", cluster.violation());
+        let mut shard = deposed_primary_with_longer_log(seed);
+        shard.block(0, CONFIG_STORE);
+        shard.unblock(0, 1);
+        shard.unblock(1, 0);
+        shard.restart(0);
+        let is_truncated =
+            |shard: &ShardSim| shard.core(0).is_some_and(|core| core.counters().truncations == 1);
+        shard.wait_until(9_000, |shard| is_truncated(shard));
         // Before or after the first block of the new epoch.
-        cluster.run_millis(seed % 2 * 100);
-        assert!(cluster.is_in_sync(0), "seed {seed}");
-        let end = cluster.core(0).map(|core| core.log().end());
-        cluster.promote_to(0);
-        floors_above_log += u32::from(Some(cluster.config().replicas[0].durable.lsn) > end);
-        cluster.unblock(0, CONFIG_STORE);
-        cluster.unblock(1, CONFIG_STORE);
-        assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
-        assert_converges(cluster);
+        shard.run_millis(seed % 2 * 100);
+        assert!(shard.is_in_sync(0), "seed {seed}");
+        let end = shard.core(0).map(|core| core.log().end());
+        shard.promote_to(0);
+        if Some(shard.config().replicas[0].durable.lsn) > end {
+            floors_above_log += 1;
+        }
+        shard.unblock(0, CONFIG_STORE);
+        shard.unblock(1, CONFIG_STORE);
+        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert_converges(shard);
     }
     assert!(
         floors_above_log > 4,
@@ -256,17 +275,17 @@ fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation() {
 #[test]
 fn a_deposed_primary_that_streams_again_has_the_ordinary_grace() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 3);
-        cluster.promote_to(1);
-        assert!(cluster.run_while(5_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
-        append_records(&mut cluster, 1, 3);
-        assert!(cluster.is_in_sync(0), "the old primary left the in-sync set");
-        cluster.kill(0);
-        cluster.run_millis(150);
-        assert!(cluster.is_in_sync(0), "seed {seed}: the replica had no grace");
-        assert!(cluster.run_while(2_000, |c| c.is_in_sync(0)), "{:?}", cluster.violation());
-        cluster.restart(0);
-        assert_converges(cluster);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 3);
+        shard.promote_to(1);
+        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        append_records(&mut shard, 1, 3);
+        assert!(shard.is_in_sync(0), "the old primary left the in-sync set");
+        shard.kill(0);
+        shard.run_millis(150);
+        assert!(shard.is_in_sync(0), "seed {seed}: the replica had no grace");
+        shard.wait_until(2_000, |shard| !shard.is_in_sync(0));
+        shard.restart(0);
+        assert_converges(shard);
     }
 }

@@ -12,35 +12,35 @@ const GRACE: u64 = 200;
 const STALL: u64 = 5_000;
 
 /// Hangs the disk of node 1 after all earlier writes are committed.
-fn hang_mirror_disk(cluster: &mut ShardSim) {
-    cluster.run_millis(50);
+fn hang_mirror_disk(shard: &mut ShardSim) {
+    shard.run_millis(50);
     let long = 3_600_000_000..3_600_000_001;
     let hanging = Latency { sync_micros: long.clone(), write_micros: long, ..Latency::default() };
-    cluster.disk(1).set_latency(hanging);
+    shard.disk(1).set_latency(hanging);
 }
 
 /// Returns how long a write waited, in milliseconds, while `act` was called every `every`
 /// milliseconds.
 fn measure_commit_millis(
-    cluster: &mut ShardSim,
+    shard: &mut ShardSim,
     most: u64,
     every: u64,
     mut act: impl FnMut(&mut ShardSim),
 ) -> u64 {
-    let (began, commits) = (cluster.now().0, cluster.stats().commits);
-    assert!(cluster.append(0, 3_000));
-    while cluster.stats().commits == commits {
-        assert!(cluster.violation().is_none(), "{:?}", cluster.violation());
-        let waited = (cluster.now().0 - began) / 1_000;
+    let (began, commits) = (shard.now().0, shard.stats().commits);
+    assert!(shard.append(0, 3_000));
+    while shard.stats().commits == commits {
+        assert!(shard.violation().is_none(), "{:?}", shard.violation());
+        let waited = (shard.now().0 - began) / 1_000;
         assert!(waited <= most, "a commit waits for {waited} ms");
         for _ in 0..every / 10 {
-            if cluster.stats().commits == commits {
-                cluster.run_millis(10);
+            if shard.stats().commits == commits {
+                shard.run_millis(10);
             }
         }
-        act(cluster);
+        act(shard);
     }
-    (cluster.now().0 - began) / 1_000
+    (shard.now().0 - began) / 1_000
 }
 
 /// The mirror's disk hangs, and its connection breaks again and again, each time for less than the
@@ -48,14 +48,14 @@ fn measure_commit_millis(
 #[test]
 fn a_flapping_replica_that_never_catches_up_delays_a_commit_by_its_grace_and_one_flap_at_most() {
     for (seed, flap) in [(0, 30), (1, 60), (2, 100), (3, 150), (4, 190), (5, 400)] {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        hang_mirror_disk(&mut cluster);
-        let waited = measure_commit_millis(&mut cluster, 2 * flap + GRACE + 100, flap, |c| {
-            c.cut_all_connections(2_000)
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        hang_mirror_disk(&mut shard);
+        let waited = measure_commit_millis(&mut shard, 2 * flap + GRACE + 100, flap, |shard| {
+            shard.cut_all_connections(2_000)
         });
         assert!(waited >= flap, "seed {seed}: the commit did not wait for the replica");
-        assert!(!cluster.is_in_sync(1), "seed {seed}: the replica was still in sync");
+        assert!(!shard.is_in_sync(1), "seed {seed}: the replica was still in sync");
     }
 }
 
@@ -64,14 +64,14 @@ fn a_flapping_replica_that_never_catches_up_delays_a_commit_by_its_grace_and_one
 #[test]
 fn a_flapping_replica_that_catches_up_stays_in_sync() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
+        let mut shard = in_sync_pair(seed);
         for _ in 0..20 {
-            measure_commit_millis(&mut cluster, 150, 100, |_| ());
-            cluster.cut_all_connections(2_000);
-            cluster.run_millis(60);
-            assert!(cluster.is_in_sync(1), "seed {seed}: the replica left the in-sync set");
+            measure_commit_millis(&mut shard, 150, 100, |_| ());
+            shard.cut_all_connections(2_000);
+            shard.run_millis(60);
+            assert!(shard.is_in_sync(1), "seed {seed}: the replica left the in-sync set");
         }
-        assert_converges(cluster);
+        assert_converges(shard);
     }
 }
 
@@ -79,26 +79,26 @@ fn a_flapping_replica_that_catches_up_stays_in_sync() {
 #[test]
 fn a_connected_replica_that_makes_no_progress_leaves_the_in_sync_set() {
     for seed in 0..5 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        hang_mirror_disk(&mut cluster);
-        let waited = measure_commit_millis(&mut cluster, 2 * STALL + GRACE + 1_000, 50, |_| ());
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        hang_mirror_disk(&mut shard);
+        let waited = measure_commit_millis(&mut shard, 2 * STALL + GRACE + 1_000, 50, |_| ());
         assert!(waited >= STALL, "seed {seed}: {waited} ms");
-        assert!(!cluster.is_in_sync(1), "seed {seed}");
+        assert!(!shard.is_in_sync(1), "seed {seed}");
     }
 }
 
 #[test]
 fn after_the_verdict_on_its_disk_a_mirror_delays_a_commit_like_a_dead_one() {
-    let verdict = |cluster: &mut ShardSim| cluster.deliver_disk_verdict(0, InstanceId(2));
+    let verdict = |shard: &mut ShardSim| shard.deliver_disk_verdict(0, InstanceId(2));
     for seed in 0..5 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        measure_commit_millis(&mut cluster, 100, 10, verdict);
-        hang_mirror_disk(&mut cluster);
-        assert!(cluster.is_in_sync(1), "seed {seed}: a mirror that keeps up stays");
-        measure_commit_millis(&mut cluster, GRACE + 200, 50, verdict);
-        assert!(!cluster.is_in_sync(1), "seed {seed}");
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        measure_commit_millis(&mut shard, 100, 10, verdict);
+        hang_mirror_disk(&mut shard);
+        assert!(shard.is_in_sync(1), "seed {seed}: a mirror that keeps up stays");
+        measure_commit_millis(&mut shard, GRACE + 200, 50, verdict);
+        assert!(!shard.is_in_sync(1), "seed {seed}");
     }
 }
 
@@ -106,13 +106,13 @@ fn after_the_verdict_on_its_disk_a_mirror_delays_a_commit_like_a_dead_one() {
 #[test]
 fn an_idle_replica_stays_in_sync() {
     for seed in 0..5 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
         for _ in 0..10 {
-            cluster.run_millis(2 * STALL);
-            assert!(cluster.is_in_sync(1), "seed {seed}");
-            measure_commit_millis(&mut cluster, 100, 10, |_| ());
+            shard.run_millis(2 * STALL);
+            assert!(shard.is_in_sync(1), "seed {seed}");
+            measure_commit_millis(&mut shard, 100, 10, |_| ());
         }
-        assert_converges(cluster);
+        assert_converges(shard);
     }
 }

@@ -6,7 +6,7 @@ use outrigger_sim::disk::Latency;
 use outrigger_sim::shard_sim::ShardSim;
 
 use crate::scripted::{
-    CONFIG_STORE, append_records, assert_converges, in_sync_pair, in_sync_replicas,
+    CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair, in_sync_replicas,
     replicas_with_rules,
 };
 
@@ -16,18 +16,19 @@ use crate::scripted::{
 #[test]
 fn a_primary_restarts_while_its_last_block_is_on_its_way_to_the_mirrors_disk() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        let before = cluster.core(1).map(|core| core.log().end());
-        assert!(cluster.append(0, 9_000));
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        let before = shard.core(1).map(|core| core.log().end());
+        assert!(shard.append(0, 9_000));
         // Runs until the mirror has received the block, but not written it.
-        let arrived = cluster.run_while(100, |c| c.core(1).map(|m| m.log().end()) == before);
-        assert!(arrived, "{:?}", cluster.violation());
-        cluster.cut_power(0);
-        cluster.restart(0);
-        assert!(cluster.run_while(5_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
-        append_records(&mut cluster, 0, 5);
-        assert_converges(cluster);
+        let arrived =
+            shard.run_while(100, |shard| shard.core(1).map(|core| core.log().end()) == before);
+        assert!(arrived, "{:?}", shard.violation());
+        shard.cut_power(0);
+        shard.restart(0);
+        shard.wait_until(5_000, |shard| shard.is_serving(0));
+        append_records(&mut shard, 0, 5);
+        assert_converges(shard);
     }
 }
 
@@ -37,29 +38,29 @@ fn a_primary_restarts_while_its_last_block_is_on_its_way_to_the_mirrors_disk() {
 #[test]
 fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        cluster.kill(1);
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.run_millis(50);
-        cluster.restart(1);
+        let mut shard = in_sync_pair(seed);
+        shard.kill(1);
+        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        shard.run_millis(50);
+        shard.restart(1);
         // The configuration store records the replica, but the primary does not learn of it.
         let config_store = 2;
-        cluster.block(config_store, 0);
-        assert!(cluster.run_while(5_000, |c| !c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.kill(1);
-        let committed = cluster.committed_end();
-        assert!(cluster.append(0, 5_000));
-        cluster.run_millis(3_000);
+        shard.block(config_store, 0);
+        shard.wait_until(5_000, |shard| shard.is_in_sync(1));
+        shard.kill(1);
+        let committed = shard.committed_end();
+        assert!(shard.append(0, 5_000));
+        shard.run_millis(3_000);
         assert!(
-            cluster.committed_end() <= committed.saturating_add(4096),
+            shard.committed_end() <= committed.saturating_add(4096),
             "the primary committed alone"
         );
-        cluster.unblock(config_store, 0);
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.run_millis(100);
-        assert!(cluster.committed_end() > committed);
-        cluster.restart(1);
-        assert_converges(cluster);
+        shard.unblock(config_store, 0);
+        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        shard.run_millis(100);
+        assert!(shard.committed_end() > committed);
+        shard.restart(1);
+        assert_converges(shard);
     }
 }
 
@@ -68,28 +69,28 @@ fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
 #[test]
 fn a_delayed_older_configuration_removes_no_replica() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        cluster.kill(1);
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-        let release = cluster.config().clone();
-        cluster.restart(1);
-        assert!(cluster.run_while(5_000, |c| !c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.run_millis(100);
-        cluster.block(0, 1);
-        cluster.block(1, 0);
-        cluster.block(0, CONFIG_STORE);
-        let committed = cluster.committed_end();
-        assert!(cluster.append(0, 5_000));
-        cluster.deliver_config(0, release);
-        cluster.run_millis(2_000);
+        let mut shard = in_sync_pair(seed);
+        shard.kill(1);
+        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        let release = shard.config().clone();
+        shard.restart(1);
+        shard.wait_until(5_000, |shard| shard.is_in_sync(1));
+        shard.run_millis(100);
+        shard.block(0, 1);
+        shard.block(1, 0);
+        shard.block(0, CONFIG_STORE);
+        let committed = shard.committed_end();
+        assert!(shard.append(0, 5_000));
+        shard.deliver_config(0, release);
+        shard.run_millis(2_000);
         assert!(
-            cluster.committed_end() <= committed.saturating_add(4096),
+            shard.committed_end() <= committed.saturating_add(4096),
             "the primary committed alone"
         );
         for (from, to) in [(0, 1), (1, 0), (0, CONFIG_STORE)] {
-            cluster.unblock(from, to);
+            shard.unblock(from, to);
         }
-        assert_converges(cluster);
+        assert_converges(shard);
     }
 }
 
@@ -99,26 +100,26 @@ fn a_delayed_older_configuration_removes_no_replica() {
 #[test]
 fn an_aborted_power_up_of_both_replicas_in_either_order_loses_nothing() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        let committed = cluster.committed_end();
-        assert!(cluster.append(0, 9_000));
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        let committed = shard.committed_end();
+        assert!(shard.append(0, 9_000));
         let (first, second) = if seed % 2 == 0 { (0, 1) } else { (1, 0) };
-        cluster.cut_power(0);
-        cluster.cut_power(1);
-        cluster.run_millis(50);
-        cluster.restart(first);
-        cluster.run_millis(seed * 17);
-        cluster.cut_power(first);
-        cluster.restart(second);
-        cluster.run_millis(seed * 17);
-        cluster.cut_power(second);
-        cluster.restart(first);
-        cluster.restart(second);
-        assert!(cluster.run_while(10_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
-        assert!(cluster.committed_end() >= committed);
-        append_records(&mut cluster, 0, 3);
-        assert_converges(cluster);
+        shard.cut_power(0);
+        shard.cut_power(1);
+        shard.run_millis(50);
+        shard.restart(first);
+        shard.run_millis(seed * 17);
+        shard.cut_power(first);
+        shard.restart(second);
+        shard.run_millis(seed * 17);
+        shard.cut_power(second);
+        shard.restart(first);
+        shard.restart(second);
+        shard.wait_until(10_000, |shard| shard.is_serving(0));
+        assert!(shard.committed_end() >= committed);
+        append_records(&mut shard, 0, 3);
+        assert_converges(shard);
     }
 }
 
@@ -127,27 +128,27 @@ fn an_aborted_power_up_of_both_replicas_in_either_order_loses_nothing() {
 /// replica could not be promoted (S6).
 #[test]
 fn a_truncation_lowers_the_durable_floor_in_the_configuration_store() {
-    let mut cluster = in_sync_pair(7);
-    append_records(&mut cluster, 0, 5);
+    let mut shard = in_sync_pair(7);
+    append_records(&mut shard, 0, 5);
     // The primary continues alone for a moment and records a durable mark that no other replica
     // reaches.
-    cluster.block(0, 1);
+    shard.block(0, 1);
     for _ in 0..5 {
-        assert!(cluster.append(0, 9_000));
+        assert!(shard.append(0, 9_000));
     }
-    cluster.run_millis(300);
-    cluster.promote_to(1);
-    cluster.kill(0);
-    cluster.unblock(0, 1);
-    assert!(cluster.run_while(5_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
-    cluster.restart(0);
-    assert!(cluster.run_while(9_000, |c| !c.is_in_sync(0)), "{:?}", cluster.violation());
-    cluster.run_millis(500);
-    cluster.promote_to(0);
-    cluster.kill(1);
-    assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
-    cluster.restart(1);
-    assert_converges(cluster);
+    shard.run_millis(300);
+    shard.promote_to(1);
+    shard.kill(0);
+    shard.unblock(0, 1);
+    shard.wait_until(5_000, |shard| shard.is_serving(1));
+    shard.restart(0);
+    shard.wait_until(9_000, |shard| shard.is_in_sync(0));
+    shard.run_millis(500);
+    shard.promote_to(0);
+    shard.kill(1);
+    shard.wait_until(9_000, |shard| shard.is_serving(0));
+    shard.restart(1);
+    assert_converges(shard);
 }
 
 /// Counterexample 8: two replicas that both consider themselves primary propose configurations on
@@ -155,16 +156,16 @@ fn a_truncation_lowers_the_durable_floor_in_the_configuration_store() {
 /// checker verifies, and each version has one value.
 #[test]
 fn two_swaps_on_one_base_record_one() {
-    let mut cluster = in_sync_replicas(8, 3);
-    append_records(&mut cluster, 0, 3);
-    cluster.kill(0);
-    cluster.restart(0);
-    cluster.promote_to(1);
-    cluster.promote_to(2);
-    assert!(cluster.run_while(9_000, |c| !c.is_serving(2)), "{:?}", cluster.violation());
-    let versions: Vec<u64> = cluster.config_history().map(|config| config.version.0).collect();
+    let mut shard = in_sync_replicas(8, 3);
+    append_records(&mut shard, 0, 3);
+    shard.kill(0);
+    shard.restart(0);
+    shard.promote_to(1);
+    shard.promote_to(2);
+    shard.wait_until(9_000, |shard| shard.is_serving(2));
+    let versions: Vec<u64> = shard.config_history().map(|config| config.version.0).collect();
     assert!(versions.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{versions:?}");
-    assert_converges(cluster);
+    assert_converges(shard);
 }
 
 /// Counterexample 9: the LSN from which commits wait for a new replica is never below the commit
@@ -172,24 +173,24 @@ fn two_swaps_on_one_base_record_one() {
 #[test]
 fn a_replica_that_just_joined_has_all_commits() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        cluster.kill(1);
-        assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.run_millis(20);
-        cluster.restart(1);
+        let mut shard = in_sync_pair(seed);
+        shard.kill(1);
+        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        shard.run_millis(20);
+        shard.restart(1);
         for _ in 0..4_000 {
-            if cluster.is_in_sync(1) {
+            if shard.is_in_sync(1) {
                 break;
             }
-            cluster.append(0, 2_000);
-            cluster.run_millis(1);
+            shard.append(0, 2_000);
+            shard.run_millis(1);
         }
-        assert!(cluster.is_in_sync(1), "{:?}", cluster.violation());
-        cluster.kill(0);
-        cluster.promote_to(1);
-        assert!(cluster.run_while(5_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
-        cluster.restart(0);
-        assert_converges(cluster);
+        assert!(shard.is_in_sync(1), "{:?}", shard.violation());
+        shard.kill(0);
+        shard.promote_to(1);
+        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        shard.restart(0);
+        assert_converges(shard);
     }
 }
 
@@ -201,47 +202,47 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
         || Latency { sync_micros: 400_000..400_001, slow_per_mille: 0, ..Latency::default() };
     // With this seed the power cut loses the unsynced bytes. With others they had reached the
     // device.
-    let mut cluster = replicas_with_rules(rules, 2, 2);
-    cluster.kill(1);
-    assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-    cluster.run_millis(100);
-    cluster.restart(1);
+    let mut shard = replicas_with_rules(rules, 2, 2);
+    shard.kill(1);
+    shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+    shard.run_millis(100);
+    shard.restart(1);
     // The mirror streams, but is not recorded as in sync, because the configuration store does not
     // receive the primary's messages.
-    cluster.block(0, CONFIG_STORE);
-    let streams = |c: &ShardSim| c.last_ack(1, 0).is_some();
-    assert!(cluster.run_while(5_000, |c| !streams(c)), "{:?}", cluster.violation());
-    cluster.run_millis(400);
+    shard.block(0, CONFIG_STORE);
+    let streams = |shard: &ShardSim| shard.last_ack(1, 0).is_some();
+    shard.wait_until(5_000, |shard| streams(shard));
+    shard.run_millis(400);
     // From now on the mirror's disk completes writes, and the primary's does not.
-    cluster.disk(0).set_latency(slow());
+    shard.disk(0).set_latency(slow());
     for _ in 0..20 {
-        assert!(cluster.append(0, 30_000));
+        assert!(shard.append(0, 30_000));
     }
-    cluster.run_millis(100);
-    let ack = cluster.last_ack(1, 0)?;
-    let held = cluster.core(1).map(|core| core.log().durable());
-    cluster.cut_power(0);
-    cluster.disk(0).set_latency(Latency::default());
-    cluster.unblock(0, CONFIG_STORE);
-    cluster.restart(0);
+    shard.run_millis(100);
+    let ack = shard.last_ack(1, 0)?;
+    let held = shard.core(1).map(|core| core.log().durable());
+    shard.cut_power(0);
+    shard.disk(0).set_latency(Latency::default());
+    shard.unblock(0, CONFIG_STORE);
+    shard.restart(0);
     assert!(
-        cluster.run_while(9_000, |c| !(c.is_serving(0) && c.is_in_sync(1))),
+        shard.run_while(9_000, |shard| !(shard.is_serving(0) && shard.is_in_sync(1))),
         "{:?}",
-        cluster.violation()
+        shard.violation()
     );
-    cluster.run_millis(300);
-    assert!(cluster.core(0).map(|core| core.log().end()) < held, "nothing was lost");
+    shard.run_millis(300);
+    assert!(shard.core(0).map(|core| core.log().end()) < held, "nothing was lost");
     // Now the mirror's disk is slow, and the old acknowledgement arrives.
-    cluster.disk(1).set_latency(slow());
-    assert!(cluster.append(0, 30_000));
-    cluster.run_millis(20);
-    assert!(cluster.deliver_stale_ack(1, 0, ack));
-    cluster.run_millis(20);
-    if cluster.violation().is_none() {
-        cluster.disk(1).set_latency(Latency::default());
-        cluster.converge();
+    shard.disk(1).set_latency(slow());
+    assert!(shard.append(0, 30_000));
+    shard.run_millis(20);
+    assert!(shard.deliver_stale_ack(1, 0, ack));
+    shard.run_millis(20);
+    if shard.violation().is_none() {
+        shard.disk(1).set_latency(Latency::default());
+        shard.converge();
     }
-    cluster.violation().map(str::to_owned)
+    shard.violation().map(str::to_owned)
 }
 
 #[test]

@@ -6,7 +6,7 @@ use outrigger_sim::disk::Latency;
 use outrigger_sim::shard_sim::ShardSim;
 use outrigger_sim::world::Plan;
 
-use crate::scripted::{append_records, assert_converges, serving};
+use crate::scripted::{WaitUntil, append_records, assert_converges, serving};
 
 fn three_replicas(seed: u64) -> ShardSim {
     let mut plan = Plan::quiet(seed, 3);
@@ -21,7 +21,7 @@ fn three_replicas(seed: u64) -> ShardSim {
 /// Appends a record, and returns whether it is committed within this many simulated milliseconds.
 fn commits_within(shard: &mut ShardSim, primary: usize, millis: u64) -> bool {
     let before = shard.committed_end();
-    shard.append(primary, 100) && shard.run_while(millis, |it| it.committed_end() == before)
+    shard.append(primary, 100) && shard.run_while(millis, |shard| shard.committed_end() == before)
 }
 
 /// Returns a shard in which node 2 is down, and lacks a commit.
@@ -43,7 +43,7 @@ fn the_last_mirror_stays_in_sync_and_can_take_over_with_every_commit() {
         shard.restart(1);
         shard.restart(2);
         shard.promote_to(1);
-        assert!(shard.run_while(5_000, |it| !it.is_serving(1)), "{:?}", shard.violation());
+        shard.wait_until(5_000, |shard| shard.is_serving(1));
         assert!(shard.config_history().all(|config| config.copies() >= 2));
     }
 }
@@ -60,7 +60,7 @@ fn a_restarted_primary_goes_on_without_a_silent_mirror_and_waits_for_another_one
         let grant = shard.core(0).unwrap().grant_backup(shard.config().replicas[2].instance);
         assert!(grant.is_ok_and(|grant| grant.commit < grant.log_end));
         shard.restart(2);
-        assert!(shard.run_while(5_000, |it| !it.is_serving(0)), "{:?}", shard.violation());
+        shard.wait_until(5_000, |shard| shard.is_serving(0));
         assert!(shard.config_history().all(|config| config.copies() >= 2));
         shard.restart(1);
         assert_converges(shard);
@@ -72,7 +72,7 @@ fn a_mirror_that_keeps_stalling_stays_out_longer_unless_commits_wait_for_it() {
     for seed in 0..5 {
         let mut shard = three_replicas(seed);
         for delay_millis in [250, 500, 1_000, 2_000, 4_000] {
-            assert!(shard.run_while(5_000, |it| !it.is_in_sync(2)));
+            assert!(shard.run_while(5_000, |shard| !shard.is_in_sync(2)));
             shard.run_millis(50);
             shard.pause_node(2);
             assert!(commits_within(&mut shard, 0, 200), "seed {seed}");
@@ -108,11 +108,13 @@ fn a_restarted_primary_whose_disk_fails_steps_down_before_it_has_heard_its_mirro
     shard.restart(0);
     let fitness = |shard: &ShardSim| shard.core(0).map(|core| core.fitness());
     shard.pause_node(2);
-    assert!(shard.run_while(5_000, |it| !matches!(fitness(it), Some(Fitness::Blocked(_)))));
+    assert!(shard.run_while(5_000, |shard| !matches!(fitness(shard), Some(Fitness::Blocked(_)))));
     let sync_micros = 60_000_000..60_000_001;
     shard.disk(0).set_latency(Latency { sync_micros, ..Latency::default() });
     shard.deliver_host_fault(0, HostFault::DiskUnwritable);
-    assert!(shard.run_while(3_000, |it| !matches!(fitness(it), Some(Fitness::SteppedDown(_)))));
+    assert!(
+        shard.run_while(3_000, |shard| !matches!(fitness(shard), Some(Fitness::SteppedDown(_))))
+    );
 }
 
 /// If it followed while it is in sync, its first report would replace its durable floor, and it
@@ -129,8 +131,8 @@ fn a_rolled_back_replica_that_the_floor_holds_leaves_before_it_follows_a_promote
         shard.promote_to(1);
         shard.run_millis(1_000);
         shard.restart(0);
-        shard.run_while(5_000, |it| {
-            it.is_in_sync(0) && it.reported_epoch(0) < it.config().epoch.number
+        shard.run_while(5_000, |shard| {
+            shard.is_in_sync(0) && shard.reported_epoch(0) < shard.config().epoch.number
         });
         assert!(!shard.is_in_sync(0), "seed {seed}");
         shard.restart(2);

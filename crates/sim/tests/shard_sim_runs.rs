@@ -11,9 +11,9 @@ use outrigger_sim::world::{Faults, Plan};
 fn one_seed_is_one_run() {
     for runner in [Suite::Shard, Suite::Group].map(Runner::new) {
         for seed in [0, 3, 17, 42] {
-            let (one, two) = (runner.run_seed(seed), runner.run_seed(seed));
-            assert_eq!(one.trace_hash, two.trace_hash, "seed {seed}");
-            assert_eq!(one.stats, two.stats, "seed {seed}");
+            let (first, second) = (runner.run_seed(seed), runner.run_seed(seed));
+            assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
+            assert_eq!(first.stats, second.stats, "seed {seed}");
         }
         assert_ne!(runner.run_seed(1).trace_hash, runner.run_seed(2).trace_hash);
     }

@@ -11,55 +11,55 @@ const START_GRACE: u64 = 3_000;
 
 /// Returns a shard whose two in-sync replicas are down.
 fn both_replicas_down(seed: u64) -> ShardSim {
-    let mut cluster = in_sync_pair(seed);
-    append_records(&mut cluster, 0, 5);
+    let mut shard = in_sync_pair(seed);
+    append_records(&mut shard, 0, 5);
     for node in [0, 1] {
-        cluster.kill(node);
+        shard.kill(node);
     }
-    cluster.run_millis(500);
-    assert!(cluster.is_in_sync(1));
-    cluster
+    shard.run_millis(500);
+    assert!(shard.is_in_sync(1));
+    shard
 }
 
 /// Runs while the condition holds, and returns the duration in milliseconds.
-fn measure_millis(cluster: &mut ShardSim, most: u64, wait: impl FnMut(&ShardSim) -> bool) -> u64 {
-    let began = cluster.now().0;
-    assert!(cluster.run_while(most, wait), "after {most} ms; {:?}", cluster.violation());
-    (cluster.now().0 - began) / 1_000
+fn measure_millis(shard: &mut ShardSim, most: u64, wait: impl FnMut(&ShardSim) -> bool) -> u64 {
+    let began = shard.now().0;
+    assert!(shard.run_while(most, wait), "after {most} ms; {:?}", shard.violation());
+    (shard.now().0 - began) / 1_000
 }
 
-/// A cluster starts on a busy machine. The mirror starts one second after its primary, five times
+/// A shard starts on a busy machine. The mirror starts one second after its primary, five times
 /// the ordinary grace. It stays in the in-sync set.
 #[test]
 fn a_mirror_that_starts_a_second_after_its_primary_stays_in_sync() {
     for seed in 0..20 {
-        let mut cluster = both_replicas_down(seed);
-        cluster.restart(0);
-        cluster.run_millis(1_000);
-        assert!(cluster.is_in_sync(1), "seed {seed}: the mirror left the in-sync set");
-        cluster.restart(1);
-        measure_millis(&mut cluster, 2_000, |c| !c.is_serving(0));
-        append_records(&mut cluster, 0, 5);
-        cluster.run_millis(START_GRACE);
-        assert!(cluster.is_in_sync(1), "seed {seed}: the mirror left the in-sync set later");
+        let mut shard = both_replicas_down(seed);
+        shard.restart(0);
+        shard.run_millis(1_000);
+        assert!(shard.is_in_sync(1), "seed {seed}: the mirror left the in-sync set");
+        shard.restart(1);
+        measure_millis(&mut shard, 2_000, |shard| !shard.is_serving(0));
+        append_records(&mut shard, 0, 5);
+        shard.run_millis(START_GRACE);
+        assert!(shard.is_in_sync(1), "seed {seed}: the mirror left the in-sync set later");
         assert!(
-            cluster.config_history().all(|config| config.in_sync_set().count() == 2),
+            shard.config_history().all(|config| config.in_sync_set().count() == 2),
             "seed {seed}"
         );
-        assert_converges(cluster);
+        assert_converges(shard);
     }
 }
 
 #[test]
 fn a_missing_mirror_leaves_the_in_sync_set_after_the_start_grace() {
     for seed in 0..20 {
-        let mut cluster = both_replicas_down(seed);
-        cluster.restart(0);
-        let waited = measure_millis(&mut cluster, START_GRACE + 1_000, |c| !c.is_serving(0));
+        let mut shard = both_replicas_down(seed);
+        shard.restart(0);
+        let waited = measure_millis(&mut shard, START_GRACE + 1_000, |shard| !shard.is_serving(0));
         assert!(waited >= START_GRACE - 100, "seed {seed}: after {waited} ms");
-        assert!(!cluster.is_in_sync(1));
-        cluster.restart(1);
-        assert_converges(cluster);
+        assert!(!shard.is_in_sync(1));
+        shard.restart(1);
+        assert_converges(shard);
     }
 }
 
@@ -68,19 +68,20 @@ fn a_missing_mirror_leaves_the_in_sync_set_after_the_start_grace() {
 #[test]
 fn a_mirror_that_connected_once_has_only_the_ordinary_grace() {
     for seed in 0..20 {
-        let mut cluster = both_replicas_down(seed);
-        cluster.restart(0);
-        cluster.restart(1);
-        measure_millis(&mut cluster, 1_500, |c| !c.is_serving(0));
-        append_records(&mut cluster, 0, 5);
-        cluster.run_millis(100);
-        cluster.kill(1);
-        let commits = cluster.stats().commits;
-        assert!(cluster.append(0, 3_000));
-        let waited = measure_millis(&mut cluster, GRACE + 400, |c| c.stats().commits == commits);
+        let mut shard = both_replicas_down(seed);
+        shard.restart(0);
+        shard.restart(1);
+        measure_millis(&mut shard, 1_500, |shard| !shard.is_serving(0));
+        append_records(&mut shard, 0, 5);
+        shard.run_millis(100);
+        shard.kill(1);
+        let commits = shard.stats().commits;
+        assert!(shard.append(0, 3_000));
+        let waited =
+            measure_millis(&mut shard, GRACE + 400, |shard| shard.stats().commits == commits);
         assert!(waited < START_GRACE / 2, "seed {seed}: {waited} ms");
-        cluster.restart(1);
-        assert_converges(cluster);
+        shard.restart(1);
+        assert_converges(shard);
     }
 }
 
@@ -90,20 +91,20 @@ fn a_mirror_that_connected_once_has_only_the_ordinary_grace() {
 #[test]
 fn a_deposed_primary_has_no_start_grace() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        cluster.kill(1);
-        cluster.restart(1);
-        measure_millis(&mut cluster, 5_000, |c| !c.is_in_sync(1));
-        cluster.run_millis(100);
-        cluster.kill(0);
-        cluster.promote_to(1);
-        let waited = measure_millis(&mut cluster, GRACE + 600, |c| !c.is_serving(1));
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        shard.kill(1);
+        shard.restart(1);
+        measure_millis(&mut shard, 5_000, |shard| !shard.is_in_sync(1));
+        shard.run_millis(100);
+        shard.kill(0);
+        shard.promote_to(1);
+        let waited = measure_millis(&mut shard, GRACE + 600, |shard| !shard.is_serving(1));
         assert!(waited < START_GRACE / 2, "seed {seed}: {waited} ms");
-        let commits = cluster.stats().commits;
-        assert!(cluster.append(1, 3_000));
-        measure_millis(&mut cluster, GRACE + 600, |c| c.stats().commits == commits);
-        cluster.restart(0);
-        assert_converges(cluster);
+        let commits = shard.stats().commits;
+        assert!(shard.append(1, 3_000));
+        measure_millis(&mut shard, GRACE + 600, |shard| shard.stats().commits == commits);
+        shard.restart(0);
+        assert_converges(shard);
     }
 }

@@ -7,22 +7,22 @@ use outrigger_sim::shard_sim::ShardSim;
 use outrigger_wal::Epoch;
 
 use crate::scripted::{
-    CONFIG_STORE, append_records, assert_converges, in_sync_pair, in_sync_replicas,
+    CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair, in_sync_replicas,
     replicas_with_rules,
 };
 
-fn wait_serving(cluster: &mut ShardSim, node: usize, millis: u64) {
-    let serves = cluster.run_while(millis, |c| !c.is_serving(node));
-    assert!(serves, "n{node} does not serve: {:?}", cluster.violation());
+fn wait_serving(shard: &mut ShardSim, node: usize, millis: u64) {
+    let serves = shard.run_while(millis, |shard| !shard.is_serving(node));
+    assert!(serves, "n{node} does not serve: {:?}", shard.violation());
 }
 
 /// Returns the epoch of the last step-down in a node's control file.
-fn stepped_down_epoch(cluster: &ShardSim, node: usize) -> Epoch {
-    cluster.core(node).map_or(Epoch::NONE, |core| core.control().stepped_down_epoch)
+fn stepped_down_epoch(shard: &ShardSim, node: usize) -> Epoch {
+    shard.core(node).map_or(Epoch::NONE, |core| core.control().stepped_down_epoch)
 }
 
-fn is_switching_over(cluster: &ShardSim, node: usize) -> bool {
-    cluster.core(node).is_some_and(|core| core.switchover_target().is_some())
+fn is_switching_over(shard: &ShardSim, node: usize) -> bool {
+    shard.core(node).is_some_and(|core| core.switchover_target().is_some())
 }
 
 /// The request goes to the primary, or to the mirror if the coordinator cannot reach the primary.
@@ -31,27 +31,27 @@ fn is_switching_over(cluster: &ShardSim, node: usize) -> bool {
 #[test]
 fn switchover_works_through_the_primary_and_through_the_mirror() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        assert!(cluster.append(0, 9_000));
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        assert!(shard.append(0, 9_000));
         let through = usize::from(seed % 2 == 1);
         if through == 1 {
-            cluster.block(0, CONFIG_STORE);
-            cluster.block(CONFIG_STORE, 0);
+            shard.block(0, CONFIG_STORE);
+            shard.block(CONFIG_STORE, 0);
         }
-        cluster.request_switchover(through, 1, 500);
-        wait_serving(&mut cluster, 1, 400);
-        assert_eq!(cluster.stats().in_doubt, 0, "seed {seed}: a write is in doubt");
-        assert_eq!(cluster.stats().switchovers, 1);
-        assert!(cluster.is_in_sync(0), "seed {seed}: the old primary left the in-sync set");
+        shard.request_switchover(through, 1, 500);
+        wait_serving(&mut shard, 1, 400);
+        assert_eq!(shard.stats().in_doubt, 0, "seed {seed}: a write is in doubt");
+        assert_eq!(shard.stats().switchovers, 1);
+        assert!(shard.is_in_sync(0), "seed {seed}: the old primary left the in-sync set");
         if through == 1 {
             // The old primary learns of the new configuration only now, from its former mirror.
-            cluster.run_millis(100);
-            cluster.unblock(0, CONFIG_STORE);
-            cluster.unblock(CONFIG_STORE, 0);
+            shard.run_millis(100);
+            shard.unblock(0, CONFIG_STORE);
+            shard.unblock(CONFIG_STORE, 0);
         }
-        append_records(&mut cluster, 1, 5);
-        assert_converges(cluster);
+        append_records(&mut shard, 1, 5);
+        assert_converges(shard);
     }
 }
 
@@ -61,13 +61,13 @@ fn switchover_works_through_the_primary_and_through_the_mirror() {
 #[test]
 fn both_replicas_report_a_new_epoch_at_once() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        cluster.request_switchover(0, 1, 500);
-        wait_serving(&mut cluster, 1, 400);
-        let epoch = cluster.config().epoch.number;
-        cluster.run_millis(60);
-        assert_eq!([0, 1].map(|node| cluster.reported_epoch(node)), [epoch; 2], "seed {seed}");
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        shard.request_switchover(0, 1, 500);
+        wait_serving(&mut shard, 1, 400);
+        let epoch = shard.config().epoch.number;
+        shard.run_millis(60);
+        assert_eq!([0, 1].map(|node| shard.reported_epoch(node)), [epoch; 2], "seed {seed}");
     }
 }
 
@@ -76,31 +76,31 @@ fn both_replicas_report_a_new_epoch_at_once() {
 #[test]
 fn a_lost_step_down_report_is_sent_again() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        cluster.block(0, CONFIG_STORE);
-        let asked = cluster.request_switchover(0, 1, 500);
-        let epoch = cluster.config().epoch;
-        let gave = cluster.run_while(400, |c| c.stats().step_downs == 0);
-        assert!(gave, "{:?}", cluster.violation());
-        assert_eq!(stepped_down_epoch(&cluster, 0), epoch);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        shard.block(0, CONFIG_STORE);
+        let asked = shard.request_switchover(0, 1, 500);
+        let epoch = shard.config().epoch;
+        let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
+        assert!(has_stepped_down, "{:?}", shard.violation());
+        assert_eq!(stepped_down_epoch(&shard, 0), epoch);
         assert!(
-            !cluster.append(0, 100) && !cluster.append(1, 100),
+            !shard.append(0, 100) && !shard.append(1, 100),
             "seed {seed}: a write was accepted"
         );
-        cluster.run_millis(50);
-        assert_eq!(cluster.stats().switchovers, 0);
-        cluster.unblock(0, CONFIG_STORE);
+        shard.run_millis(50);
+        assert_eq!(shard.stats().switchovers, 0);
+        shard.unblock(0, CONFIG_STORE);
         // The repeated request goes through the mirror.
         let other = usize::from(seed % 2 == 1);
         if other == 1 {
-            cluster.block(0, CONFIG_STORE);
+            shard.block(0, CONFIG_STORE);
         }
-        cluster.deliver_switchover(other, asked);
-        wait_serving(&mut cluster, 1, 400);
-        cluster.unblock(0, CONFIG_STORE);
-        append_records(&mut cluster, 1, 5);
-        assert_converges(cluster);
+        shard.deliver_switchover(other, asked);
+        wait_serving(&mut shard, 1, 400);
+        shard.unblock(0, CONFIG_STORE);
+        append_records(&mut shard, 1, 5);
+        assert_converges(shard);
     }
 }
 
@@ -110,25 +110,25 @@ fn a_lost_step_down_report_is_sent_again() {
 #[test]
 fn a_primary_starts_a_new_epoch_when_its_switchover_is_not_recorded() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        let epoch = cluster.config().epoch;
-        cluster.block(0, CONFIG_STORE);
-        cluster.request_switchover(0, 1, 100);
-        let gave = cluster.run_while(400, |c| c.stats().step_downs == 0);
-        assert!(gave, "{:?}", cluster.violation());
-        cluster.run_millis(100);
-        assert!(!cluster.is_serving(0));
-        cluster.run_millis(150);
-        cluster.unblock(0, CONFIG_STORE);
-        wait_serving(&mut cluster, 0, 2_000);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        let epoch = shard.config().epoch;
+        shard.block(0, CONFIG_STORE);
+        shard.request_switchover(0, 1, 100);
+        let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
+        assert!(has_stepped_down, "{:?}", shard.violation());
+        shard.run_millis(100);
+        assert!(!shard.is_serving(0));
+        shard.run_millis(150);
+        shard.unblock(0, CONFIG_STORE);
+        wait_serving(&mut shard, 0, 2_000);
         assert!(
-            cluster.config().epoch.number > epoch.number,
+            shard.config().epoch.number > epoch.number,
             "seed {seed}: the primary returned to its old epoch"
         );
-        assert!(cluster.is_in_sync(1));
-        append_records(&mut cluster, 0, 5);
-        assert_converges(cluster);
+        assert!(shard.is_in_sync(1));
+        append_records(&mut shard, 0, 5);
+        assert_converges(shard);
     }
 }
 
@@ -138,27 +138,27 @@ fn a_primary_starts_a_new_epoch_when_its_switchover_is_not_recorded() {
 #[test]
 fn a_primary_that_dies_after_stepping_down_leaves_one_primary() {
     for seed in 0..40 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        let epoch = cluster.config().epoch;
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        let epoch = shard.config().epoch;
         if seed % 2 == 0 {
-            cluster.block(0, CONFIG_STORE);
+            shard.block(0, CONFIG_STORE);
         }
-        cluster.request_switchover(0, 1, 500);
-        let gave = cluster.run_while(400, |c| c.stats().step_downs == 0);
-        assert!(gave, "{:?}", cluster.violation());
+        shard.request_switchover(0, 1, 500);
+        let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
+        assert!(has_stepped_down, "{:?}", shard.violation());
         if seed % 4 < 2 {
-            cluster.kill(0);
+            shard.kill(0);
         } else {
-            cluster.cut_power(0);
+            shard.cut_power(0);
         }
-        cluster.unblock(0, CONFIG_STORE);
-        cluster.run_millis(20);
-        cluster.restart(0);
-        assert_eq!(stepped_down_epoch(&cluster, 0), epoch, "seed {seed}");
-        let served = cluster.run_while(5_000, |c| !c.is_serving(0) && !c.is_serving(1));
-        assert!(served, "seed {seed}: {:?}", cluster.violation());
-        assert_converges(cluster);
+        shard.unblock(0, CONFIG_STORE);
+        shard.run_millis(20);
+        shard.restart(0);
+        assert_eq!(stepped_down_epoch(&shard, 0), epoch, "seed {seed}");
+        let served = shard.run_while(5_000, |shard| !shard.is_serving(0) && !shard.is_serving(1));
+        assert!(served, "seed {seed}: {:?}", shard.violation());
+        assert_converges(shard);
     }
 }
 
@@ -168,27 +168,27 @@ fn a_primary_that_dies_after_stepping_down_leaves_one_primary() {
 #[test]
 fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
     for seed in 0..60 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 3);
-        assert!(cluster.append(0, 9_000));
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 3);
+        assert!(shard.append(0, 9_000));
         let (slow, most) = (if seed % 3 == 0 { 8_000 } else { 1_500 }, seed * 170);
         let latency = Latency { sync_micros: 100..slow, slow_per_mille: 0, ..Latency::default() };
-        cluster.disk(0).set_latency(latency);
-        cluster.request_switchover(usize::from(seed % 2 == 1), 1, 300);
-        let until = cluster.now().plus(most);
-        cluster.run_until(until);
+        shard.disk(0).set_latency(latency);
+        shard.request_switchover(usize::from(seed % 2 == 1), 1, 300);
+        let until = shard.now().plus(most);
+        shard.run_until(until);
         let dies = usize::from(seed % 5 == 4);
         if seed % 2 == 0 {
-            cluster.cut_power(dies);
+            shard.cut_power(dies);
         } else {
-            cluster.kill(dies);
+            shard.kill(dies);
         }
-        cluster.disk(0).set_latency(Latency::default());
-        cluster.run_millis(30);
-        cluster.restart(dies);
-        let served = cluster.run_while(5_000, |c| !c.is_serving(0) && !c.is_serving(1));
-        assert!(served, "seed {seed}: {:?}", cluster.violation());
-        assert_converges(cluster);
+        shard.disk(0).set_latency(Latency::default());
+        shard.run_millis(30);
+        shard.restart(dies);
+        let served = shard.run_while(5_000, |shard| !shard.is_serving(0) && !shard.is_serving(1));
+        assert!(served, "seed {seed}: {:?}", shard.violation());
+        assert_converges(shard);
     }
 }
 
@@ -197,29 +197,29 @@ fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
 #[test]
 fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        let epoch = cluster.config().epoch;
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        let epoch = shard.config().epoch;
         // A slow disk of the mirror prolongs the pause.
         let slow =
             Latency { sync_micros: 300_000..300_001, slow_per_mille: 0, ..Latency::default() };
-        cluster.disk(1).set_latency(slow);
-        assert!(cluster.append(0, 9_000));
-        cluster.request_switchover(usize::from(seed % 2 == 1), 1, 5_000);
-        assert!(cluster.run_while(100, |c| !is_switching_over(c, 0)), "{:?}", cluster.violation());
-        assert!(!cluster.append(0, 100), "seed {seed}: writes are not stopped");
-        cluster.kill(1);
+        shard.disk(1).set_latency(slow);
+        assert!(shard.append(0, 9_000));
+        shard.request_switchover(usize::from(seed % 2 == 1), 1, 5_000);
+        shard.wait_until(100, |shard| is_switching_over(shard, 0));
+        assert!(!shard.append(0, 100), "seed {seed}: writes are not stopped");
+        shard.kill(1);
         assert!(
-            cluster.run_while(1_500, |c| is_switching_over(c, 0)),
+            shard.run_while(1_500, |shard| is_switching_over(shard, 0)),
             "seed {seed}: writes stay stopped"
         );
-        assert!(cluster.is_serving(0) && cluster.config().epoch == epoch);
-        assert!(cluster.append(0, 100));
-        assert!(cluster.run_while(3_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.disk(1).set_latency(Latency::default());
-        cluster.restart(1);
-        append_records(&mut cluster, 0, 3);
-        assert_converges(cluster);
+        assert!(shard.is_serving(0) && shard.config().epoch == epoch);
+        assert!(shard.append(0, 100));
+        shard.wait_until(3_000, |shard| !shard.is_in_sync(1));
+        shard.disk(1).set_latency(Latency::default());
+        shard.restart(1);
+        append_records(&mut shard, 0, 3);
+        assert_converges(shard);
     }
 }
 
@@ -228,20 +228,20 @@ fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
 #[test]
 fn the_primary_starts_a_new_epoch_when_the_mirror_dies_after_the_step_down() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        cluster.block(0, CONFIG_STORE);
-        cluster.request_switchover(0, 1, 100);
-        let gave = cluster.run_while(400, |c| c.stats().step_downs == 0);
-        assert!(gave, "{:?}", cluster.violation());
-        cluster.kill(1);
-        cluster.run_millis(50);
-        cluster.unblock(0, CONFIG_STORE);
-        wait_serving(&mut cluster, 0, 5_000);
-        assert!(!cluster.is_in_sync(1));
-        append_records(&mut cluster, 0, 3);
-        cluster.restart(1);
-        assert_converges(cluster);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        shard.block(0, CONFIG_STORE);
+        shard.request_switchover(0, 1, 100);
+        let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
+        assert!(has_stepped_down, "{:?}", shard.violation());
+        shard.kill(1);
+        shard.run_millis(50);
+        shard.unblock(0, CONFIG_STORE);
+        wait_serving(&mut shard, 0, 5_000);
+        assert!(!shard.is_in_sync(1));
+        append_records(&mut shard, 0, 3);
+        shard.restart(1);
+        assert_converges(shard);
     }
 }
 
@@ -250,32 +250,32 @@ fn the_primary_starts_a_new_epoch_when_the_mirror_dies_after_the_step_down() {
 #[test]
 fn switchover_requests_for_older_versions_are_ignored() {
     for seed in 0..20 {
-        let mut cluster = in_sync_pair(seed);
-        let config = cluster.config();
+        let mut shard = in_sync_pair(seed);
+        let config = shard.config();
         let (epoch, version) = (config.epoch, config.version);
         let to = config.replicas[1].instance;
         let old =
             SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
         if seed % 2 == 0 {
             // The epoch is current, but the version is old.
-            cluster.kill(1);
-            assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-            cluster.restart(1);
-            assert!(cluster.run_while(9_000, |c| !c.is_in_sync(1)), "{:?}", cluster.violation());
+            shard.kill(1);
+            shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+            shard.restart(1);
+            shard.wait_until(9_000, |shard| shard.is_in_sync(1));
         } else {
-            cluster.kill(0);
-            cluster.restart(0);
-            wait_serving(&mut cluster, 0, 5_000);
+            shard.kill(0);
+            shard.restart(0);
+            wait_serving(&mut shard, 0, 5_000);
         }
-        cluster.run_millis(300);
+        shard.run_millis(300);
         for node in [0, 1] {
-            cluster.deliver_switchover(node, old);
-            cluster.run_millis(5);
-            assert!(!is_switching_over(&cluster, 0), "seed {seed}: n{node} accepted the request");
-            assert!(cluster.append(0, 100));
+            shard.deliver_switchover(node, old);
+            shard.run_millis(5);
+            assert!(!is_switching_over(&shard, 0), "seed {seed}: n{node} accepted the request");
+            assert!(shard.append(0, 100));
         }
-        assert_eq!(cluster.stats().step_downs, 0);
-        assert_converges(cluster);
+        assert_eq!(shard.stats().step_downs, 0);
+        assert_converges(shard);
     }
 }
 
@@ -283,18 +283,18 @@ fn switchover_requests_for_older_versions_are_ignored() {
 #[test]
 fn switchover_requests_of_a_deposed_coordinator_are_ignored() {
     for seed in 0..10 {
-        let mut cluster = in_sync_pair(seed);
-        let config = cluster.config();
+        let mut shard = in_sync_pair(seed);
+        let config = shard.config();
         let (epoch, version, to) = (config.epoch, config.version, config.replicas[1].instance);
-        cluster.restart_coordinator();
-        cluster.run_millis(500);
+        shard.restart_coordinator();
+        shard.run_millis(500);
         let old =
             SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
-        cluster.deliver_switchover(usize::from(seed % 2 == 1), old);
-        cluster.run_millis(50);
-        assert_eq!(cluster.stats().step_downs, 0, "seed {seed}");
-        assert!(cluster.append(0, 100));
-        assert_converges(cluster);
+        shard.deliver_switchover(usize::from(seed % 2 == 1), old);
+        shard.run_millis(50);
+        assert_eq!(shard.stats().step_downs, 0, "seed {seed}");
+        assert!(shard.append(0, 100));
+        assert_converges(shard);
     }
 }
 
@@ -305,32 +305,32 @@ fn switchover_requests_of_a_deposed_coordinator_are_ignored() {
 #[test]
 fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
     for seed in 0..40 {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 3);
-        assert!(cluster.append(0, 9_000));
-        cluster.request_switchover(usize::from(seed % 2 == 1), 1, 300);
-        let until = cluster.now().plus(seed * 150);
-        cluster.run_until(until);
-        cluster.pause_node(0);
-        cluster.run_millis(3_000);
-        if !cluster.is_serving(1) {
-            cluster.promote_to(1);
-            wait_serving(&mut cluster, 1, 5_000);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 3);
+        assert!(shard.append(0, 9_000));
+        shard.request_switchover(usize::from(seed % 2 == 1), 1, 300);
+        let until = shard.now().plus(seed * 150);
+        shard.run_until(until);
+        shard.pause_node(0);
+        shard.run_millis(3_000);
+        if !shard.is_serving(1) {
+            shard.promote_to(1);
+            wait_serving(&mut shard, 1, 5_000);
         }
-        append_records(&mut cluster, 1, 5);
-        cluster.run_millis(27_000);
-        cluster.resume(0);
-        cluster.run_millis(5);
-        cluster.append(0, 3_000);
-        cluster.run_millis(3_000);
-        assert!(cluster.is_serving(1) && !cluster.is_serving(0), "seed {seed}");
+        append_records(&mut shard, 1, 5);
+        shard.run_millis(27_000);
+        shard.resume(0);
+        shard.run_millis(5);
+        shard.append(0, 3_000);
+        shard.run_millis(3_000);
+        assert!(shard.is_serving(1) && !shard.is_serving(0), "seed {seed}");
         // Four writes preceded the pause and may be on both replicas, and five went to the new
         // primary.
         assert!(
-            cluster.stats().commits <= 9,
+            shard.stats().commits <= 9,
             "seed {seed}: the old primary acknowledged a write alone"
         );
-        assert_converges(cluster);
+        assert_converges(shard);
     }
 }
 
@@ -340,25 +340,25 @@ fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
 #[test]
 fn a_dead_third_replica_only_delays_a_switchover() {
     for seed in 0..10 {
-        let mut cluster = in_sync_replicas(seed, 3);
-        append_records(&mut cluster, 0, 3);
-        cluster.kill(2);
-        assert!(cluster.append(0, 9_000));
+        let mut shard = in_sync_replicas(seed, 3);
+        append_records(&mut shard, 0, 3);
+        shard.kill(2);
+        assert!(shard.append(0, 9_000));
         let patient = seed % 2 == 0;
-        cluster.request_switchover(0, 1, if patient { 5_000 } else { 100 });
+        shard.request_switchover(0, 1, if patient { 5_000 } else { 100 });
         if patient {
-            wait_serving(&mut cluster, 1, 4_000);
-            assert!(!cluster.is_in_sync(2));
+            wait_serving(&mut shard, 1, 4_000);
+            assert!(!shard.is_in_sync(2));
         } else {
-            cluster.run_millis(200);
+            shard.run_millis(200);
             assert!(
-                cluster.is_serving(0) && cluster.append(0, 100),
+                shard.is_serving(0) && shard.append(0, 100),
                 "seed {seed}: writes are still stopped"
             );
-            assert_eq!(cluster.stats().switchovers_refused, 1);
+            assert_eq!(shard.stats().switchovers_refused, 1);
         }
-        cluster.restart(2);
-        assert_converges(cluster);
+        shard.restart(2);
+        assert_converges(shard);
     }
 }
 
@@ -366,43 +366,43 @@ fn a_dead_third_replica_only_delays_a_switchover() {
 /// response.
 #[test]
 fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
-    let mut cluster = in_sync_replicas(3, 3);
-    cluster.kill(2);
-    assert!(cluster.run_while(5_000, |c| c.is_in_sync(2)), "{:?}", cluster.violation());
-    cluster.run_millis(300);
+    let mut shard = in_sync_replicas(3, 3);
+    shard.kill(2);
+    shard.wait_until(5_000, |shard| !shard.is_in_sync(2));
+    shard.run_millis(300);
     for (refused, to) in [(1, 0), (2, 2)] {
-        cluster.request_switchover(0, to, 500);
-        cluster.run_millis(50);
-        assert_eq!(cluster.stats().switchovers_refused, refused);
-        assert!(!is_switching_over(&cluster, 0));
+        shard.request_switchover(0, to, 500);
+        shard.run_millis(50);
+        assert_eq!(shard.stats().switchovers_refused, refused);
+        assert!(!is_switching_over(&shard, 0));
     }
-    assert!(cluster.append(0, 100));
-    cluster.restart(2);
-    assert_converges(cluster);
+    assert!(shard.append(0, 100));
+    shard.restart(2);
+    assert_converges(shard);
 }
 
 /// Without the rule the primary reports a step-down but keeps serving. The checker detects that at
 /// once.
 #[test]
 fn serving_after_a_step_down_is_detected() {
-    let mut cluster = replicas_with_rules(Rules::without(Rule::S9StepDown), 1, 2);
-    cluster.request_switchover(0, 1, 500);
-    cluster.run_millis(100);
-    let found = cluster.violation().is_some_and(|text| text.contains("stepped down"));
-    assert!(found, "{:?}", cluster.violation());
+    let mut shard = replicas_with_rules(Rules::without(Rule::S9StepDown), 1, 2);
+    shard.request_switchover(0, 1, 500);
+    shard.run_millis(100);
+    let found = shard.violation().is_some_and(|text| text.contains("stepped down"));
+    assert!(found, "{:?}", shard.violation());
 }
 
 /// A mirror measures the silence of its primary, so no other event may put off a keepalive.
 #[test]
 fn an_idle_primary_wakes_up_when_its_keepalive_is_due() {
-    let mut cluster = in_sync_pair(1);
-    append_records(&mut cluster, 0, 5);
-    cluster.run_millis(30);
+    let mut shard = in_sync_pair(1);
+    append_records(&mut shard, 0, 5);
+    shard.run_millis(30);
     let mut deadlines = std::collections::BTreeSet::new();
     for _ in 0..10 {
-        cluster.deliver_config(0, cluster.config().clone());
-        cluster.run_millis(10);
-        deadlines.extend(cluster.core(0).and_then(|core| core.deadline()));
+        shard.deliver_config(0, shard.config().clone());
+        shard.run_millis(10);
+        deadlines.extend(shard.core(0).and_then(|core| core.deadline()));
     }
     assert!((1..=3).contains(&deadlines.len()), "{deadlines:?}");
 }
@@ -412,21 +412,22 @@ fn an_idle_primary_wakes_up_when_its_keepalive_is_due() {
 #[test]
 fn a_late_keepalive_during_a_switchover_leaves_the_old_primary_in_sync() {
     let keeps_both_copies = |seed, silent_millis| {
-        let mut cluster = in_sync_pair(seed);
-        append_records(&mut cluster, 0, 5);
-        cluster.block(0, CONFIG_STORE);
-        let asked = cluster.request_switchover(0, 1, 500);
-        assert!(cluster.run_while(400, |c| c.stats().step_downs == 0));
-        cluster.block(0, 1);
-        cluster.run_millis(silent_millis);
-        cluster.unblock(0, CONFIG_STORE);
-        cluster.deliver_switchover(0, asked);
-        let is_mirror = |c: &ShardSim| c.core(1).is_some_and(|it| it.primary_heard_at().is_some());
-        assert!(cluster.run_while(400, is_mirror));
-        cluster.unblock(0, 1);
-        wait_serving(&mut cluster, 1, 400);
-        cluster.run_millis(100);
-        let mut later = cluster.config_history().filter(|it| it.version > asked.version);
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        shard.block(0, CONFIG_STORE);
+        let asked = shard.request_switchover(0, 1, 500);
+        assert!(shard.run_while(400, |shard| shard.stats().step_downs == 0));
+        shard.block(0, 1);
+        shard.run_millis(silent_millis);
+        shard.unblock(0, CONFIG_STORE);
+        shard.deliver_switchover(0, asked);
+        let is_mirror =
+            |shard: &ShardSim| shard.core(1).is_some_and(|core| core.primary_heard_at().is_some());
+        assert!(shard.run_while(400, is_mirror));
+        shard.unblock(0, 1);
+        wait_serving(&mut shard, 1, 400);
+        shard.run_millis(100);
+        let mut later = shard.config_history().filter(|config| config.version > asked.version);
         later.all(|config| config.copies() == 2)
     };
     assert!((0..20).all(|seed| keeps_both_copies(seed, 220)));

@@ -12,7 +12,7 @@ impl Buckets {
     #[must_use]
     pub fn to_partition_map(&self, planned: u32) -> PartitionMap {
         let moves: Vec<_> = self.moves().collect();
-        let shards = moves.iter().flat_map(|(one, _)| [one.from, one.to]);
+        let shards = moves.iter().flat_map(|(moving, _)| [moving.from, moving.to]);
         let left = moves.iter().filter(|(_, state)| *state != MoveState::Moved).count();
         let left = u32::try_from(left).unwrap_or(u32::MAX);
         let progress = MoveProgress { moved: planned.saturating_sub(left), planned };

@@ -178,18 +178,19 @@ impl Buckets {
     /// Fails if these shards cannot hold rows.
     pub fn even(shards: &[ShardId]) -> Result<Self, BucketsError> {
         let shards = plan::validated(shards)?;
-        let count = shards.len();
-        let rows = (0..count).zip(shards).flat_map(|(at, owner)| {
-            let held = BUCKETS * (at + 1) / count - BUCKETS * at / count;
-            let holder = BucketAssignment {
+
+        let mut assignments = Vec::with_capacity(BUCKETS);
+        for (index, &owner) in shards.iter().enumerate() {
+            let range_end = BUCKETS * (index + 1) / shards.len();
+            let assignment = BucketAssignment {
                 owner,
                 since: MapVersion::FIRST,
                 past_owners: Vec::new(),
                 moving: None,
             };
-            std::iter::repeat_n(holder, held)
-        });
-        Ok(Self { version: MapVersion::FIRST, assignments: rows.collect() })
+            assignments.resize(range_end, assignment);
+        }
+        Ok(Self { version: MapVersion::FIRST, assignments })
     }
 
     /// Returns the fewest moves after which exactly these shards hold all buckets, with at most one
@@ -222,13 +223,16 @@ impl Buckets {
 
     /// Starts migrations: rows are copied from now on.
     fn begin_moves(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
-        self.change(moves, |holder, step| match holder.moving {
-            Some(_) => Err(BucketsError::Moving { bucket: step.bucket }),
-            None if step.from != holder.owner || step.to == holder.owner || step.to.0 < 0 => {
-                Err(invalid_step(holder, step))
+        self.change(moves, |assignment, planned| match assignment.moving {
+            Some(_) => Err(BucketsError::Moving { bucket: planned.bucket }),
+            None if planned.from != assignment.owner
+                || planned.to == assignment.owner
+                || planned.to.0 < 0 =>
+            {
+                Err(invalid_step(assignment, planned))
             }
             None => {
-                holder.moving = Some((step.to, MoveState::Copying));
+                assignment.moving = Some((planned.to, MoveState::Copying));
                 Ok(())
             }
         })
@@ -236,11 +240,13 @@ impl Buckets {
 
     /// Starts the handoff: nobody serves these buckets from now on.
     fn begin_handoff(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
-        self.change(moves, |holder, step| {
-            if holder.owner != step.from || holder.moving != Some((step.to, MoveState::Copying)) {
-                return Err(invalid_step(holder, step));
+        self.change(moves, |assignment, planned| {
+            if assignment.owner != planned.from
+                || assignment.moving != Some((planned.to, MoveState::Copying))
+            {
+                return Err(invalid_step(assignment, planned));
             }
-            holder.moving = Some((step.to, MoveState::Handoff));
+            assignment.moving = Some((planned.to, MoveState::Handoff));
             Ok(())
         })
     }
@@ -248,21 +254,21 @@ impl Buckets {
     /// Makes the targets the owners of these buckets.
     fn finish_handoff(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
         let version = self.version.next();
-        self.change(moves, |holder, step| {
-            let handoff = Some((step.to, MoveState::Handoff));
-            if holder.owner != step.from || holder.moving != handoff {
-                return Err(invalid_step(holder, step));
+        self.change(moves, |assignment, planned| {
+            let handoff = Some((planned.to, MoveState::Handoff));
+            if assignment.owner != planned.from || assignment.moving != handoff {
+                return Err(invalid_step(assignment, planned));
             }
-            holder.past_owners.retain(|past| *past != step.to);
-            if !holder.past_owners.contains(&step.from) {
-                holder.past_owners.push(step.from);
+            assignment.past_owners.retain(|past| *past != planned.to);
+            if !assignment.past_owners.contains(&planned.from) {
+                assignment.past_owners.push(planned.from);
             }
-            if holder.past_owners.len() > MAX_PAST {
-                return Err(BucketsError::TooManyPast { bucket: step.bucket });
+            if assignment.past_owners.len() > MAX_PAST {
+                return Err(BucketsError::TooManyPast { bucket: planned.bucket });
             }
-            holder.owner = step.to;
-            holder.since = version;
-            holder.moving = Some((step.from, MoveState::Moved));
+            assignment.owner = planned.to;
+            assignment.since = version;
+            assignment.moving = Some((planned.from, MoveState::Moved));
             Ok(())
         })
     }
@@ -270,16 +276,20 @@ impl Buckets {
     /// Ends migrations. Before the handoff this cancels them; afterwards it says that the old
     /// owners have deleted their rows.
     fn end_moves(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
-        self.change(moves, |holder, step| {
-            let over = match holder.moving {
-                Some((to, MoveState::Copying)) => (holder.owner, to) == (step.from, step.to),
-                Some((from, MoveState::Moved)) => (from, holder.owner) == (step.from, step.to),
+        self.change(moves, |assignment, planned| {
+            let can_end = match assignment.moving {
+                Some((to, MoveState::Copying)) => {
+                    (assignment.owner, to) == (planned.from, planned.to)
+                }
+                Some((from, MoveState::Moved)) => {
+                    (from, assignment.owner) == (planned.from, planned.to)
+                }
                 _ => false,
             };
-            if !over {
-                return Err(invalid_step(holder, step));
+            if !can_end {
+                return Err(invalid_step(assignment, planned));
             }
-            holder.moving = None;
+            assignment.moving = None;
             Ok(())
         })
     }
@@ -290,14 +300,14 @@ impl Buckets {
         moves: &[BucketMove],
         mut change: impl FnMut(&mut BucketAssignment, &BucketMove) -> Result<(), BucketsError>,
     ) -> Result<(), BucketsError> {
-        let mut rows = self.assignments.clone();
-        for step in moves {
-            if let Some(assignment) = rows.get_mut(step.bucket.index()) {
-                change(assignment, step)?;
+        let mut changed = self.assignments.clone();
+        for planned in moves {
+            if let Some(assignment) = changed.get_mut(planned.bucket.index()) {
+                change(assignment, planned)?;
             }
         }
-        if rows != self.assignments {
-            self.assignments = rows;
+        if changed != self.assignments {
+            self.assignments = changed;
             self.version = self.version.next();
         }
         Ok(())
@@ -311,11 +321,11 @@ impl Buckets {
 
     /// Returns the migrations in progress.
     pub fn moves(&self) -> impl Iterator<Item = (BucketMove, MoveState)> {
-        self.iter().filter_map(|(bucket, holder)| {
-            let (other, state) = holder.moving?;
+        self.iter().filter_map(|(bucket, assignment)| {
+            let (other, state) = assignment.moving?;
             let (from, to) = match state {
-                MoveState::Moved => (other, holder.owner),
-                MoveState::Copying | MoveState::Handoff => (holder.owner, other),
+                MoveState::Moved => (other, assignment.owner),
+                MoveState::Copying | MoveState::Handoff => (assignment.owner, other),
             };
             Some((BucketMove { bucket, from, to }, state))
         })
@@ -348,13 +358,13 @@ impl Buckets {
     #[must_use]
     pub fn counts(&self) -> BTreeMap<ShardId, usize> {
         let mut counts = BTreeMap::new();
-        for holder in &self.assignments {
-            *counts.entry(holder.owner).or_insert(0) += 1;
+        for assignment in &self.assignments {
+            *counts.entry(assignment.owner).or_insert(0) += 1;
         }
         counts
     }
 }
 
-const fn invalid_step(holder: &BucketAssignment, step: &BucketMove) -> BucketsError {
-    BucketsError::InvalidStep { bucket: step.bucket, owner: holder.owner }
+const fn invalid_step(assignment: &BucketAssignment, planned: &BucketMove) -> BucketsError {
+    BucketsError::InvalidStep { bucket: planned.bucket, owner: assignment.owner }
 }

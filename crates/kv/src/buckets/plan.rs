@@ -46,10 +46,14 @@ pub(super) fn plan_expansion(
 /// Returns the number of buckets for each shard. The remainder goes to the shards that hold most
 /// now, which minimizes moves.
 fn shares(held: &BTreeMap<ShardId, usize>, shards: &BTreeSet<ShardId>) -> BTreeMap<ShardId, usize> {
-    let (each, more) = (BUCKETS / shards.len(), BUCKETS % shards.len());
+    let share = BUCKETS / shards.len();
+    let remainder = BUCKETS % shards.len();
     let mut order: Vec<_> = shards.iter().copied().collect();
     // The sort is stable, so equal shards stay ordered by id.
     order.sort_by_key(|shard| std::cmp::Reverse(held.get(shard).copied().unwrap_or(0)));
-    let shares = order.into_iter().enumerate();
-    shares.map(|(at, shard)| (shard, each + usize::from(at < more))).collect()
+
+    let (larger, smaller) = order.split_at(remainder);
+    let larger = larger.iter().map(|shard| (*shard, share + 1));
+    let smaller = smaller.iter().map(|shard| (*shard, share));
+    larger.chain(smaller).collect()
 }

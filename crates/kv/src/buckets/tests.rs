@@ -89,10 +89,10 @@ fn move_steps_follow_their_order_and_past_owners_are_recorded() {
     map.begin_handoff(&there).unwrap();
     assert_eq!(map.end_moves(&there), out_of_step, "a handoff cannot be cancelled");
     map.finish_handoff(&there).unwrap();
-    let holder = map.assignment(bucket).clone();
-    assert_eq!((holder.owner, holder.since), (ShardId(1), map.version()));
-    assert_eq!(holder.past_owners, [ShardId(0)]);
-    assert_eq!(holder.moving, Some((ShardId(0), MoveState::Moved)));
+    let assignment = map.assignment(bucket).clone();
+    assert_eq!((assignment.owner, assignment.since), (ShardId(1), map.version()));
+    assert_eq!(assignment.past_owners, [ShardId(0)]);
+    assert_eq!(assignment.moving, Some((ShardId(0), MoveState::Moved)));
     map.end_moves(&there).unwrap();
     // And back: each past owner is listed once.
     let back = [BucketMove { bucket, from: ShardId(1), to: ShardId(0) }];
@@ -109,9 +109,12 @@ fn an_abandoned_move_leaves_the_bucket_with_its_owner() {
     let there = [BucketMove { bucket, from: ShardId(0), to: ShardId(1) }];
     map.begin_moves(&there).unwrap();
     map.end_moves(&there).unwrap();
-    let holder = map.assignment(bucket);
-    assert_eq!((holder.owner, holder.past_owners.len(), holder.moving), (ShardId(0), 0, None));
-    assert_eq!(holder.since, MapVersion::FIRST, "writes under this version stay valid");
+    let assignment = map.assignment(bucket);
+    assert_eq!(
+        (assignment.owner, assignment.past_owners.len(), assignment.moving),
+        (ShardId(0), 0, None)
+    );
+    assert_eq!(assignment.since, MapVersion::FIRST, "writes under this version stay valid");
 }
 
 #[test]
@@ -168,19 +171,19 @@ proptest! {
             let moves = map.plan_expansion(&over).unwrap();
             // A shard with more than the larger share has to give the difference away. A shard with
             // less than the smaller share has to get the difference.
-            let (each, more) = (BUCKETS / over.len(), BUCKETS % over.len());
+            let (share, remainder) = (BUCKETS / over.len(), BUCKETS % over.len());
             let held = |shard: &ShardId| before.get(shard).copied().unwrap_or(0);
             let mut kept: Vec<_> = over.iter().map(held).collect();
             kept.sort_unstable_by(|a, b| b.cmp(a));
             let stay: usize =
-                kept.iter().enumerate().map(|(at, n)| (*n).min(each + usize::from(at < more))).sum();
+                kept.iter().enumerate().map(|(at, n)| (*n).min(share + usize::from(at < remainder))).sum();
             prop_assert_eq!(moves.len(), BUCKETS - stay);
             complete_moves(&mut map, &moves);
             prop_assert!(is_even(&map, &over));
             for step in &moves {
-                let holder = map.assignment(step.bucket);
-                prop_assert_eq!(holder.owner, step.to);
-                prop_assert!(holder.past_owners.contains(&step.from));
+                let assignment = map.assignment(step.bucket);
+                prop_assert_eq!(assignment.owner, step.to);
+                prop_assert!(assignment.past_owners.contains(&step.from));
             }
             prop_assert_eq!(Buckets::decode(&encode(&map)).unwrap(), map.clone());
         }

@@ -81,7 +81,9 @@ impl Drop for Compactor {
     fn drop(&mut self) {
         self.signal.state.lock().stop = true;
         self.signal.changed.notify_all();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
             tracing::error!(
                 "the compaction thread panicked; the store may have kept old tables, report this \
                  defect"

@@ -38,7 +38,10 @@ struct State {
 
 impl State {
     fn check_space(&self) -> Result<(), StoreError> {
-        self.disk_full.clone().map_or(Ok(()), Err)
+        match &self.disk_full {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 }
 
@@ -139,7 +142,9 @@ impl Drop for Flusher {
     fn drop(&mut self) {
         self.signal.state.lock().stop = true;
         self.signal.changed.notify_all();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
             tracing::error!(
                 "the flush thread panicked; the next start replays more log, report this defect"
             );
@@ -153,7 +158,10 @@ fn run(shared: &Shared, compactor: &Compactor, signal: &Signal) {
         while state.sealed.is_none() && !state.stop {
             signal.changed.wait(&mut state);
         }
-        let Some((at, bytes)) = state.sealed.take().filter(|_| !state.stop) else {
+        if state.stop {
+            return;
+        }
+        let Some((at, bytes)) = state.sealed.take() else {
             return;
         };
         drop(state);

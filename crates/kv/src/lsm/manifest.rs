@@ -47,7 +47,10 @@ impl CurrentVersion {
 
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let (version, hash) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u128_le().ok()?);
-        (bytes == [0]).then_some(Self { version, hash })
+        match bytes {
+            [0] => Some(Self { version, hash }),
+            _ => None,
+        }
     }
 
     pub(super) fn manifest_name(&self) -> String {
@@ -75,12 +78,12 @@ pub(super) fn read_manifest(path: &Path) -> Result<Option<(CurrentVersion, Bytes
         return Err(corrupt(path, "`current` is malformed".to_owned()));
     };
     let name = current.manifest_name();
-    let list = std::fs::read(path.join(&name))
+    let manifest = std::fs::read(path.join(&name))
         .map_err(|cause| io_error(path, "reading the manifest", &cause))?;
-    if xxh3_128(&list) != current.hash {
+    if xxh3_128(&manifest) != current.hash {
         return Err(corrupt(path, format!("the manifest {name} has a wrong checksum")));
     }
-    Ok(Some((current, list.into())))
+    Ok(Some((current, manifest.into())))
 }
 
 /// Checks whether the crate can safely open the directory.
@@ -114,6 +117,7 @@ fn part_count_fits(table: &Path) -> io::Result<bool> {
     if !rest.starts_with(b"SFA!") {
         return Ok(true);
     }
+    // Skips the magic, the version, and the checksum with its kind.
     rest.advance(22);
     let parts_at = rest.get_u64_le();
     let Some(room) = len.checked_sub(parts_at.saturating_add(8)) else { return Ok(true) };

@@ -134,25 +134,26 @@ impl LsmStore {
             tree = Tree::open(path, options.cache_bytes)?;
             meta = Meta::default();
         }
-        let mut outcomes = ClientSessions::new(options.sessions);
+        let mut sessions = ClientSessions::new(options.sessions);
         for pair in tree.newest_range(&[SESSION_PREFIX], &[SESSIONS_END]) {
             let (key, value) = pair?;
-            outcomes.import(&key, &value)?;
+            sessions.import(&key, &value)?;
         }
-        let holdings = BucketOwnership::default();
+        let ownership = BucketOwnership::default();
         for pair in tree.newest_range(&[OWNERSHIP_PREFIX], &[OWNERSHIP_END]) {
             let (key, value) = pair?;
-            holdings.import(&key, &value)?;
+            ownership.import(&key, &value)?;
         }
-        holdings.drain_changed();
+        ownership.drain_changed();
         tree.publish(meta.applied);
-        let (changes, key) = (Vec::new(), Vec::new());
+        let writer =
+            Writer { sessions, sealed: meta.applied, changes: Vec::new(), key: Vec::new() };
         let shared = Arc::new(Shared {
             path: path.to_owned(),
             options,
             tree,
-            writer: Mutex::new(Writer { sessions: outcomes, sealed: meta.applied, changes, key }),
-            ownership: holdings,
+            writer: Mutex::new(writer),
+            ownership,
             checkpointed: AtomicU64::new(meta.applied.0),
             durable: Mutex::new(()),
             failed: OnceLock::new(),
@@ -190,7 +191,10 @@ impl Shared {
     }
 
     fn check_not_failed(&self) -> Result<(), StoreError> {
-        self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
+        match self.failed.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Stores the first error permanently, and returns it.
@@ -211,9 +215,9 @@ impl Shared {
         let result = loop {
             let (mut decided, mut failed, mut taken) = (None, None, 0);
             // One batch is always inserted, however small the memtable is.
-            let most = self.options.memtable_bytes / INSERT_BATCH_DIVISOR;
+            let max_bytes = self.options.memtable_bytes / INSERT_BATCH_DIVISOR;
             while (decided.is_none()
-                || (writer.changes.len() < INSERT_BATCH_CHANGES && taken < most))
+                || (writer.changes.len() < INSERT_BATCH_CHANGES && taken < max_bytes))
                 && let Some(batch) = batches.next()
             {
                 let Writer { sessions, changes, .. } = writer;
@@ -284,14 +288,19 @@ impl Writer {
     }
 
     /// Adds to the memtable what makes it a checkpoint, and seals it.
-    fn seal(&mut self, tree: &Tree, holdings: &BucketOwnership, at: Lsn) -> Result<(), StoreError> {
+    fn seal(
+        &mut self,
+        tree: &Tree,
+        ownership: &BucketOwnership,
+        at: Lsn,
+    ) -> Result<(), StoreError> {
         // The number of the last record before `at`, or a lower one, so that readers at `at` see
         // these entries.
         let number = seqno(at).saturating_sub(1);
         for (key, value) in self.sessions.drain_changed() {
             tree.insert(&key, value.as_deref(), number)?;
         }
-        for (key, value) in holdings.drain_changed() {
+        for (key, value) in ownership.drain_changed() {
             tree.insert(&key, Some(&value), number)?;
         }
         let meta = Meta { applied: at, restoring: false };
@@ -318,20 +327,21 @@ impl Writer {
         tree.seal()?;
         tree.flush()?;
         tree.compact()?;
-        let outcomes = &mut self.sessions;
-        let mut sort = |pair: Result<Pair, StoreError>| {
+        let sessions = &mut self.sessions;
+        let mut import_or_pass = |pair: Result<Pair, StoreError>| {
             let (key, value) = pair?;
             match order.check_next(&key)? {
                 PairKind::Row => {}
-                PairKind::Session => outcomes.import(&key, &value)?,
+                PairKind::Session => sessions.import(&key, &value)?,
                 // These keys sort before the marker, so they are left to `seal`.
                 PairKind::Ownership => {
-                    return Ok(shared.ownership.import(&key, &value).map(|()| None)?);
+                    shared.ownership.import(&key, &value)?;
+                    return Ok(None);
                 }
             }
             Ok(Some((key, value)))
         };
-        tree.ingest(&mut pairs.filter_map(|pair| sort(pair).transpose()))?;
+        tree.ingest(&mut pairs.filter_map(|pair| import_or_pass(pair).transpose()))?;
         tree.compact()?;
         self.seal(tree, &shared.ownership, at)?;
         tree.flush()
@@ -377,8 +387,8 @@ impl StateStore for LsmStore {
         // Under this lock, the client sessions are those of the visible LSN.
         let writer = self.shared.writer.lock();
         let at = self.shared.tree.visible();
-        let holdings = self.shared.ownership.export().into_iter();
-        let outcomes: Vec<_> = holdings
+        let ownership = self.shared.ownership.export().into_iter();
+        let other_pairs: Vec<_> = ownership
             .chain(writer.sessions.export(range))
             .filter(|(key, _)| range.contains(key))
             .map(Ok)
@@ -386,7 +396,7 @@ impl StateStore for LsmStore {
         let from = range.from.as_ref().max(&[ROW_PREFIX]);
         let to = range.to.as_deref().unwrap_or(&[ROWS_END]).min(&[ROWS_END]);
         let rows = self.shared.tree.range(from, to);
-        Ok(Snapshot::new(at, outcomes.into_iter().chain(rows)))
+        Ok(Snapshot::new(at, other_pairs.into_iter().chain(rows)))
     }
 
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
@@ -396,10 +406,10 @@ impl StateStore for LsmStore {
     fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
         // Otherwise the data that is only in memory would have to be sent as log.
         self.checkpoint()?;
-        let _still = self.shared.durable.lock();
+        let _unchanged = self.shared.durable.lock();
         let at = self.shared.checkpointed();
-        let (files, kept) = self.shared.tree.files()?;
-        Ok(Some(StoreFiles::new(at, files, kept)))
+        let (files, guard) = self.shared.tree.files()?;
+        Ok(Some(StoreFiles::new(at, files, guard)))
     }
 
     fn approximate_bytes(&self) -> Option<u64> {
@@ -482,11 +492,11 @@ mod tests {
 
     /// Rows of 8 KiB.
     fn rows(count: u64) -> Vec<Record> {
-        let rows = (0..count).map(|n| {
-            let key = Bytes::copy_from_slice(&n.to_be_bytes());
+        let rows = (0..count).map(|number| {
+            let key = Bytes::copy_from_slice(&number.to_be_bytes());
             let op = Op::Put { key, value: vec![7; 8 << 10].into() };
             let body = Write { client: ClientId::NONE, sequence: 0, op }.encode().unwrap();
-            let (lsn, end) = (Lsn(4096 * (n + 1)), Lsn(4096 * (n + 2)));
+            let (lsn, end) = (Lsn(4096 * (number + 1)), Lsn(4096 * (number + 2)));
             Record { lsn, end, flag: RecordFlag::Record, body }
         });
         rows.collect()

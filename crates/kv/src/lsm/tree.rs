@@ -152,7 +152,8 @@ impl Tree {
         self.versions.set(0);
         self.call("flushing", || {
             let lock = self.tree.get_flush_lock();
-            self.tree.flush(&lock, threshold).map(drop)
+            self.tree.flush(&lock, threshold)?;
+            Ok(())
         })
     }
 
@@ -193,12 +194,15 @@ impl Tree {
         let tables = || {
             self.call("listing tables", || {
                 let version = self.tree.current_version();
-                Ok(version.iter_tables().map(|at| (at.id(), at.checksum())).collect::<Vec<_>>())
+                Ok(version
+                    .iter_tables()
+                    .map(|table| (table.id(), table.checksum()))
+                    .collect::<Vec<_>>())
             })
         };
         // Opening the store depends on the manifest, so it is verified as well.
         drop(self.files()?);
-        let mut piece = vec![0; VERIFY_READ_BYTES];
+        let mut buffer = vec![0; VERIFY_READ_BYTES];
         for (id, checksum) in tables()? {
             let path = self.path.join(TABLES).join(id.to_string());
             let failed = |cause: std::io::Error| match cause.raw_os_error() {
@@ -226,11 +230,11 @@ impl Tree {
             fadvise(&file, 0, None, Advice::DontNeed).ok();
             let mut hash = Xxh3Default::new();
             loop {
-                let read = file.read(&mut piece).map_err(failed)?;
-                let Some(bytes) = piece.get(..read).filter(|bytes| !bytes.is_empty()) else {
+                let read = file.read(&mut buffer).map_err(failed)?;
+                if read == 0 {
                     break;
-                };
-                hash.update(bytes);
+                }
+                hash.update(&buffer[..read]);
                 if !keep_going(read as u64) {
                     return Ok(());
                 }
@@ -247,8 +251,10 @@ impl Tree {
         loop {
             let version = self.call("listing tables", || Ok(self.tree.current_version()))?;
             let found = manifest::read_manifest(&self.path);
-            let (current, list) = match found {
-                Ok(Some((current, list))) if current.version == version.id() => (current, list),
+            let (current, manifest) = match found {
+                Ok(Some((current, manifest))) if current.version == version.id() => {
+                    (current, manifest)
+                }
                 // A compaction has replaced this version meanwhile.
                 _ if self.tree.current_version().id() != version.id() => continue,
                 Err(error) => return Err(error),
@@ -257,20 +263,20 @@ impl Tree {
                     return Err(corrupt(&self.path, what));
                 }
             };
-            let mut found = vec![
+            let mut files = vec![
                 StoreFile {
                     name: CURRENT.to_owned(),
                     source: FileSource::Inline(current.encode()),
                 },
-                StoreFile { name: current.manifest_name(), source: FileSource::Inline(list) },
+                StoreFile { name: current.manifest_name(), source: FileSource::Inline(manifest) },
             ];
-            found.extend(version.iter_tables().map(|table| {
+            files.extend(version.iter_tables().map(|table| {
                 let name = format!("{TABLES}/{}", table.id());
                 let path = self.path.join(&name);
                 let hash = Some(table.checksum().into_u128());
                 StoreFile { name, source: FileSource::OnDisk { path, hash } }
             }));
-            return Ok((found, version));
+            return Ok((files, version));
         }
     }
 
@@ -327,9 +333,11 @@ impl Tree {
         // of 64 KiB.
         let from = from.get(..MAX_BOUND_BYTES).unwrap_or(from);
         let to = to.get(..MAX_BOUND_BYTES).unwrap_or(to);
-        let empty = from >= to;
         let opened = self.call("reading", || {
-            Ok((!empty).then(|| self.tree.range::<&[u8], _>(from..to, at, None)))
+            if from >= to {
+                return Ok(None);
+            }
+            Ok(Some(self.tree.range::<&[u8], _>(from..to, at, None)))
         });
         let (mut entries, mut failed) = match opened {
             Ok(entries) => (entries, None),

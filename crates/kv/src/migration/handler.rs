@@ -20,11 +20,10 @@ use crate::buckets::Bucket;
 use crate::protocol::{BucketSet, PAGE_BYTES, next_key};
 use crate::store::{BucketOwnership, MoveToken, Op, Ownership, OwnershipChange, Rows, Write};
 
-/// Rows of one scan.
+/// The number of rows that one scan reads.
 const SCAN_BATCH_ROWS: usize = 256;
-/// Scans for one answer.
+/// An answer is sent after this many scans, even if they found no row of the wanted buckets.
 const MAX_SCANS: usize = 16;
-/// Rows of one answer.
 const MAX_PAGE_ROWS: usize = 1024;
 /// Changed keys that are fetched at once.
 const MAX_CHANGED_KEYS: usize = 256;
@@ -111,7 +110,8 @@ impl MigrationHandler {
     /// Waits until all these records are committed and applied.
     async fn wait_committed(&self, appended: Vec<PendingCommit>) -> Result<(), MigrationError> {
         let mut end = Lsn::ZERO;
-        // Each by itself: an epoch that ended may have lost one, and a later one may be committed.
+        // Waiting for the last record is not enough: it may be committed in a new epoch that has
+        // lost an earlier one.
         for pending in appended {
             end = end.max(pending.end());
             if !pending.committed().await.is_committed() {
@@ -138,10 +138,8 @@ impl MigrationHandler {
         // told that it was accepted.
         let _frozen = self.ownership().freeze(buckets.iter().map(|bucket| bucket.number()), change);
         if !records.is_empty() {
-            self.wait_committed(vec![
-                self.replica.append_batch(&records).map_err(migration_error)?,
-            ])
-            .await?;
+            let appended = self.replica.append_batch(&records).map_err(migration_error)?;
+            self.wait_committed(vec![appended]).await?;
         }
         // Only the result counts. An earlier request, or a later attempt, may have caused it.
         let is_applied = |bucket: &Bucket| match (self.ownership().get(bucket.number()), change) {
@@ -174,7 +172,8 @@ impl MigrationHandler {
         // receives no rows under this token, so that record has no effect.
         let marker = Op::MoveRow { token, key: Bytes::new(), value: None };
         let record = Write::unnamed(marker).encode().map_err(migration_error)?;
-        self.wait_committed(vec![self.replica.append(&record).map_err(migration_error)?]).await?;
+        let appended = self.replica.append(&record).map_err(migration_error)?;
+        self.wait_committed(vec![appended]).await?;
         Ok(MigrationReply::Done)
     }
 
@@ -211,14 +210,14 @@ impl MigrationHandler {
         let mut rows: Changes = Vec::new();
         let (mut bytes, mut postponed) = (0_usize, Vec::new());
         for key in keys {
-            if !rows.is_empty() && bytes > PAGE_BYTES {
+            let is_page_full = !postponed.is_empty() || bytes > PAGE_BYTES;
+            if is_page_full {
                 postponed.push(key);
                 continue;
             }
             let value = self.rows.get(&key).map_err(migration_error)?;
             let size = key.len().saturating_add(value.as_ref().map_or(0, Bytes::len));
             if !rows.is_empty() && bytes.saturating_add(size) > PAGE_BYTES {
-                bytes = usize::MAX;
                 postponed.push(key);
                 continue;
             }
@@ -253,17 +252,18 @@ impl MigrationHandler {
         }
         self.wait_committed(appended).await?;
         // If the token is valid now, it was valid all the time.
-        match keys.iter().find(|key| !self.ownership().accepts_moved_row(key, token)) {
-            None => Ok(()),
-            Some(_) => Err(MigrationError(
-                "another attempt has begun, or this shard owns the rows".to_owned(),
-            )),
+        if !keys.iter().all(|key| self.ownership().accepts_moved_row(key, token)) {
+            let reason = "another attempt has begun, or this shard owns the rows";
+            return Err(MigrationError(reason.to_owned()));
         }
+        Ok(())
     }
 }
 
 fn bucket_set(buckets: &[Bucket]) -> BucketSet {
     let mut set = BucketSet::EMPTY;
-    buckets.iter().for_each(|bucket| set.insert(*bucket));
+    for bucket in buckets {
+        set.insert(*bucket);
+    }
     set
 }

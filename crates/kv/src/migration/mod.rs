@@ -54,7 +54,7 @@ pub(crate) use mover::Mover;
 /// Maximum number of buckets in one handoff.
 const HANDOFF_BATCH: usize = 8;
 /// Maximum number of buckets that one pass over the source's rows copies.
-const REPLICA_GROUP: usize = 128;
+const COPY_GROUP: usize = 128;
 /// A handoff starts when at most this many changed rows remain.
 const HANDOFF_THRESHOLD: u32 = 64;
 /// A handoff starts after this many rounds of changes in any case.
@@ -293,17 +293,19 @@ impl BucketMigration {
         ready: impl Fn(ShardId) -> bool,
     ) -> Option<BucketGroup> {
         // Buckets without an owner come first, then those that their targets have not acquired.
-        for (state, most) in [
+        for (state, max_buckets) in [
             (MoveState::Handoff, HANDOFF_BATCH),
-            (MoveState::Moved, REPLICA_GROUP),
-            (MoveState::Copying, REPLICA_GROUP),
+            (MoveState::Moved, COPY_GROUP),
+            (MoveState::Copying, COPY_GROUP),
         ] {
-            let mut of_state = map.moves().filter(|(_, at)| *at == state).map(|(one, _)| one);
-            let first = of_state.find(|one| state != MoveState::Copying || ready(one.to));
+            let moves =
+                || map.moves().filter(|(_, current)| *current == state).map(|(moving, _)| moving);
+            let first = moves().find(|moving| state != MoveState::Copying || ready(moving.to));
             let Some(BucketMove { from, to, .. }) = first else { continue };
-            let same =
-                map.moves().filter(|(one, at)| *at == state && (one.from, one.to) == (from, to));
-            let buckets: Vec<_> = same.map(|(one, _)| one.bucket).take(most).collect();
+
+            let same_route = moves().filter(|moving| moving.from == from && moving.to == to);
+            let buckets: Vec<_> =
+                same_route.map(|moving| moving.bucket).take(max_buckets).collect();
             let copying = state == MoveState::Copying;
             return Some(BucketGroup {
                 from,
@@ -342,7 +344,7 @@ impl BucketMigration {
             |change| MigrationRequest::SetOwnership { buckets: task.batch.clone(), change };
         // ORDER: use the newest version of the map. It overrides everything that an older map told
         // the shard.
-        let at = map.version().0;
+        let map_version = map.version().0;
         Some(match &task.stage {
             Stage::Receive => {
                 let buckets = task.group.clone();
@@ -375,7 +377,7 @@ impl BucketMigration {
             Stage::BeginHandoff => MigrationAction::Record(MoveStep::BeginHandoff, task.moves()),
             Stage::ReleaseSource => MigrationAction::Send(
                 from,
-                set_ownership(OwnershipChange::Release { map_version: at, token }),
+                set_ownership(OwnershipChange::Release { map_version, token }),
             ),
             Stage::ReadAllRows(start) => MigrationAction::Send(
                 from,
@@ -436,10 +438,10 @@ impl BucketMigration {
     }
 
     /// Handles the outcome of the last recorded step.
-    pub(crate) fn on_recorded(&mut self, now: Micros, done: Result<(), String>) {
+    pub(crate) fn on_recorded(&mut self, now: Micros, outcome: Result<(), String>) {
         self.now = self.now.max(now);
         self.in_flight = false;
-        if let Err(text) = done {
+        if let Err(text) = outcome {
             return self.fail(text);
         }
         let Some(task) = &mut self.task else { return };
@@ -475,15 +477,15 @@ impl BucketGroup {
     /// Returns the version since which the target owns the batch; all its buckets were recorded
     /// together.
     fn since(&self, map: &Buckets) -> MapVersion {
-        let held = self.batch.iter().map(|bucket| map.assignment(*bucket).since);
-        held.max().unwrap_or_default()
+        let versions = self.batch.iter().map(|bucket| map.assignment(*bucket).since);
+        versions.max().unwrap_or_default()
     }
 
     fn advance(&mut self, reply: MigrationReply) -> Result<(), &'static str> {
-        const WRONG: &str = "a content sent an unexpected reply";
+        const UNEXPECTED_REPLY: &str = "a content sent an unexpected reply";
         if !self.pending_rows.is_empty() {
             self.pending_rows.clear();
-            return if reply == MigrationReply::Done { Ok(()) } else { Err(WRONG) };
+            return if reply == MigrationReply::Done { Ok(()) } else { Err(UNEXPECTED_REPLY) };
         }
         let stage = std::mem::replace(&mut self.stage, Stage::Receive);
         self.stage = match (stage, reply) {
@@ -510,12 +512,12 @@ impl BucketGroup {
             }
             (Stage::CatchUp, MigrationReply::Changes { rows, left }) => {
                 self.rounds = self.rounds.saturating_add(1);
-                let few = u64::from(left).saturating_add(rows.len() as u64)
-                    <= u64::from(HANDOFF_THRESHOLD);
+                let changed_rows = u64::from(left).saturating_add(rows.len() as u64);
+                let has_caught_up = changed_rows <= u64::from(HANDOFF_THRESHOLD);
                 self.pending_rows = rows;
-                if few || self.rounds >= MAX_CATCH_UP_ROUNDS {
-                    self.batch =
-                        self.remaining.drain(..HANDOFF_BATCH.min(self.remaining.len())).collect();
+                if has_caught_up || self.rounds >= MAX_CATCH_UP_ROUNDS {
+                    let batch_len = HANDOFF_BATCH.min(self.remaining.len());
+                    self.batch = self.remaining.drain(..batch_len).collect();
                     Stage::BeginHandoff
                 } else {
                     Stage::CatchUp
@@ -548,7 +550,7 @@ impl BucketGroup {
                 Stage::DeleteFromSource(next)
             }
             (Stage::DeleteFromSource(_), MigrationReply::Deleted { next: None }) => Stage::End,
-            _ => return Err(WRONG),
+            _ => return Err(UNEXPECTED_REPLY),
         };
         Ok(())
     }

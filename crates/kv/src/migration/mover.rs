@@ -29,7 +29,7 @@ pub(crate) struct Mover {
     writer: PartitionMapWriter,
     pool: ConnectionPool,
     started: Instant,
-    /// The steps of this epoch.
+    /// The coordinator's epoch to which `steps` belong.
     epoch: u64,
     steps: BucketMigration,
     last_reason: String,
@@ -114,12 +114,13 @@ impl Mover {
                 true
             }
             None => {
-                let due = self.steps.deadline();
-                let due =
-                    self.started + Duration::from_micros(due.map_or(u64::MAX >> 16, |at| at.0));
+                let Some(deadline) = self.steps.deadline() else {
+                    return self.routes.changed().await;
+                };
+                let deadline = self.started + Duration::from_micros(deadline.0);
                 tokio::select! {
-                    more = self.routes.changed() => more,
-                    () = sleep_until(due) => true,
+                    is_open = self.routes.changed() => is_open,
+                    () = sleep_until(deadline) => true,
                 }
             }
         }
@@ -140,7 +141,10 @@ impl Mover {
             return None;
         }
         let moves = map.plan_expansion(shards).unwrap_or_default();
-        (!moves.is_empty()).then_some(MigrationAction::Record(MoveStep::Begin, moves))
+        if moves.is_empty() {
+            return None;
+        }
+        Some(MigrationAction::Record(MoveStep::Begin, moves))
     }
 
     /// Distributes the rows evenly over the shards of a new cluster.

@@ -13,9 +13,9 @@ use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::super::protocol::Answer;
 use super::Router;
 use super::write_queue::RoutedRequest;
+use crate::protocol::Answer;
 
 /// A client with more unread answer bytes than this is told to retry.
 const MAX_UNREAD_BYTES: u64 = 256 << 10;
@@ -72,8 +72,8 @@ impl ClientConnection {
         }
         let own_bytes = self.bytes.load(Ordering::SeqCst);
         let is_small = own_bytes.saturating_add(bytes) <= SMALL_BYTES;
-        let total_limit =
-            options.total_bytes.saturating_add(if is_small { options.total_bytes / 4 } else { 0 });
+        let allowance = if is_small { options.total_bytes / 4 } else { 0 };
+        let total_limit = options.total_bytes.saturating_add(allowance);
         let total = router.pending_bytes.load(Ordering::SeqCst);
         if own_bytes >= options.bytes_per_client || total.saturating_add(bytes) > total_limit {
             return None;

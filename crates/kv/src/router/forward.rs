@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,10 +14,10 @@ use outrigger_net::rpc::{RpcConnection, RpcError, Service};
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::super::connection_pool::Purpose;
-use super::super::protocol::{Answer, BucketSet, MAX_ROWS, Request};
-use super::super::routes::{RouteReceiver, Routes};
 use super::{MAX_BUFFERED_PAGES, Router, merge};
+use crate::connection_pool::Purpose;
+use crate::protocol::{Answer, BucketSet, MAX_ROWS, Request};
+use crate::routes::{RouteReceiver, Routes};
 
 /// A primary with this many pending requests gets no more, because it would have to hold the
 /// answers.
@@ -73,9 +74,12 @@ impl Router {
         shard: ShardId,
         purpose: Purpose,
     ) -> Option<Arc<RpcConnection>> {
-        let Some(route) = routes.shards.get(&shard).filter(|_| routes.is_serving) else {
-            wait.reason = format!("there is no content {shard}");
-            return None;
+        let route = match routes.shards.get(&shard) {
+            Some(route) if routes.is_serving => route,
+            _ => {
+                wait.reason = format!("there is no content {shard}");
+                return None;
+            }
         };
         if !route.is_available {
             wait.reason = format!("content {shard} has no serving primary");
@@ -88,9 +92,17 @@ impl Router {
             biased;
             opened = opening => opened,
             _ = changes.changed() => Err(RpcError("the routing table has changed".to_owned())),
-            () = tokio::time::sleep_until(wait.deadline) => Err(RpcError("the primary does not answer".to_owned())),
+            () = tokio::time::sleep_until(wait.deadline) => {
+                Err(RpcError("the primary does not answer".to_owned()))
+            }
         };
-        opened.map_err(|RpcError(reason)| wait.reason = reason).ok()
+        match opened {
+            Ok(connection) => Some(connection),
+            Err(RpcError(reason)) => {
+                wait.reason = reason;
+                None
+            }
+        }
     }
 
     /// Asks the owner of a row or shard until it answers. Waits while a bucket is being moved.
@@ -131,28 +143,17 @@ impl Router {
         if connection.pending_requests() >= MAX_PENDING_REQUESTS {
             return Some(Answer::Busy);
         }
-        let requests = connection
-            .request(Service::Rows, body)
-            .map_err(|RpcError(reason)| wait.reason = reason)
-            .ok()?;
-        match timeout_at(wait.deadline, requests.wait()).await {
+        let exchange = async { connection.request(Service::Rows, body)?.wait().await };
+        wait.reason = match timeout_at(wait.deadline, exchange).await {
             Ok(Ok(body)) => match Answer::decode(body) {
-                Ok(Answer::NotPrimary { .. }) => {
-                    wait.reason = "the primary does not serve yet".to_owned();
-                    None
-                }
-                Ok(answer) => Some(answer),
-                Err(error) => Some(Answer::Failed { text: error.to_string() }),
+                Ok(Answer::NotPrimary { .. }) => "the primary does not serve yet".to_owned(),
+                Ok(answer) => return Some(answer),
+                Err(error) => return Some(Answer::Failed { text: error.to_string() }),
             },
-            Ok(Err(RpcError(reason))) => {
-                wait.reason = reason;
-                None
-            }
-            Err(_) => {
-                wait.reason = "the primary did not answer in time".to_owned();
-                None
-            }
-        }
+            Ok(Err(RpcError(reason))) => reason,
+            Err(_) => "the primary did not answer in time".to_owned(),
+        };
+        None
     }
 
     /// Sends each of these shards its own request, all at the same time.
@@ -163,18 +164,14 @@ impl Router {
             .collect();
         let mut answers: Vec<Option<Answer>> = exchanges.iter().map(|_| None).collect();
         std::future::poll_fn(|context| {
-            for (exchanges, answer) in exchanges.iter_mut().zip(&mut answers) {
+            for (exchange, answer) in exchanges.iter_mut().zip(&mut answers) {
                 if answer.is_none()
-                    && let std::task::Poll::Ready(found) = exchanges.as_mut().poll(context)
+                    && let Poll::Ready(found) = exchange.as_mut().poll(context)
                 {
                     *answer = Some(found);
                 }
             }
-            if answers.iter().all(Option::is_some) {
-                std::task::Poll::Ready(())
-            } else {
-                std::task::Poll::Pending
-            }
+            if answers.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
         answers.into_iter().flatten().collect()
@@ -205,13 +202,13 @@ impl Router {
     ) -> Result<Vec<Answer>, Answer> {
         let mut wait = RouteWait::new(self, deadline);
         loop {
-            let owned = buckets_by_shard(&wait.current_routes());
-            let requests = owned
-                .into_iter()
-                .map(|(shard, buckets)| Ok((shard, request_for(buckets).encode()?)));
-            let requests = requests
-                .collect::<Result<Vec<_>, outrigger_net::codec::CodecError>>()
-                .map_err(|error| Answer::Failed { text: error.to_string() })?;
+            let mut requests = Vec::new();
+            for (shard, buckets) in buckets_by_shard(&wait.current_routes()) {
+                match request_for(buckets).encode() {
+                    Ok(body) => requests.push((shard, body)),
+                    Err(error) => return Err(Answer::Failed { text: error.to_string() }),
+                }
+            }
             if !requests.is_empty() {
                 let answers = self.ask_shards(requests, deadline).await;
                 if !answers.iter().any(|answer| matches!(answer, Answer::Moved { .. })) {
@@ -244,10 +241,8 @@ impl Router {
 
     /// Counts the rows of all shards.
     pub(super) async fn count(&self, deadline: Instant) -> Answer {
-        match self
-            .ask_all_shards(deadline, |buckets| Request::Count { buckets: Some(buckets) })
-            .await
-        {
+        let request_for = |buckets| Request::Count { buckets: Some(buckets) };
+        match self.ask_all_shards(deadline, request_for).await {
             Ok(answers) => merge::count(answers),
             Err(timed_out) => timed_out,
         }

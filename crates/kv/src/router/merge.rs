@@ -9,23 +9,25 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use outrigger_wal::ShardId;
 
-use super::super::protocol::{Answer, PAGE_BYTES};
-use super::super::routes::Routes;
 use crate::buckets::{MoveState, bucket_of};
+use crate::protocol::{Answer, PAGE_BYTES};
+use crate::routes::Routes;
 
 /// Returns the shard that serves a row, or `None` while its bucket is being handed to another
 /// shard.
 pub(super) fn owner(routes: &Routes, key: &[u8]) -> Option<ShardId> {
-    let holder = routes.buckets.as_ref()?.assignment(bucket_of(key));
-    let switching = holder.moving.is_some_and(|(_, state)| state == MoveState::Handoff);
-    (!switching).then_some(holder.owner)
+    let assignment = routes.buckets.as_ref()?.assignment(bucket_of(key));
+    match assignment.moving {
+        Some((_, MoveState::Handoff)) => None,
+        _ => Some(assignment.owner),
+    }
 }
 
 /// Returns every shard that owns a row or ever did.
 pub(super) fn all_owners(routes: &Routes, key: &[u8]) -> Vec<ShardId> {
     let Some(buckets) = &routes.buckets else { return Vec::new() };
-    let holder = buckets.assignment(bucket_of(key));
-    std::iter::once(holder.owner).chain(holder.past_owners.iter().copied()).collect()
+    let assignment = buckets.assignment(bucket_of(key));
+    std::iter::once(assignment.owner).chain(assignment.past_owners.iter().copied()).collect()
 }
 
 /// Routing decision for a write that named a map version.
@@ -45,18 +47,18 @@ pub(super) fn destination(routes: &Routes, keys: &[Bytes], map_version: u64) -> 
     if map_version > version {
         return Destination::Wait;
     }
-    let holders = || keys.iter().map(|key| buckets.assignment(bucket_of(key)));
-    let Some(first) = holders().next() else {
+    let assignments = || keys.iter().map(|key| buckets.assignment(bucket_of(key)));
+    let Some(first) = assignments().next() else {
         return Destination::Respond(Answer::Refused {
             text: "the write contains no changes".to_owned(),
         });
     };
     // ORDER: checked before anything is sent. The client settles its write under this map version,
     // so the write must not reach a shard that acquired the rows later.
-    if holders().any(|holder| holder.since.0 > map_version) {
+    if assignments().any(|assignment| assignment.since.0 > map_version) {
         return Destination::Respond(Answer::Moved { map_version: version });
     }
-    if let Some(other) = holders().find(|holder| holder.owner != first.owner) {
+    if let Some(other) = assignments().find(|assignment| assignment.owner != first.owner) {
         let text = format!(
             "the batch spans shards {} and {}, but atomic changes must be on one shard; write \
              these rows one by one",
@@ -64,8 +66,7 @@ pub(super) fn destination(routes: &Routes, keys: &[Bytes], map_version: u64) -> 
         );
         return Destination::Respond(Answer::Refused { text });
     }
-    let switching = Some(MoveState::Handoff);
-    if holders().any(|holder| holder.moving.map(|(_, state)| state) == switching) {
+    if assignments().any(|assignment| matches!(assignment.moving, Some((_, MoveState::Handoff)))) {
         return Destination::Wait;
     }
     Destination::Shard(first.owner)
@@ -121,7 +122,9 @@ pub(super) fn rows(answers: Vec<Answer>, max_rows: usize) -> Answer {
         if pages.iter().any(VecDeque::is_empty) {
             break;
         }
-        let first = pages.iter_mut().min_by(|a, b| a.front().map(key).cmp(&b.front().map(key)));
+        let first = pages
+            .iter_mut()
+            .min_by(|left, right| left.front().map(key).cmp(&right.front().map(key)));
         let Some(row) = first.and_then(VecDeque::pop_front) else { break };
         bytes = bytes.saturating_add(row.0.len()).saturating_add(row.1.len());
         if !merged.is_empty() && bytes > PAGE_BYTES {
@@ -148,8 +151,8 @@ const fn key(row: &(Bytes, Bytes)) -> &Bytes {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::protocol::CommitPosition;
     use super::*;
+    use crate::protocol::CommitPosition;
 
     fn page(keys: &[&'static str]) -> Answer {
         let row = |key: &&'static str| (Bytes::from_static(key.as_bytes()), Bytes::new());

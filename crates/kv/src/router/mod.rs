@@ -128,7 +128,9 @@ impl Router {
             self.pool.close_stale(&current);
             if !current.is_serving {
                 let clients = std::mem::take(&mut *self.clients.lock());
-                clients.into_values().for_each(|client| client.hang_up());
+                for client in clients.into_values() {
+                    client.hang_up();
+                }
             }
             if !routes.changed().await {
                 return;

@@ -7,7 +7,6 @@
 //! doubt, and its client settles it. A write that cannot be sent before its deadline is reported
 //! so, and writes of a disconnected client are not sent.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,12 +16,12 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::super::connection_pool::Purpose;
-use super::super::protocol::{Answer, CommitPosition};
 use super::Router;
 use super::client_connection::{ClientConnection, Reservation};
 use super::forward::{MAX_PENDING_REQUESTS, RouteWait};
 use super::merge::{self, Destination};
+use crate::connection_pool::Purpose;
+use crate::protocol::{Answer, CommitPosition};
 
 /// Client request that the router is handling.
 pub(super) struct RoutedRequest {
@@ -44,14 +43,14 @@ pub(super) fn enqueue(
     client: &Arc<ClientConnection>,
     request: RoutedRequest,
 ) {
-    let table = router.routes.current();
-    let first =
-        request.keys.first().and_then(|key| merge::all_owners(&table, key).first().copied());
-    let shard = match merge::destination(&table, &request.keys, request.map_version) {
+    let routes = router.routes.current();
+    let current_owner =
+        request.keys.first().and_then(|key| merge::all_owners(&routes, key).first().copied());
+    let shard = match merge::destination(&routes, &request.keys, request.map_version) {
         Destination::Respond(answer) => return client.answer(request.op, &answer),
         Destination::Shard(shard) => shard,
         // No shard accepts the write yet, so it waits in the queue of the current owner.
-        Destination::Wait => first.unwrap_or_default(),
+        Destination::Wait => current_owner.unwrap_or_default(),
     };
     let mut queues = client.write_queues.lock();
     if client.is_closed() {
@@ -83,10 +82,9 @@ async fn run(
     loop {
         if !rejected.is_empty() && in_flight.is_empty() {
             rejected.sort_unstable_by_key(|(number, _)| *number);
-            let mut resend: VecDeque<_> = std::mem::take(&mut rejected).into();
             // Do not ask the shard that has just rejected them at once.
             let mut delay_first = true;
-            while let Some((number, request)) = resend.pop_front() {
+            for (number, request) in std::mem::take(&mut rejected) {
                 send(&router, &client, number, request, delay_first, &mut in_flight).await;
                 delay_first = false;
             }
@@ -127,12 +125,12 @@ async fn send(
         if client.is_closed() {
             return;
         }
-        let table = wait.current_routes();
-        match merge::destination(&table, &request.keys, request.map_version) {
+        let routes = wait.current_routes();
+        match merge::destination(&routes, &request.keys, request.map_version) {
             Destination::Respond(answer) => return client.answer(request.op, &answer),
             Destination::Wait => wait.reason = "the row's bucket is being moved".to_owned(),
             Destination::Shard(shard) => {
-                let connection = router.connect(&mut wait, &table, shard, Purpose::Writes).await;
+                let connection = router.connect(&mut wait, &routes, shard, Purpose::Writes).await;
                 if connection
                     .as_ref()
                     .is_some_and(|connection| connection.pending_requests() >= MAX_PENDING_REQUESTS)

@@ -15,6 +15,7 @@
 //! - No write is appended after a release, if each writer first calls
 //!   [`BucketOwnership::may_write`] and each release is preceded by [`BucketOwnership::freeze`].
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -95,34 +96,32 @@ pub enum Ownership {
 
 impl Ownership {
     /// Returns the ownership that results from a change.
-    fn after_change(known: Option<Self>, hold: OwnershipChange) -> Option<Self> {
-        match (known, hold) {
-            (None, OwnershipChange::Release { map_version: at, token }) => {
-                Some(Self::NotOwned { map_version: at, token })
-            }
-            (
-                Some(Self::OwnedSince(since)),
-                OwnershipChange::Release { map_version: at, token },
-            ) if since < at => Some(Self::NotOwned { map_version: at, token }),
-            (
-                Some(Self::NotOwned { map_version: before, token: had }),
-                OwnershipChange::Release { map_version: at, token },
-            ) => Some(Self::NotOwned { map_version: before.max(at), token: had.max(token) }),
-            (None, OwnershipChange::Receive { token }) => {
-                Some(Self::NotOwned { map_version: 0, token })
-            }
-            (
-                Some(Self::NotOwned { map_version: at, token: had }),
-                OwnershipChange::Receive { token },
-            ) => Some(Self::NotOwned { map_version: at, token: had.max(token) }),
-            (None, OwnershipChange::Acquire { map_version: since }) => {
-                Some(Self::OwnedSince(since))
-            }
-            (
-                Some(Self::NotOwned { map_version: at, .. }),
-                OwnershipChange::Acquire { map_version: since },
-            ) if since > at => Some(Self::OwnedSince(since)),
-            (known, _) => known,
+    fn after_change(known: Option<Self>, change: OwnershipChange) -> Option<Self> {
+        match change {
+            OwnershipChange::Release { map_version, token } => match known {
+                Some(Self::OwnedSince(since)) if since >= map_version => known,
+                Some(Self::OwnedSince(_)) | None => Some(Self::NotOwned { map_version, token }),
+                Some(Self::NotOwned { map_version: released, token: latest }) => {
+                    Some(Self::NotOwned {
+                        map_version: released.max(map_version),
+                        token: latest.max(token),
+                    })
+                }
+            },
+            OwnershipChange::Receive { token } => match known {
+                None => Some(Self::NotOwned { map_version: 0, token }),
+                Some(Self::NotOwned { map_version, token: latest }) => {
+                    Some(Self::NotOwned { map_version, token: latest.max(token) })
+                }
+                Some(Self::OwnedSince(_)) => known,
+            },
+            OwnershipChange::Acquire { map_version } => match known {
+                Some(Self::NotOwned { map_version: released, .. }) if released >= map_version => {
+                    known
+                }
+                Some(Self::NotOwned { .. }) | None => Some(Self::OwnedSince(map_version)),
+                Some(Self::OwnedSince(_)) => known,
+            },
         }
     }
 
@@ -208,12 +207,12 @@ pub struct FrozenBuckets<'a> {
 
 impl Drop for FrozenBuckets<'_> {
     fn drop(&mut self) {
-        let mut closing = self.ownership.frozen.write();
+        let mut frozen = self.ownership.frozen.write();
         for bucket in &self.buckets {
             // Another record that releases the same bucket may still be pending.
-            match closing.get(bucket).map_or(0, |records| records.saturating_sub(1)) {
-                0 => closing.remove(bucket),
-                left => closing.insert(*bucket, left),
+            match frozen.get(bucket).map_or(0, |records| records.saturating_sub(1)) {
+                0 => frozen.remove(bucket),
+                left => frozen.insert(*bucket, left),
             };
         }
     }
@@ -237,9 +236,9 @@ impl Clone for BucketOwnership {
 }
 
 impl Table {
-    fn set(&mut self, bucket: u16, held: Option<Ownership>) {
-        let Some(held) = held else { return };
-        if self.buckets.insert(bucket, held) != Some(held) {
+    fn set(&mut self, bucket: u16, ownership: Option<Ownership>) {
+        let Some(ownership) = ownership else { return };
+        if self.buckets.insert(bucket, ownership) != Some(ownership) {
             self.version = self.version.wrapping_add(1);
             self.changed.insert(bucket);
         }
@@ -258,30 +257,38 @@ impl BucketOwnership {
         self.table.read().buckets.get(&bucket).copied()
     }
 
-    /// Checks whether rows with all of these keys may be written under version `map` of the bucket
+    /// Checks whether rows with all of these keys may be written under this version of the bucket
     /// map. If so, returns a guard that keeps the ownership unchanged. Version 0 skips the check of
     /// the version, because the client chose the shard itself.
     pub fn may_write<'k>(
         &self,
         mut keys: impl Iterator<Item = &'k Bytes>,
-        map: u64,
+        map_version: u64,
     ) -> Option<(OwnershipGuard<'_>, OwnershipVersion)> {
-        let (closing, table) = (self.frozen.read(), self.table.read());
-        let may = (closing.is_empty() && table.buckets.is_empty())
-            || keys.all(|key| {
-                let bucket = bucket_of(key);
-                match table.buckets.get(&bucket) {
-                    _ if closing.contains_key(&bucket) => false,
-                    None => true,
-                    Some(Ownership::OwnedSince(since)) => map == 0 || *since <= map,
-                    Some(Ownership::NotOwned { .. }) => false,
-                }
-            });
-        let mark = OwnershipVersion(table.version);
-        may.then_some((OwnershipGuard { _frozen: closing, _table: table }, mark))
+        let (frozen, table) = (self.frozen.read(), self.table.read());
+
+        let is_writable = |key: &Bytes| {
+            let bucket = bucket_of(key);
+            if frozen.contains_key(&bucket) {
+                return false;
+            }
+            match table.buckets.get(&bucket) {
+                None => true,
+                Some(Ownership::OwnedSince(since)) => map_version == 0 || *since <= map_version,
+                Some(Ownership::NotOwned { .. }) => false,
+            }
+        };
+        // Most shards have never moved a bucket, and need not hash the keys.
+        let owns_everything = frozen.is_empty() && table.buckets.is_empty();
+        if !owns_everything && !keys.all(is_writable) {
+            return None;
+        }
+
+        let version = OwnershipVersion(table.version);
+        Some((OwnershipGuard { _frozen: frozen, _table: table }, version))
     }
 
-    /// Refuses writes to those buckets that `hold` would release, until the returned guard is
+    /// Refuses writes to those buckets that `change` would release, until the returned guard is
     /// dropped. A write after the release record would have no effect. Hold the guard from before
     /// the record is appended until it is applied, or until appending it has failed.
     ///
@@ -289,16 +296,16 @@ impl BucketOwnership {
     pub fn freeze(
         &self,
         buckets: impl IntoIterator<Item = u16>,
-        hold: OwnershipChange,
+        change: OwnershipChange,
     ) -> FrozenBuckets<'_> {
-        let (mut closing, table) = (self.frozen.write(), self.table.read());
+        let (mut frozen, table) = (self.frozen.write(), self.table.read());
         let is_released = |bucket: &u16| {
             let known = table.buckets.get(bucket).copied();
-            matches!(Ownership::after_change(known, hold), Some(Ownership::NotOwned { .. }))
+            matches!(Ownership::after_change(known, change), Some(Ownership::NotOwned { .. }))
         };
         let buckets: Vec<u16> = buckets.into_iter().filter(is_released).collect();
         for bucket in &buckets {
-            let records = closing.entry(*bucket).or_default();
+            let records = frozen.entry(*bucket).or_default();
             *records = records.saturating_add(1);
         }
         FrozenBuckets { ownership: self, buckets }
@@ -317,15 +324,15 @@ impl BucketOwnership {
     pub fn may_read_all(&self, wanted: impl Fn(u16) -> bool) -> Option<OwnershipVersion> {
         let table = self.table.read();
         let mut listed = table.buckets.keys();
-        let all = listed.all(|bucket| !wanted(*bucket) || table.owns(*bucket));
-        all.then_some(OwnershipVersion(table.version))
+        let owns_all = listed.all(|bucket| !wanted(*bucket) || table.owns(*bucket));
+        owns_all.then_some(OwnershipVersion(table.version))
     }
 
-    /// Returns whether the ownership is unchanged since `mark`, which proves that everything read
+    /// Returns whether the ownership is unchanged since `version`, which proves that everything read
     /// since then was owned here.
     #[must_use]
-    pub fn is_unchanged_since(&self, mark: OwnershipVersion) -> bool {
-        self.table.read().version == mark.0
+    pub fn is_unchanged_since(&self, version: OwnershipVersion) -> bool {
+        self.table.read().version == version.0
     }
 
     /// Returns whether the shard owns the buckets of all these keys.
@@ -338,20 +345,20 @@ impl BucketOwnership {
     #[must_use]
     pub fn accepts_moved_row(&self, key: &[u8], token: MoveToken) -> bool {
         let found = self.get(bucket_of(key));
-        matches!(found, Some(Ownership::NotOwned { token: had, .. }) if had == token)
+        matches!(found, Some(Ownership::NotOwned { token: latest, .. }) if latest == token)
     }
 
     /// Applies a change from a record of the log.
-    pub fn apply_change(&self, bucket: u16, hold: OwnershipChange) {
+    pub fn apply_change(&self, bucket: u16, change: OwnershipChange) {
         let mut table = self.table.write();
         let known = table.buckets.get(&bucket).copied();
-        table.set(bucket, Ownership::after_change(known, hold));
+        table.set(bucket, Ownership::after_change(known, change));
     }
 
     /// Starts to track changed keys of these buckets. This replaces any earlier tracking.
     pub fn track_changes(&self, token: MoveToken, buckets: BTreeSet<u16>) {
-        let mut track = self.tracker.lock();
-        *track = Some(ChangeTracker { token, buckets, keys: BTreeMap::new(), bytes: 0 });
+        let mut slot = self.tracker.lock();
+        *slot = Some(ChangeTracker { token, buckets, keys: BTreeMap::new(), bytes: 0 });
         self.is_tracking.store(true, Ordering::Release);
     }
 
@@ -360,54 +367,54 @@ impl BucketOwnership {
         if !self.is_tracking.load(Ordering::Acquire) {
             return;
         }
-        let mut track = self.tracker.lock();
-        let Some(open) = track.as_mut().filter(|open| open.buckets.contains(&bucket_of(key)))
-        else {
+        let mut slot = self.tracker.lock();
+        let Some(tracker) = slot.as_mut() else { return };
+        if !tracker.buckets.contains(&bucket_of(key)) {
             return;
-        };
-        // Cloned, because a slice would keep the whole block in memory.
-        if open.keys.insert(Bytes::copy_from_slice(key), at).is_none() {
-            open.bytes = open.bytes.saturating_add(key.len());
         }
-        if open.keys.len() > MAX_TRACKED || open.bytes > MAX_TRACKED_BYTES {
-            *track = None;
+        // Cloned, because a slice would keep the whole block in memory.
+        if tracker.keys.insert(Bytes::copy_from_slice(key), at).is_none() {
+            tracker.bytes = tracker.bytes.saturating_add(key.len());
+        }
+        if tracker.keys.len() > MAX_TRACKED || tracker.bytes > MAX_TRACKED_BYTES {
+            *slot = None;
             self.is_tracking.store(false, Ordering::Release);
         }
     }
 
-    /// Removes up to `most` changed keys and returns them, with the number of keys that remain.
-    /// Only changes in records before `shown` count. The caller reads the current values itself.
+    /// Removes up to `limit` changed keys and returns them, with the number of keys that remain.
+    /// Only changes in records before `visible` count. The caller reads the current values itself.
     ///
     /// # Errors
     /// Returns `NotTracked` if no keys are tracked under this token any more.
     pub fn take_changed(
         &self,
         token: MoveToken,
-        shown: Lsn,
-        most: usize,
+        visible: Lsn,
+        limit: usize,
     ) -> Result<(Vec<Bytes>, usize), NotTracked> {
-        let mut track = self.tracker.lock();
-        let open = track.as_mut().filter(|open| open.token == token).ok_or(NotTracked)?;
+        let mut slot = self.tracker.lock();
+        let tracker = slot.as_mut().filter(|tracker| tracker.token == token).ok_or(NotTracked)?;
         // ORDER: a key stays if readers cannot see its change yet, because its row would be read in
         // the old state.
-        let due = open.keys.iter().filter(|(_, at)| **at < shown).take(most);
+        let due = tracker.keys.iter().filter(|(_, at)| **at < visible).take(limit);
         let due: Vec<_> = due.map(|(key, _)| key.clone()).collect();
         for key in &due {
-            open.keys.remove(key);
-            open.bytes = open.bytes.saturating_sub(key.len());
+            tracker.keys.remove(key);
+            tracker.bytes = tracker.bytes.saturating_sub(key.len());
         }
-        Ok((due, open.keys.len()))
+        Ok((due, tracker.keys.len()))
     }
 
     /// Puts back keys that were taken but not read.
     pub fn put_back(&self, token: MoveToken, keys: Vec<Bytes>) {
-        let mut track = self.tracker.lock();
-        let Some(open) = track.as_mut().filter(|open| open.token == token) else { return };
+        let mut slot = self.tracker.lock();
+        let Some(tracker) = slot.as_mut().filter(|tracker| tracker.token == token) else { return };
         for key in keys {
             let bytes = key.len();
-            if let std::collections::btree_map::Entry::Vacant(free) = open.keys.entry(key) {
+            if let Entry::Vacant(free) = tracker.keys.entry(key) {
                 free.insert(Lsn::ZERO);
-                open.bytes = open.bytes.saturating_add(bytes);
+                tracker.bytes = tracker.bytes.saturating_add(bytes);
             }
         }
     }
@@ -419,7 +426,7 @@ impl BucketOwnership {
         table
             .buckets
             .iter()
-            .map(|(bucket, held)| (export_key(*bucket), encoding::encode(held)))
+            .map(|(bucket, ownership)| (export_key(*bucket), encoding::encode(ownership)))
             .collect()
     }
 
@@ -431,8 +438,8 @@ impl BucketOwnership {
         let mut table = self.table.write();
         let changed = std::mem::take(&mut table.changed);
         let changes = changed.into_iter().filter_map(|bucket| {
-            let held = table.buckets.get(&bucket)?;
-            Some((export_key(bucket), encoding::encode(held)))
+            let ownership = table.buckets.get(&bucket)?;
+            Some((export_key(bucket), encoding::encode(ownership)))
         });
         changes.collect()
     }
@@ -442,31 +449,29 @@ impl BucketOwnership {
     /// # Errors
     /// Fails if the pair is malformed, or of a newer release.
     pub fn import(&self, key: &[u8], value: &[u8]) -> Result<(), OwnershipError> {
-        let (&[prefix, high, low], held) = (
-            <&[u8; 3]>::try_from(key).map_err(|_| OwnershipError::Malformed)?,
-            Ownership::decode(value)?,
-        );
+        let &[prefix, high, low] = key else { return Err(OwnershipError::Malformed) };
+        let ownership = Ownership::decode(value)?;
         let bucket = u16::from_be_bytes([high, low]);
         if prefix != OWNERSHIP_PREFIX || bucket >= BUCKETS {
             return Err(OwnershipError::Malformed);
         }
-        self.table.write().set(bucket, Some(held));
+        self.table.write().set(bucket, Some(ownership));
         Ok(())
     }
 
     /// Removes all records of ownership.
     pub fn clear(&self) {
         let mut table = self.table.write();
-        let changes = table.version.wrapping_add(1);
-        *table = Table { version: changes, ..Table::default() };
+        let version = table.version.wrapping_add(1);
+        *table = Table { version, ..Table::default() };
     }
 
     /// Replaces the ownership by that of `other`.
     pub fn assign_from(&self, other: &Self) {
         let other = other.table.read().clone();
         let mut table = self.table.write();
-        let changes = table.version.wrapping_add(1);
-        *table = Table { version: changes, ..other };
+        let version = table.version.wrapping_add(1);
+        *table = Table { version, ..other };
     }
 }
 
@@ -485,8 +490,8 @@ mod tests {
         MoveToken { epoch: 1, number }
     }
 
-    fn after_changes(holds: &[OwnershipChange]) -> Option<Ownership> {
-        holds.iter().fold(None, |known, hold| Ownership::after_change(known, *hold))
+    fn after_changes(changes: &[OwnershipChange]) -> Option<Ownership> {
+        changes.iter().fold(None, |known, change| Ownership::after_change(known, *change))
     }
 
     #[test]
@@ -495,7 +500,8 @@ mod tests {
             |at, number| OwnershipChange::Release { map_version: at, token: token(number) };
         let acquire = |since| OwnershipChange::Acquire { map_version: since };
         let receive = |number| OwnershipChange::Receive { token: token(number) };
-        let no = |at, number| Some(Ownership::NotOwned { map_version: at, token: token(number) });
+        let not_owned =
+            |at, number| Some(Ownership::NotOwned { map_version: at, token: token(number) });
         // Released, and acquired again under a later map.
         assert_eq!(after_changes(&[release(3, 1), acquire(5)]), Some(Ownership::OwnedSince(5)));
         assert_eq!(
@@ -508,57 +514,59 @@ mod tests {
         );
         // Released once more, which outdates the first acquisition.
         let twice = [release(3, 1), acquire(5), release(7, 2)];
-        assert_eq!(after_changes(&twice), no(7, 2));
-        assert_eq!(after_changes(&[&twice[..], &[acquire(5)]].concat()), no(7, 2));
-        assert_eq!(after_changes(&[&twice[..], &[receive(1)]].concat()), no(7, 2));
-        assert_eq!(after_changes(&[&twice[..], &[release(3, 1)]].concat()), no(7, 2));
-        assert_eq!(after_changes(&[&twice[..], &[receive(4)]].concat()), no(7, 4));
+        assert_eq!(after_changes(&twice), not_owned(7, 2));
+        assert_eq!(after_changes(&[&twice[..], &[acquire(5)]].concat()), not_owned(7, 2));
+        assert_eq!(after_changes(&[&twice[..], &[receive(1)]].concat()), not_owned(7, 2));
+        assert_eq!(after_changes(&[&twice[..], &[release(3, 1)]].concat()), not_owned(7, 2));
+        assert_eq!(after_changes(&[&twice[..], &[receive(4)]].concat()), not_owned(7, 4));
     }
 
     #[test]
     fn writes_under_an_outdated_bucket_map_are_refused() {
-        let (holdings, key) = (BucketOwnership::default(), Bytes::from_static(b"key"));
-        let may = |map| holdings.may_write([&key].into_iter(), map).is_some();
-        assert!(may(1));
-        holdings.apply_change(
+        let (ownership, key) = (BucketOwnership::default(), Bytes::from_static(b"key"));
+        let may_write =
+            |map_version| ownership.may_write([&key].into_iter(), map_version).is_some();
+        assert!(may_write(1));
+        ownership.apply_change(
             bucket_of(&key),
             OwnershipChange::Release { map_version: 3, token: token(1) },
         );
-        assert!(!may(1) && !may(9) && holdings.may_read(&key).is_none());
-        holdings.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
-        assert!(!may(4) && may(5) && may(0));
+        assert!(!may_write(1) && !may_write(9) && ownership.may_read(&key).is_none());
+        ownership.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
+        assert!(!may_write(4) && may_write(5) && may_write(0));
     }
 
     #[test]
     fn writes_are_refused_while_a_bucket_release_is_pending() {
-        let (holdings, key) = (BucketOwnership::default(), Bytes::from_static(b"key"));
-        let may = |map| holdings.may_write([&key].into_iter(), map).is_some();
+        let (ownership, key) = (BucketOwnership::default(), Bytes::from_static(b"key"));
+        let may_write =
+            |map_version| ownership.may_write([&key].into_iter(), map_version).is_some();
         let release = |at| OwnershipChange::Release { map_version: at, token: token(at) };
-        let close = |hold| holdings.freeze([bucket_of(&key)], hold);
-        let (first, second) = (close(release(3)), close(release(4)));
-        assert!(!may(0) && !may(9) && holdings.may_read(&key).is_some());
+        let freeze = |change| ownership.freeze([bucket_of(&key)], change);
+        let (first, second) = (freeze(release(3)), freeze(release(4)));
+        assert!(!may_write(0) && !may_write(9) && ownership.may_read(&key).is_some());
         // The first release could not be appended.
         drop(first);
-        assert!(!may(0) && holdings.clone().may_write([&key].into_iter(), 0).is_some());
-        holdings.apply_change(bucket_of(&key), release(4));
+        assert!(!may_write(0) && ownership.clone().may_write([&key].into_iter(), 0).is_some());
+        ownership.apply_change(bucket_of(&key), release(4));
         drop(second);
-        assert!(!may(0), "the release was applied");
-        holdings.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
+        assert!(!may_write(0), "the release was applied");
+        ownership.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
         // Outdated changes release nothing.
-        let _late = (close(release(3)), close(OwnershipChange::Receive { token: token(9) }));
-        assert!(may(5));
-        let word = close(release(7));
-        assert!(!may(5));
-        drop(word);
-        assert!(may(5));
+        let _late = (freeze(release(3)), freeze(OwnershipChange::Receive { token: token(9) }));
+        assert!(may_write(5));
+        let pending = freeze(release(7));
+        assert!(!may_write(5));
+        drop(pending);
+        assert!(may_write(5));
     }
 
     #[test]
     fn exported_ownership_is_imported_and_malformed_pairs_are_refused() {
-        let holdings = BucketOwnership::default();
-        holdings.apply_change(7, OwnershipChange::Release { map_version: 3, token: token(1) });
-        holdings.apply_change(1023, OwnershipChange::Acquire { map_version: 5 });
-        let (pairs, replica) = (holdings.export(), BucketOwnership::default());
+        let ownership = BucketOwnership::default();
+        ownership.apply_change(7, OwnershipChange::Release { map_version: 3, token: token(1) });
+        ownership.apply_change(1023, OwnershipChange::Acquire { map_version: 5 });
+        let (pairs, replica) = (ownership.export(), BucketOwnership::default());
         assert!(pairs.is_sorted());
         for (key, value) in &pairs {
             replica.import(key, value).unwrap();
@@ -576,20 +584,20 @@ mod tests {
     fn writes_after_a_bucket_release_have_no_effect_and_no_status() {
         use super::super::{ClientId, ClientSessions, Op, Write, WriteStatus, decide};
         use outrigger_wal::format::{Record, RecordFlag};
-        let (holdings, mut outcomes, mut changes) =
+        let (ownership, mut sessions, mut changes) =
             (BucketOwnership::default(), ClientSessions::default(), Vec::new());
         let key = Bytes::from_static(b"key");
         let put = Op::Put { key: key.clone(), value: Bytes::new() };
         let write = Write { client: ClientId(1), sequence: 1, op: put };
-        let hold = OwnershipChange::Release { map_version: 3, token: token(1) };
-        let release = Write::unnamed(Op::ChangeOwnership { bucket: bucket_of(&key), change: hold });
+        let change = OwnershipChange::Release { map_version: 3, token: token(1) };
+        let release = Write::unnamed(Op::ChangeOwnership { bucket: bucket_of(&key), change });
         for (lsn, write) in [(10, release), (20, write)] {
             let body = write.encode().unwrap();
             let (lsn, end) = (Lsn(lsn), Lsn(lsn + 10));
             let record = Record { lsn, end, flag: RecordFlag::Record, body };
-            decide(&mut outcomes, &holdings, &[record], &mut changes).unwrap();
+            decide(&mut sessions, &ownership, &[record], &mut changes).unwrap();
         }
         assert!(changes.is_empty());
-        assert_eq!(outcomes.status(ClientId(1), 1), WriteStatus::Unknown);
+        assert_eq!(sessions.status(ClientId(1), 1), WriteStatus::Unknown);
     }
 }

@@ -214,10 +214,10 @@ impl Write {
                 });
             }
         };
-        let key_len = u16::try_from(key.len())
-            .ok()
-            .filter(|_| key.len() <= MAX_KEY_BYTES)
-            .ok_or(WriteError::KeyTooLong { bytes: key.len() })?;
+        let key_len = match u16::try_from(key.len()) {
+            Ok(len) if key.len() <= MAX_KEY_BYTES => len,
+            _ => return Err(WriteError::KeyTooLong { bytes: key.len() }),
+        };
         let mut out = BytesMut::with_capacity(Self::row_bytes(key, value));
         out.put_u8(VERSION);
         out.put_u8(op);

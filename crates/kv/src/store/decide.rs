@@ -22,7 +22,6 @@ use super::codec::{ClientId, Op, Write};
 pub(crate) struct Change {
     /// LSN of the record that makes the change.
     pub(crate) lsn: Lsn,
-    /// Key of the row.
     pub(crate) key: Bytes,
     /// New value of the row; `None` if the row is deleted.
     pub(crate) value: Option<Bytes>,
@@ -58,12 +57,12 @@ pub(crate) fn decide(
     // Most records stand alone and need no vector.
     if let [record] = batch {
         let write = decode(record)?;
-        let fresh = [is_new(sessions, &write)];
-        decide_all(sessions, ownership, batch, [write], &fresh, changes);
+        let are_new = [is_new(sessions, &write)];
+        decide_all(sessions, ownership, batch, [write], &are_new, changes);
     } else {
         let writes = batch.iter().map(decode).collect::<Result<Vec<_>, _>>()?;
-        let fresh: Vec<bool> = writes.iter().map(|write| is_new(sessions, write)).collect();
-        decide_all(sessions, ownership, batch, writes, &fresh, changes);
+        let are_new: Vec<bool> = writes.iter().map(|write| is_new(sessions, write)).collect();
+        decide_all(sessions, ownership, batch, writes, &are_new, changes);
     }
     Ok(())
 }
@@ -73,29 +72,28 @@ fn decide_all<W: AsRef<[Write]> + IntoIterator<Item = Write>>(
     ownership: &BucketOwnership,
     batch: &[Record],
     decoded: W,
-    fresh: &[bool],
+    are_new: &[bool],
     changes: &mut Vec<Change>,
 ) {
     let writes = decoded.as_ref();
-    let owned = ownership.owns_all(writes.iter().filter_map(|write| match &write.op {
+    let keys = writes.iter().filter_map(|write| match &write.op {
         Op::Put { key, .. } | Op::Delete { key } => Some(key),
         _ => None,
-    }));
-    let takes_effect = owned
-        && writes.iter().zip(fresh).all(|(write, fresh)| {
-            write.op == Op::Settle || write.client == ClientId::NONE || *fresh
-        });
-    for ((record, write), fresh) in batch.iter().zip(writes).zip(fresh) {
-        if write.client == ClientId::NONE || write.op == Op::Settle {
-            continue;
-        }
-        if !owned {
-            // The client repeats the write, under the same name, at the shard that owns the row
-            // now.
-            continue;
-        }
-        if *fresh {
-            sessions.record(write.client, write.sequence, record.lsn, record.end, takes_effect);
+    });
+    let is_owned = ownership.owns_all(keys);
+
+    let is_named = |write: &Write| write.client != ClientId::NONE && write.op != Op::Settle;
+    let has_duplicate =
+        writes.iter().zip(are_new).any(|(write, is_new)| is_named(write) && !is_new);
+    let takes_effect = is_owned && !has_duplicate;
+
+    // A write for a bucket that has moved gets no status, because its client repeats it under the
+    // same name at the new owner.
+    if is_owned {
+        for ((record, write), &is_new) in batch.iter().zip(writes).zip(are_new) {
+            if is_named(write) && is_new {
+                sessions.record(write.client, write.sequence, record.lsn, record.end, takes_effect);
+            }
         }
     }
     for (record, write) in batch.iter().zip(decoded) {

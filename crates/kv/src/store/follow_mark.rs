@@ -15,7 +15,9 @@ use super::{ClientId, ClientSessions, Op, Rows, Write, WriteStatus};
 pub const FOLLOW_MARKS: MarkCodec = MarkCodec { record, read };
 
 const fn client(mark: FollowMark, cluster: ClusterId) -> ClientId {
-    ClientId(ClientId::RESERVED.start.0 | ((cluster.0 << 2) & u64::MAX as u128) | mark as u128)
+    // The lower half of the id has 62 bits of the cluster's id, and two for the kind of the mark.
+    let cluster_bits = (cluster.0 << 2) & u64::MAX as u128;
+    ClientId(ClientId::RESERVED.start.0 | cluster_bits | mark as u128)
 }
 
 fn record(mark: FollowMark, cluster: ClusterId, value: u64) -> Bytes {
@@ -36,8 +38,8 @@ fn read(mark: FollowMark, cluster: ClusterId, store: &dyn StateStore) -> Result<
 /// Returns whether these rows follow an archive. Once this is false, it stays false.
 pub(crate) fn is_following(cluster: ClusterId, rows: &dyn Rows) -> bool {
     let client = client(FollowMark::Stage, cluster);
-    let has = |stage| rows.write_status(client, stage) != WriteStatus::Unknown;
-    has(FollowMark::FOLLOWING) && !has(FollowMark::PROMOTED)
+    let has_reached = |stage| rows.write_status(client, stage) != WriteStatus::Unknown;
+    has_reached(FollowMark::FOLLOWING) && !has_reached(FollowMark::PROMOTED)
 }
 
 #[cfg(test)]
@@ -51,13 +53,14 @@ mod tests {
     #[test]
     fn marks_neither_evict_clients_nor_are_evicted() {
         let mut sessions = ClientSessions::new(SessionLimits { writes_per_client: 2, clients: 2 });
-        let [lsn, time] = [FollowMark::Lsn, FollowMark::Time].map(|it| client(it, ClusterId(7)));
+        let [lsn, time] =
+            [FollowMark::Lsn, FollowMark::Time].map(|mark| client(mark, ClusterId(7)));
         for (at, client) in (1..).zip([lsn, ClientId(1), ClientId(2), ClientId(3)]) {
             sessions.record(client, 5, Lsn(at), Lsn(at + 1), true);
         }
         assert_eq!(sessions.status(time, 9), WriteStatus::Unknown);
         sessions.record(time, 9, Lsn(8), Lsn(9), false);
-        assert_eq!([lsn, time].map(|it| sessions.mark(it)), [Some(5), Some(9)]);
+        assert_eq!([lsn, time].map(|mark| sessions.mark(mark)), [Some(5), Some(9)]);
         let has_ended =
             |id| matches!(sessions.status(ClientId(id), 5), WriteStatus::SessionEnded { .. });
         assert_eq!([1, 2, 3].map(has_ended), [true, false, false]);

@@ -20,7 +20,7 @@ use super::{
 
 #[derive(Clone, Debug, Default)]
 struct State {
-    /// By exported key.
+    /// The values by their exported keys, which begin with the prefix of a row.
     rows: BTreeMap<Bytes, Bytes>,
     sessions: ClientSessions,
     /// Used in the saved state only. The live ownership is in [`MemoryStore`].
@@ -160,7 +160,9 @@ impl StateStore for MemoryStore {
         for pair in pairs {
             let (key, value) = pair?;
             match order.check_next(&key)? {
-                PairKind::Row => drop(state.rows.insert(key, value)),
+                PairKind::Row => {
+                    state.rows.insert(key, value);
+                }
                 PairKind::Session => state.sessions.import(&key, &value)?,
                 PairKind::Ownership => state.ownership.import(&key, &value)?,
             }

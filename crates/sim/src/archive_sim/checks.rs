@@ -23,7 +23,7 @@ type Checked<T> = Result<T, Box<dyn Error>>;
 
 pub(super) struct Checker {
     archive: Archive,
-    /// As the last check found them.
+    /// The times that could be restored at the last check.
     restorable: Vec<RangeInclusive<Time>>,
 }
 
@@ -48,18 +48,19 @@ impl Checker {
         points: &[RestorePoint],
     ) -> Checked<()> {
         // The first manifest and its copy may not be written yet.
-        let is_manifest = |it: &ArchiveError| matches!(it, ArchiveError::Corrupt { object, .. } if ["shards/0/manifest", "shards/0/manifest-copy"].contains(&&**object));
-        if let Some(finding) =
-            verify(&self.archive, &mut |_| {})?.findings.into_iter().find(|it| !is_manifest(it))
-        {
-            return Err(finding.into());
+        let manifests = ["shards/0/manifest", "shards/0/manifest-copy"];
+        for finding in verify(&self.archive, &mut |_| {})?.findings {
+            match &finding {
+                ArchiveError::Corrupt { object, .. } if manifests.contains(&&**object) => {}
+                _ => return Err(finding.into()),
+            }
         }
         let inventory = Inventory::read(&self.archive)?;
         let before = std::mem::replace(&mut self.restorable, inventory.restorable());
         let horizon = Time(sim.now().0.saturating_sub(KEEP.as_micros().try_into()?));
-        for (from, to) in before.iter().map(|it| (horizon.max(*it.start()), *it.end())) {
+        for (from, to) in before.iter().map(|range| (horizon.max(*range.start()), *range.end())) {
             if from <= to
-                && !self.restorable.iter().any(|it| it.contains(&from) && it.contains(&to))
+                && !self.restorable.iter().any(|range| range.contains(&from) && range.contains(&to))
             {
                 return Err(format!(
                     "{from:?} to {to:?} was restorable, and now only {:?} is",
@@ -77,11 +78,13 @@ impl Checker {
             sim.count("restores of the latest state");
             self.restore(&inventory, shard, &Target::Latest)?;
         }
-        for point in points.iter().filter(|_| sim.chance(300)) {
+        for point in points {
+            if !sim.chance(300) {
+                continue;
+            }
             sim.count("restores of a point");
-            if point.cut.positions.get(&0)
-                != Some(&self.restore(&inventory, shard, &Target::Name(point.name.clone()))?)
-            {
+            let restored = self.restore(&inventory, shard, &Target::Name(point.name.clone()))?;
+            if point.cut.positions.get(&0) != Some(&restored) {
                 return Err(format!("the restore point {} has moved", point.name).into());
             }
         }
@@ -105,7 +108,7 @@ impl Checker {
         let (committed, hash) =
             shard.history.get(&end).ok_or("the restored position was never committed")?;
         // With lost commits, the history is a tree, and the next entry may be on another branch.
-        let next = shard.history.range(end..).nth(1).filter(|_| !shard.accepts_losses);
+        let next = if shard.accepts_losses { None } else { shard.history.range(end..).nth(1) };
         let problem = if *hash != Some(store.hash(&KeyRange::all())?.hash) {
             "has a state that the shard never had there"
         } else if matches!(target, Target::Time(time) if committed > time) {

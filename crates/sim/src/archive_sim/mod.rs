@@ -99,25 +99,23 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
             sim.below(2 * SECOND)
         }),
         Box::new(|| {
-            result =
-                result.clone().and_then(|()| checker.check(sim, &shard.lock(), &points.lock()));
+            if result.is_ok() {
+                result = checker.check(sim, &shard.lock(), &points.lock());
+            }
             sim.below(12 * SECOND)
         }),
         Box::new(|| administer(sim, &archive, &shard, &points)),
     ];
     for slot in 0..REPLICAS {
         let shard = &shard;
-        let start = || {
-            (
-                Uploader::new(archive.clone(), options.clone()),
-                Maintenance::new(archive.clone(), options.clone()),
-            )
-        };
-        let (mut uploader, mut maintenance) = start();
+        let new_uploader = || Uploader::new(archive.clone(), options.clone());
+        let new_maintenance = || Maintenance::new(archive.clone(), options.clone());
+        let mut uploader = new_uploader();
+        let mut maintenance = new_maintenance();
         // Errors need no handling: the checks see whatever they have left.
         tasks.push(Box::new(move || {
             if sim.chance(20) {
-                uploader = start().0;
+                uploader = new_uploader();
             }
             let replica = shard.lock().replica(slot);
             if matches!(uploader.round(&*replica, sim.chance(150)), Ok(true)) {
@@ -128,7 +126,7 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
         }));
         tasks.push(Box::new(move || {
             if sim.chance(20) {
-                maintenance = start().1;
+                maintenance = new_maintenance();
             }
             let replica = shard.lock().replica(slot);
             drop(maintenance.round(&*replica));
@@ -152,7 +150,9 @@ fn administer(
         drop(archive.request_snapshot(0));
     } else if sim.chance(200) {
         let point = points.lock().pop();
-        drop(point.map(|point| archive.delete_point(&point.name)));
+        if let Some(point) = point {
+            drop(archive.delete_point(&point.name));
+        }
     } else if let Some(position) = position {
         let cut = Cut { began: sim.now(), ended: sim.now(), positions: [(0, position)].into() };
         let point =

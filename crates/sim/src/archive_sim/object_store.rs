@@ -70,18 +70,14 @@ impl Bucket {
                         sim.count("swaps that lost")
                     }
                     _ => {
-                        // The name of the first probe has the real time.
+                        // A probe stays out of the trace, because its name contains the real time.
                         if name.contains('/') {
                             sim.trace(&format!("wrote {name}"));
                         }
                         self.writes += 1;
-                        self.objects.insert(
-                            name,
-                            (
-                                bytes,
-                                Version { tag: Some(self.writes.to_string()), generation: None },
-                            ),
-                        );
+                        let version =
+                            Version { tag: Some(self.writes.to_string()), generation: None };
+                        self.objects.insert(name, (bytes, version));
                         return true;
                     }
                 }
@@ -114,14 +110,17 @@ impl Client {
         if !self.is_faulty {
             return Ok(());
         }
-        self.sim.wait(self.sim.below(if self.draws_fault() { 40 * SECOND } else { SECOND / 10 }));
+        let longest = if self.draws_fault() { 40 * SECOND } else { SECOND / 10 };
+        self.sim.wait(self.sim.below(longest));
         let is_down = self.sim.now().0 < self.bucket.lock().fails_until;
         if is_down || self.draws_fault() { unavailable("503") } else { Ok(()) }
     }
 
     fn change(&self, change: Change) -> Result<bool, ArchiveError> {
         let (sim, now) = (&*self.sim, self.sim.now().0);
-        let [is_late, is_doubled, is_unanswered] = [(); 3].map(|()| self.draws_fault());
+        let is_late = self.draws_fault();
+        let is_doubled = self.draws_fault();
+        let is_unanswered = self.draws_fault();
         let mut bucket = self.bucket.lock();
         if matches!(change, Change::Write(..)) && now < bucket.full_until {
             sim.count("writes to a full bucket");
@@ -129,7 +128,7 @@ impl Client {
         }
         if is_late {
             bucket.late.push((now + sim.below(60 * SECOND), change.clone()));
-            // Otherwise the client's retry has overtaken it.
+            // Either the client gives up, or its retry overtakes the late request.
             if sim.chance(500) {
                 return unavailable("timeout");
             }
@@ -176,6 +175,9 @@ impl Objects for Client {
             self.bucket.lock().objects.retain(|name, _| !names.contains(name));
             return Ok(());
         }
-        names.into_iter().try_for_each(|name| self.change(Change::Delete(name)).map(drop))
+        for name in names {
+            self.change(Change::Delete(name))?;
+        }
+        Ok(())
     }
 }

@@ -25,7 +25,7 @@ const SLOT_BYTES: u64 = 50 * PAGE_BYTES;
 
 #[derive(Default)]
 struct Log {
-    /// From LSN 0, also those that count as recycled.
+    /// All blocks from LSN 0 on, including those that count as recycled.
     blocks: Vec<(Epoch, Block)>,
     start: Lsn,
     retained: Lsn,
@@ -65,7 +65,9 @@ impl Replica {
     fn catch_up(&self, primary: &Self) {
         let known = self.log.lock().blocks.len();
         let missing = primary.log.lock().blocks[known..].to_vec();
-        missing.into_iter().for_each(|(epoch, block)| self.push(epoch, block));
+        for (epoch, block) in missing {
+            self.push(epoch, block);
+        }
     }
 
     fn recycle(&self) {
@@ -107,7 +109,10 @@ impl Source for Replica {
     }
 
     fn confirm(&self) -> Option<Position> {
-        self.position(self.view().commit).filter(|_| self.log.lock().is_primary)
+        if !self.log.lock().is_primary {
+            return None;
+        }
+        self.position(self.view().commit)
     }
 
     fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>, ArchiveError> {
@@ -115,14 +120,9 @@ impl Source for Replica {
         if from < log.start {
             return Err(ArchiveError::Local("the log is recycled".to_owned()));
         }
-        Ok(log
-            .blocks
-            .iter()
-            .map(|it| &it.1)
-            .filter(|it| it.lsn() >= from && it.end() <= to)
-            .take(3)
-            .cloned()
-            .collect())
+        let blocks = log.blocks.iter().map(|(_, block)| block);
+        let wanted = blocks.filter(|block| block.lsn() >= from && block.end() <= to);
+        Ok(wanted.take(3).cloned().collect())
     }
 
     fn retain(&self, from: Lsn) {
@@ -209,7 +209,9 @@ impl Shard {
         if !is_calm && sim.chance(700) {
             self.commit(sim, self.primary, self.epoch);
         }
-        self.replicas.iter().for_each(|replica| replica.recycle());
+        for replica in &self.replicas {
+            replica.recycle();
+        }
     }
 
     fn promote(&mut self, sim: &Scheduler, slot: usize) {
@@ -254,7 +256,7 @@ impl Shard {
         };
         let position = Position::new(epoch, block.end());
         replica.push(epoch, block);
-        self.history
-            .insert(position, (now, replica.store.hash(&KeyRange::all()).ok().map(|it| it.hash)));
+        let hash = replica.store.hash(&KeyRange::all()).ok().map(|state| state.hash);
+        self.history.insert(position, (now, hash));
     }
 }

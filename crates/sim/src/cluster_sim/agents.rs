@@ -92,7 +92,7 @@ impl ClusterSim {
         state.coordinator_epoch = state.coordinator_epoch.max(self.instances_epoch(host));
         let running = self.nodes_on(host).into_iter().filter(|node| self.is_up(*node));
         let running: Vec<_> =
-            running.map(|it| (dbid(it), self.control.instances[it].pid)).collect();
+            running.map(|node| (dbid(node), self.control.instances[node].pid)).collect();
         let (started, mut actions) = (&mut self.control.hosts[host], Vec::new());
         started.life += 1;
         // An agent whose voter file is lost does not vote.
@@ -185,7 +185,9 @@ impl ClusterSim {
             let input = self.perform_agent_action(host, actions.remove(0));
             let Some(agent) = &mut self.control.hosts[host].agent else { return };
             let mut more = Vec::new();
-            input.into_iter().for_each(|input| agent.step(input, &mut more));
+            if let Some(input) = input {
+                agent.step(input, &mut more);
+            }
             actions.append(&mut more);
         }
     }
@@ -303,7 +305,9 @@ impl ClusterSim {
             AgentResponse::Accepted { .. } => sender.highest_obeyed_epoch = obeyed.max(epoch),
             AgentResponse::Denied(Denial { reason, text }) => {
                 self.trace(|| format!("the agent of h{host} refuses: {text}"));
-                self.stats.refused_orders += u64::from(*reason == DenialReason::StaleEpoch);
+                if *reason == DenialReason::StaleEpoch {
+                    self.stats.refused_orders += 1;
+                }
             }
             _ => {}
         }

@@ -63,9 +63,12 @@ impl ClusterSim {
             return self.dial_coordinator(node);
         };
         let Connection { link, is_open, last_sent, last_received, .. } = *connection;
-        if !is_open && now.since(last_sent) > HANDSHAKE_TIMEOUT_MICROS
-            || is_open && now.since(last_received) > MAX_SILENCE_MICROS
-        {
+        let has_timed_out = if is_open {
+            now.since(last_received) > MAX_SILENCE_MICROS
+        } else {
+            now.since(last_sent) > HANDSHAKE_TIMEOUT_MICROS
+        };
+        if has_timed_out {
             self.close_coordinator_link(node, link);
         } else if is_open && now.since(last_sent) > KEEPALIVE_MICROS {
             connection.last_sent = now;
@@ -80,7 +83,7 @@ impl ClusterSim {
         if self.core(coordinator).is_none() || !self.can_connect(node, coordinator) {
             return;
         }
-        let held_version = control.config.as_ref().map(|it| it.version).unwrap_or_default();
+        let held_version = control.config.as_ref().map(|config| config.version).unwrap_or_default();
         // The accepted version survives a restart, so that a coordinator with an older catalog
         // learns about it.
         if !self.control.has_bug(Bug::ForgetVersion) {
@@ -116,8 +119,14 @@ impl ClusterSim {
                 let recorded = &self.shard_of(node).config;
                 let removes = new.epoch == recorded.epoch
                     && recorded.in_sync_set().any(|replica| !new.is_in_sync(replica));
-                let is_open = self.link_of(node).connection.as_ref().is_some_and(|it| it.is_open);
-                self.stats.blocked_removals += u64::from(removes && !is_open);
+                let is_open = self
+                    .link_of(node)
+                    .connection
+                    .as_ref()
+                    .is_some_and(|connection| connection.is_open);
+                if removes && !is_open {
+                    self.stats.blocked_removals += 1;
+                }
                 (Epoch::NONE, Message::CompareAndSwap { op, expected, new })
             }
             Action::Report { epoch, durable, commit, applied, truncated_at, coordinator_epoch } => {
@@ -228,7 +237,9 @@ impl ClusterSim {
         known.learn(config.version, coordinator_epoch);
         known.truncation_report.take_if(|(epoch, _)| epoch.number < config.epoch.number);
         let is_late = self.shard_of(node).config.epoch.number > config.epoch.number;
-        self.stats.late_promotions += u64::from(is_late && config.primary == instance(node));
+        if is_late && config.primary == instance(node) {
+            self.stats.late_promotions += 1;
+        }
         self.deliver(node, Input::Config { config, coordinator_epoch });
     }
 }

@@ -34,7 +34,7 @@ pub(super) struct CoordinatorRuntime {
     pub(super) was_forced: bool,
     /// The hosts whose agents the coordinator must reach.
     pub(super) agent_hosts: Vec<String>,
-    /// By host.
+    /// The open connections to agents, by host.
     pub(super) agents: BTreeMap<usize, AgentConnection>,
 }
 
@@ -97,8 +97,9 @@ impl ClusterSim {
             self.report_primary_silence(node);
         }
         let other = 1 - node;
-        let core = self.core(other).filter(|_| !self.is_paused(other));
-        let core = core.filter(|_| self.can_reach(self.nodes[other].host, self.nodes[node].host));
+        let answers =
+            !self.is_paused(other) && self.can_reach(self.nodes[other].host, self.nodes[node].host);
+        let core = if answers { self.core(other) } else { None };
         let commit = core.map(|core| core.commit()).unwrap_or_default();
         let progress = coordinator::Input::CatalogReplicaProgress {
             instance: instance(other),
@@ -108,7 +109,9 @@ impl ClusterSim {
             applied: commit,
         };
         self.step_coordinator(node, progress);
-        (0..self.host_count).for_each(|host| self.update_agent_connection(node, host));
+        for host in 0..self.host_count {
+            self.update_agent_connection(node, host);
+        }
     }
 
     /// Passes a request of the catalog's own replica core to the quorum client.
@@ -126,15 +129,21 @@ impl ClusterSim {
             }
             _ => None,
         };
-        quorum_input(node, request).into_iter().for_each(|it| self.step_coordinator(node, it));
-        progress.into_iter().for_each(|it| self.step_coordinator(node, it));
+        if let Some(input) = quorum_input(node, request) {
+            self.step_coordinator(node, input);
+        }
+        if let Some(progress) = progress {
+            self.step_coordinator(node, progress);
+        }
     }
 
     /// Tells the coordinator that its own core serves in an epoch, or no longer serves.
     pub(super) fn set_coordinator_serving(&mut self, node: usize, epoch: Option<Epoch>) {
         if self.control.instances[node].runtime.is_some() {
             let has_rival = self.serving_coordinator().is_some_and(|other| other != node);
-            self.stats.rival_coordinators += u64::from(epoch.is_some() && has_rival);
+            if epoch.is_some() && has_rival {
+                self.stats.rival_coordinators += 1;
+            }
             self.step_coordinator(node, coordinator::Input::Serving(epoch));
         }
     }
@@ -215,7 +224,9 @@ impl ClusterSim {
             voters::Action::Recorded { config } => {
                 let quorum = &runtime.quorum;
                 let voters = quorum.recorded_voters().unwrap_or(quorum.voters()).clone();
-                self.stats.voter_changes += u64::from(voters.is_changing());
+                if voters.is_changing() {
+                    self.stats.voter_changes += 1;
+                }
                 let value = RegisterValue { config: config.clone(), voters };
                 waiting.push_back(coordinator::Input::Voters(value).into());
                 let mut known = config.clone();
@@ -329,16 +340,23 @@ impl ClusterSim {
                 self.stats.failovers += 1;
                 if self.happens(self.control.plan.faults.kill_promotion) {
                     self.stats.promotion_kills += 1;
-                    let promoted = self.node_of(*to).filter(|_| self.faults.chance(600));
+                    let victim = match self.node_of(*to) {
+                        Some(promoted) if self.faults.chance(600) => promoted,
+                        _ => node,
+                    };
                     let micros = self.faults.range(0..30_000);
-                    self.kill_later(promoted.unwrap_or(node), micros);
+                    self.kill_later(victim, micros);
                 }
             }
             coordinator::Event::OperationStep { .. } => self.on_operation_step(node),
             coordinator::Event::Alarm { kind, .. } => {
                 self.stats.alarms += 1;
-                self.stats.stale_coordinators += u64::from(*kind == AlarmKind::Superseded);
-                self.stats.duplicate_answers += u64::from(*kind == AlarmKind::DuplicateIdentity);
+                if *kind == AlarmKind::Superseded {
+                    self.stats.stale_coordinators += 1;
+                }
+                if *kind == AlarmKind::DuplicateIdentity {
+                    self.stats.duplicate_answers += 1;
+                }
             }
             _ => {}
         }
@@ -350,22 +368,31 @@ impl ClusterSim {
         let is_new = !shadow.holds_lost_commits && store.applied() > self.control.catalog_end;
         // A coordinator that was replaced without a majority goes on until it learns of that.
         let is_rival = shadow.holds_lost_commits && self.coordinator_epoch(node).is_some();
-        let Some(catalog) = store.catalog().filter(|_| is_new || is_rival).cloned() else { return };
-        self.control.catalog_end = if is_new { store.applied() } else { self.control.catalog_end };
+        if !is_new && !is_rival {
+            return;
+        }
+        let Some(catalog) = store.catalog().cloned() else { return };
+        if is_new {
+            self.control.catalog_end = store.applied();
+        }
         // The last records of a forced coordinator may be older than this check. They must not
         // count as recorded again.
         let is_tail = is_new && std::mem::take(&mut self.control.is_log_tail_unread);
         let coordinator_epoch = self.shards[0].config.epoch.number;
         for number in DATA_SHARDS {
             let shard = &self.shards[number];
-            let config = catalog.read(|it| it.shards.get(&shard.id)?.register.config().cloned());
-            let is_known = |config: &_| shard.history.iter().any(|it| it.config == *config);
-            let Some(config) = config.filter(|it| is_new || !is_known(it)) else { continue };
+            let config =
+                catalog.read(|state| state.shards.get(&shard.id)?.register.config().cloned());
+            let Some(config) = config else { continue };
+            let is_known = shard.history.iter().any(|recorded| recorded.config == config);
+            if is_known && !is_new {
+                continue;
+            }
             if config_order(&shard.config) < config_order(&config) {
                 self.record_config(number, coordinator_epoch, config);
             } else if is_tail {
                 self.shards[number].history.push(RecordedConfig { coordinator_epoch, config });
-            } else if is_new && self.control.has_lost_catalog_records && !is_known(&config) {
+            } else if is_new && self.control.has_lost_catalog_records && !is_known {
                 self.replace_lost_config(number, coordinator_epoch, config);
             }
         }

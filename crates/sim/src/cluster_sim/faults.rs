@@ -24,12 +24,14 @@ impl ClusterSim {
     pub(super) fn inject_instance_faults(&mut self) {
         let faults = self.control.plan.faults;
         if self.happens(faults.kill_catalog) {
-            let node = usize::from(self.faults.chance(400));
+            let node = if self.faults.chance(400) { 1 } else { 0 };
             self.kill(node);
         }
         if self.happens(faults.both_replicas) {
             let node = self.random_data_node();
-            self.shard_of(node).nodes.clone().for_each(|node| self.kill(node));
+            for node in self.shard_of(node).nodes.clone() {
+                self.kill(node);
+            }
         }
         if self.happens(faults.long_pause) {
             let kind = if self.faults.chance(700) { Pause::Process } else { Pause::Machine };
@@ -56,7 +58,11 @@ impl ClusterSim {
         if self.happens(faults.duplicate_process) {
             let (node, incarnation) = (self.random_data_node(), self.faults.next_u64());
             let original = &mut self.control.instances[node];
-            original.duplicate_incarnation = original.duplicate_incarnation.xor(Some(incarnation));
+            original.duplicate_incarnation = match original.duplicate_incarnation {
+                None => Some(incarnation),
+                // A duplicate that is running exits instead.
+                Some(_) => None,
+            };
             original.had_duplicate = true;
         }
     }
@@ -104,19 +110,23 @@ impl ClusterSim {
         }
         if self.happens(faults.flap) {
             self.stats.flaps += 1;
-            let ((one, other), times) = (self.random_host_pair(), self.faults.range(5..30));
-            self.flap(one, other, times);
+            let ((host, other), times) = (self.random_host_pair(), self.faults.range(5..30));
+            self.flap(host, other, times);
         }
     }
 
     fn block_outgoing(&mut self, host: usize, micros: u64) {
         let others = (0..self.host_count).filter(|other| *other != host);
-        others.for_each(|other| self.block_for(host, other, micros));
+        for other in others {
+            self.block_for(host, other, micros);
+        }
     }
 
     fn block_incoming(&mut self, host: usize, micros: u64) {
         let others = (0..self.host_count).filter(|other| *other != host);
-        others.for_each(|other| self.block_for(other, host, micros));
+        for other in others {
+            self.block_for(other, host, micros);
+        }
     }
 
     pub(super) fn isolate(&mut self, host: usize, micros: u64) {
@@ -125,11 +135,11 @@ impl ClusterSim {
     }
 
     /// Interrupts the traffic between two hosts for 100 ms, several times.
-    fn flap(&mut self, one: usize, other: usize, times: u64) {
+    fn flap(&mut self, host: usize, other: usize, times: u64) {
         if times > 0 && !self.healed {
-            self.block_for(one, other, 100_000);
-            self.block_for(other, one, 100_000);
-            self.after(200_000, move |world| world.flap(one, other, times - 1));
+            self.block_for(host, other, 100_000);
+            self.block_for(other, host, 100_000);
+            self.after(200_000, move |world| world.flap(host, other, times - 1));
         }
     }
 
@@ -138,7 +148,9 @@ impl ClusterSim {
         if std::mem::take(&mut self.control.hosts[host].is_up) {
             self.trace(|| format!("h{host} loses power"));
             self.kill_agent(host);
-            self.nodes_on(host).into_iter().for_each(|node| self.cut_power(node));
+            for node in self.nodes_on(host) {
+                self.cut_power(node);
+            }
             self.after(micros, move |world| world.start_host(host));
         }
     }
@@ -147,7 +159,9 @@ impl ClusterSim {
     fn lose_voter_file(&mut self, host: usize) {
         self.stats.lost_voters += 1;
         self.trace(|| format!("h{host} loses its voter file"));
-        (0..2).for_each(|slot| self.control.hosts[host].voter_slots.set(slot, None));
+        for slot in 0..2 {
+            self.control.hosts[host].voter_slots.set(slot, None);
+        }
         self.control.snapshots.forget_agent();
         self.kill_agent(host);
     }
@@ -166,7 +180,10 @@ impl ClusterSim {
             ForcedScenario::Waiting if elapsed > 0 => {
                 self.isolate(standby_host, 5_000_000);
                 let avoids_standby = |shard: &usize| {
-                    self.shards[*shard].nodes.clone().all(|it| self.nodes[it].host != standby_host)
+                    self.shards[*shard]
+                        .nodes
+                        .clone()
+                        .all(|node| self.nodes[node].host != standby_host)
                 };
                 let shard =
                     DATA_SHARDS.into_iter().find(avoids_standby).unwrap_or(DATA_SHARDS.start);
@@ -175,8 +192,10 @@ impl ClusterSim {
             ForcedScenario::StandbyIsolated(shard) if elapsed > 1_500_000 => {
                 self.control.forced_scenario = ForcedScenario::MirrorKilled(shard);
                 let primary = self.primary(shard);
-                let mirror = self.shards[shard].nodes.clone().find(|it| Some(*it) != primary);
-                if let Some(mirror) = mirror.filter(|_| has_witnesses) {
+                let mirror = self.shards[shard].nodes.clone().find(|node| Some(*node) != primary);
+                if let Some(mirror) = mirror
+                    && has_witnesses
+                {
                     self.kill(mirror);
                 }
             }
@@ -190,7 +209,8 @@ impl ClusterSim {
                 }
             }
             ForcedScenario::CoordinatorLost(shard) if self.control.has_lost_catalog_records => {
-                if let Some(primary) = self.primary(shard).filter(|_| has_witnesses)
+                if let Some(primary) = self.primary(shard)
+                    && has_witnesses
                     && self.faults.chance(100)
                 {
                     self.kill(primary);

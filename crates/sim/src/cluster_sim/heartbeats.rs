@@ -78,7 +78,9 @@ impl ClusterSim {
             }),
             oldest_write_micros: None,
             stream_age_micros: heard_at.map(|heard_at| clock.node_now(self.now).since(heard_at)),
-            probe_age_micros: Some(own.disk_hangs_since.map_or(1_000, |it| self.now.since(it))),
+            probe_age_micros: Some(
+                own.disk_hangs_since.map_or(1_000, |since| self.now.since(since)),
+            ),
             recovering_at: own.opening_since.map(|since| Lsn(self.now.since(since) / 10)),
             flapping: flapping.map(|(replica, attempts)| FlappingReplica { replica, attempts }),
             liveness_counter: own.liveness_counter(self.now),

@@ -42,7 +42,8 @@ impl ClusterSim {
         world.add_shard(CATALOG, CATALOG_NODES);
         let first_host = world.rng.index(hosts);
         for (shard, id) in DATA_SHARDS.zip(0..) {
-            let nodes = 2 + usize::from(shard == LAST_SHARD && world.control.plan.moves_mirror);
+            let has_spare = shard == LAST_SHARD && world.control.plan.moves_mirror;
+            let nodes = if has_spare { 3 } else { 2 };
             world
                 .add_shard(ShardId(id), (0..nodes).map(|slot| (first_host + shard + slot) % hosts));
             world.add_clients(shard);

@@ -96,7 +96,8 @@ impl ClusterSim {
             }
             return Input::RebuildProgress { dbid: dbid(node), done_bytes: 0, total_bytes: 0 };
         }
-        if !std::mem::replace(&mut started.is_created, true) {
+        if !started.is_created {
+            started.is_created = true;
             // The coordinator draws the log ids of data shards and sends them with its orders.
             let identity = &mut self.nodes[node].identity;
             (identity.log, identity.segment_bytes) = (order.log, order.segment_bytes);
@@ -192,7 +193,9 @@ impl ClusterSim {
     /// Forgets what lived in a process that has exited, and notifies its agent.
     pub(super) fn report_exit(&mut self, node: usize, exit: Exit) {
         let exited = &mut self.control.instances[node];
-        self.stats.rebuild_crashes += u64::from(std::mem::take(&mut exited.is_rebuilding));
+        if std::mem::take(&mut exited.is_rebuilding) {
+            self.stats.rebuild_crashes += 1;
+        }
         (exited.opening_since, exited.frozen_liveness, exited.runtime) = (None, None, None);
         exited.coordinator_link = CoordinatorLink::default();
         if exit != Exit::PowerCut {

@@ -72,7 +72,7 @@ type ClusterSim = World<Cluster>;
 struct Cluster {
     plan: ClusterPlan,
     hosts: Vec<Host>,
-    /// By node.
+    /// The instance of each node, by the node's number.
     instances: Vec<Instance>,
     operator: Operator,
     /// The highest applied LSN of any catalog replica.
@@ -125,8 +125,9 @@ impl ControlPlane for Cluster {
 
     fn may_lag(world: &ClusterSim, node: usize) -> bool {
         let catalog = world.primary(0).and_then(|node| world.nodes[node].store.catalog());
-        let row = catalog
-            .and_then(|it| it.read(|state| state.instances.get(&instances::dbid(node)).cloned()));
+        let row = catalog.and_then(|catalog| {
+            catalog.read(|state| state.instances.get(&instances::dbid(node)).cloned())
+        });
         row.is_some_and(|row| row.desired_state == DesiredState::Removed)
             || world.shard_of(node).config.replica(instance(node)).is_none()
     }
@@ -192,11 +193,12 @@ impl ControlPlane for Cluster {
             CoreEvent::SteppedDown { .. } | CoreEvent::SwitchedOver { .. } => {
                 world.set_coordinator_serving(node, None);
             }
-            CoreEvent::LogTruncated(_) => world.stats.diverged_logs += u64::from(holds_rows),
+            CoreEvent::LogTruncated(_) if holds_rows => world.stats.diverged_logs += 1,
             // The process of a mirror exits, so that the coordinator learns why it needs recovery.
             // A primary reports the same event about its mirrors.
             CoreEvent::NeedsBaseBackup { .. }
-                if holds_rows && world.core(node).is_some_and(|it| it.role() == Role::Mirror) =>
+                if holds_rows
+                    && world.core(node).is_some_and(|core| core.role() == Role::Mirror) =>
             {
                 world.exit(node, Exit::Failed("it must be rebuilt from its primary"));
             }

@@ -36,7 +36,7 @@ impl ClusterSim {
 
     fn cancel_operation(&mut self) {
         let instance = self.serving_coordinator().map(|node| &self.control.instances[node]);
-        let Some(runtime) = instance.and_then(|it| it.runtime.as_ref()) else { return };
+        let Some(runtime) = instance.and_then(|instance| instance.runtime.as_ref()) else { return };
         if let Some(operation) = runtime.coordinator.cluster_state().operations.first() {
             self.stats.cancelled_operations += 1;
             self.send_admin_request(&Request::Cancel(operation.id), RequestKind::Other);
@@ -50,7 +50,7 @@ impl ClusterSim {
         let shard = &self.shards[LAST_SHARD];
         let (mut pair, primary) = (shard.nodes.start..SPARE_NODE, self.primary(LAST_SHARD));
         let new = instance(SPARE_NODE);
-        let was_added = shard.history.iter().any(|it| it.config.replica(new).is_some());
+        let was_added = shard.history.iter().any(|recorded| recorded.config.replica(new).is_some());
         if !pair.clone().any(&has_row) {
             let rows = pair.map(|node| (dbid(node), self.instance_row(node))).collect();
             self.stats.expansions += 1;
@@ -81,11 +81,13 @@ impl ClusterSim {
     /// after its replacement was in sync.
     pub(super) fn on_data_removed(&mut self, node: usize) {
         let mut configs = self.shard_of(node).history.iter();
-        let is_replaced = configs.any(|it| it.config.is_in_sync(instance(SPARE_NODE)));
+        let is_replaced = configs.any(|recorded| recorded.config.is_in_sync(instance(SPARE_NODE)));
         if self.is_in_sync(node) || !(is_replaced || node == SPARE_NODE) {
             self.record_violation(format!("the data of n{node} is removed while it is needed"));
         }
-        self.stats.moved_mirrors += u64::from(node != SPARE_NODE);
+        if node != SPARE_NODE {
+            self.stats.moved_mirrors += 1;
+        }
         self.control.instances[node].is_removed = true;
     }
 }

@@ -140,10 +140,8 @@ impl ClusterSim {
             let host = host_name(self.random_host());
             // With fewer than three voters, an activation would need force.
             let votes = self.host_count < 4 || self.faults.chance(400);
-            if votes
-                || self.control.operator.host_without_vote.get_or_insert_with(|| host.clone())
-                    == &host
-            {
+            let without_vote = &mut self.control.operator.host_without_vote;
+            if votes || *without_vote.get_or_insert_with(|| host.clone()) == host {
                 self.send_admin_request(&Request::SetVote { host, votes }, RequestKind::Other);
             }
         }
@@ -264,7 +262,7 @@ impl ClusterSim {
             // An activation would hide a takeover that never finishes.
             return;
         }
-        if self.healed && absent_micros >= 8_000_000 || self.happens(350) {
+        if (self.healed && absent_micros >= 8_000_000) || self.happens(350) {
             self.activate_random();
         }
     }

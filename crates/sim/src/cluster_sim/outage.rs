@@ -16,7 +16,10 @@ impl ClusterSim {
         if !is_created || was_forced || self.control.plan.is_unattended {
             return;
         }
-        let coordinator = self.primary(0).filter(|_| self.faults.chance(600));
+        let coordinator = match self.primary(0) {
+            Some(coordinator) if self.faults.chance(600) => Some(coordinator),
+            _ => None,
+        };
         let other = self.random_host();
         let host = coordinator.map_or(other, |node| self.nodes[node].host);
         self.control.dead_host = Some(host);

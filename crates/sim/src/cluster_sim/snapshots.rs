@@ -40,7 +40,7 @@ impl ClusterSim {
         if self.happens(self.control.plan.faults.snapshot) {
             let (host, node) = (self.random_host(), self.random_data_node());
             self.take_agent_snapshot(host);
-            // One replica goes back in a run: the other one then has the commits.
+            // Only one replica is rolled back in a run, so that the other one has the commits.
             if self.control.snapshots.replica.is_none() && self.stats.rollbacks == 0 {
                 self.control.snapshots.replica = self.take_snapshot(node);
             }
@@ -98,9 +98,10 @@ impl ClusterSim {
         let Some(AgentSnapshot { host, vote, .. }) = &self.control.snapshots.agent else {
             return false;
         };
-        let Some(now) = self.vote_of(*host) else { return false };
-        let is_current =
-            |it: &Acceptor| it.promised() == now.promised() && it.accepted() == now.accepted();
+        let Some(current) = self.vote_of(*host) else { return false };
+        let is_current = |other: &Acceptor| {
+            other.promised() == current.promised() && other.accepted() == current.accepted()
+        };
         !is_current(vote) && self.answering_voters(*host, vote).iter().any(is_current)
     }
 
@@ -159,8 +160,8 @@ impl ClusterSim {
         let catalogs = self.nodes[CATALOG_NODES].iter().filter_map(|node| node.store.catalog());
         let is_below_floor = catalogs
             .filter_map(|catalog| {
-                catalog.read(|it| {
-                    Some(it.shards.get(&shard.id)?.register.durable_floor(instance(node)))
+                catalog.read(|state| {
+                    Some(state.shards.get(&shard.id)?.register.durable_floor(instance(node)))
                 })
             })
             .any(|floor| floor.epoch == shadow.epoch && floor.lsn > shadow.durable);

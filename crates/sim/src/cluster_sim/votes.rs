@@ -71,8 +71,9 @@ impl ClusterSim {
             && !self.control.has_bug(Bug::TrustImage)
             && let Some(others) = self.vote_of(host).map(|own| self.answering_voters(host, own))
             && let Some(voter) = &mut self.control.hosts[host].voter
+            && voter.catch_up(&others) == Ok(true)
         {
-            self.stats.caught_up_voters += u64::from(voter.catch_up(&others) == Ok(true));
+            self.stats.caught_up_voters += 1;
         }
     }
 
@@ -87,7 +88,8 @@ impl ClusterSim {
                 && self.can_reach(*other, host)
                 && !self.control.hosts[*other].is_paused
         };
-        let others = own.other_voters().filter_map(|at| self.host_at(at)).filter(answers);
+        let others =
+            own.other_voters().filter_map(|addresses| self.host_at(addresses)).filter(answers);
         others.filter_map(|other| self.vote_of(other).cloned()).collect()
     }
 
@@ -96,11 +98,14 @@ impl ClusterSim {
     pub(super) fn are_votes_settled(&self) -> bool {
         let votes = || (0..self.host_count).filter_map(|host| self.vote_of(host));
         let coordinator = self.serving_coordinator().map(|node| &self.control.instances[node]);
-        coordinator.and_then(|it| it.runtime.as_ref()).is_some_and(|runtime| {
-            let list = runtime.quorum.voters();
-            let holds = |id| votes().any(|it| it.id() == id && it.accepted().voters == *list);
-            list.len() >= 3 && !list.is_changing() && list.voter_ids().all(holds)
-        })
+        let Some(runtime) = coordinator.and_then(|instance| instance.runtime.as_ref()) else {
+            return false;
+        };
+
+        let list = runtime.quorum.voters();
+        let holds_list =
+            |id| votes().any(|vote| vote.id() == id && vote.accepted().voters == *list);
+        list.len() >= 3 && !list.is_changing() && list.voter_ids().all(holds_list)
     }
 
     pub(super) fn host_at(&self, addresses: &[String]) -> Option<usize> {

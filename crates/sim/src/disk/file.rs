@@ -18,6 +18,8 @@ use crate::rng::Rng;
 /// The largest unit that the disk writes atomically.
 pub(super) const SECTOR_BYTES: u64 = 512;
 const SECTOR_USIZE: usize = 512;
+/// A set of the sectors of a page has one bit for each.
+pub(super) const ALL_SECTORS: u8 = 0xFF;
 
 /// The cached and the durable contents of a file.
 #[derive(Clone, Default)]
@@ -41,9 +43,9 @@ pub(super) struct Snapshot {
 
 impl SimFile {
     /// Returns a file with durable contents.
-    pub(super) fn durable(shard: &[u8]) -> Self {
+    pub(super) fn durable(contents: &[u8]) -> Self {
         let mut file = Self::default();
-        file.cache.write(0, shard);
+        file.cache.write(0, contents);
         file.platter = file.cache.clone();
         file
     }
@@ -141,14 +143,14 @@ impl SimFile {
     /// version.
     pub(super) fn synced(&mut self, snapshot: Snapshot) {
         self.before_empty = None;
-        for (page, stamp, shard) in snapshot.pages {
+        for (page, stamp, contents) in snapshot.pages {
             let Some(now) = self.dirty.get(&page) else {
                 continue;
             };
             if *now == stamp {
                 self.dirty.remove(&page);
             }
-            self.platter.set_page(page, shard);
+            self.platter.set_page(page, contents);
         }
         if self.platter.len() < snapshot.len {
             self.platter.set_len(snapshot.len);
@@ -162,7 +164,7 @@ impl SimFile {
         let lost = rng.pick(&failing).copied();
         for page in failing {
             if Some(page) != lost && rng.chance(500) {
-                self.write_sectors(page, 0xFF);
+                self.write_sectors(page, ALL_SECTORS);
             }
             self.dirty.remove(&page);
         }
@@ -173,7 +175,7 @@ impl SimFile {
         let dirty: Vec<u64> = self.dirty.range(range).map(|(page, _)| *page).collect();
         for page in dirty {
             if rng.chance(per_mille) {
-                let sectors = if rng.chance(700) { 0xFF } else { random_sectors(rng) };
+                let sectors = if rng.chance(700) { ALL_SECTORS } else { random_sectors(rng) };
                 self.write_sectors(page, sectors);
             }
         }
@@ -195,8 +197,8 @@ impl SimFile {
         let len = self.cache.len();
         self.cache = self.platter.clone();
         self.cache.set_len(len);
-        for (page, shard) in dirty {
-            self.cache.set_page(page, shard);
+        for (page, contents) in dirty {
+            self.cache.set_page(page, contents);
         }
     }
 
@@ -221,10 +223,15 @@ impl SimFile {
         pages: &dyn Fn(u64) -> u8,
         report: &mut CrashReport,
     ) {
-        let is_loose = self.before_empty.is_some() || self.platter.len() != self.cache.len();
-        let keeps_size = !is_loose || names(report.names_kept + report.names_lost);
-        report.names_kept += u64::from(is_loose && keeps_size);
-        report.names_lost += u64::from(is_loose && !keeps_size);
+        let has_unsynced_size =
+            self.before_empty.is_some() || self.platter.len() != self.cache.len();
+        let keeps_size = !has_unsynced_size || names(report.names_kept + report.names_lost);
+        if has_unsynced_size && keeps_size {
+            report.names_kept += 1;
+        }
+        if has_unsynced_size && !keeps_size {
+            report.names_lost += 1;
+        }
         let old = self.before_empty.take();
         let dirty = std::mem::take(&mut self.dirty);
         if keeps_size {
@@ -242,7 +249,7 @@ impl SimFile {
             let sectors = pages(report.pages_kept + report.pages_lost + report.pages_torn);
             match sectors {
                 0 => report.pages_lost += 1,
-                0xFF => report.pages_kept += 1,
+                ALL_SECTORS => report.pages_kept += 1,
                 _ => report.pages_torn += 1,
             }
             self.write_sectors(page, sectors);
@@ -257,7 +264,7 @@ impl SimFile {
             let sectors = survival.sectors(page, rng);
             match sectors {
                 0 => report.pages_lost += 1,
-                0xFF => report.pages_kept += 1,
+                ALL_SECTORS => report.pages_kept += 1,
                 _ => report.pages_torn += 1,
             }
             self.write_sectors(page, sectors);
@@ -279,7 +286,7 @@ impl SimFile {
         for side in [&mut self.cache, &mut self.platter] {
             let there = side.read(at, 1).first().copied();
             if let Some(byte) = there {
-                side.write(at, &[byte ^ 1 << (bit % 8)]);
+                side.write(at, &[byte ^ (1 << (bit % 8))]);
             }
         }
         true
@@ -321,13 +328,13 @@ impl SimFile {
         let from = self.cache.page(page);
         match sectors {
             0 => {}
-            0xFF => self.platter.set_page(page, from.cloned()),
+            ALL_SECTORS => self.platter.set_page(page, from.cloned()),
             _ => {
                 let mut merged =
                     self.platter.page(page).cloned().unwrap_or_else(|| Arc::new([0; 4096]));
                 let whole = Arc::make_mut(&mut merged);
                 for (index, into) in whole.chunks_exact_mut(SECTOR_USIZE).enumerate() {
-                    if sectors & 1 << index == 0 {
+                    if sectors & (1 << index) == 0 {
                         continue;
                     }
                     match from.and_then(|page| page.chunks_exact(SECTOR_USIZE).nth(index)) {
@@ -342,9 +349,9 @@ impl SimFile {
 }
 
 /// Returns whether two pages are equal. A missing page consists of zeros.
-fn is_same_page(one: Option<&Page>, other: Option<&Page>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => one == other,
+fn is_same_page(left: Option<&Page>, right: Option<&Page>) -> bool {
+    match (left, right) {
+        (Some(left), Some(right)) => left == right,
         (Some(page), None) | (None, Some(page)) => page.iter().all(|byte| *byte == 0),
         (None, None) => true,
     }
@@ -364,7 +371,7 @@ pub(super) fn pages(at: u64, len: u64) -> Range<u64> {
 }
 
 fn covers(at: u64, end: u64, page: u64) -> bool {
-    sectors_within(at, end, page) == 0xFF
+    sectors_within(at, end, page) == ALL_SECTORS
         && at <= page * PAGE_BYTES
         && end >= (page + 1).saturating_mul(PAGE_BYTES)
 }
@@ -372,9 +379,12 @@ fn covers(at: u64, end: u64, page: u64) -> bool {
 /// Returns the sectors of a page that a range of bytes touches.
 fn sectors_within(at: u64, end: u64, page: u64) -> u8 {
     let start = page * PAGE_BYTES;
-    (0..8_u64).fold(0, |mask, sector| {
+    let mut sectors = 0;
+    for sector in 0..8_u64 {
         let from = start + sector * SECTOR_BYTES;
-        let touched = at < from + SECTOR_BYTES && from < end;
-        mask | u8::from(touched) << sector
-    })
+        if at < from + SECTOR_BYTES && from < end {
+            sectors |= 1 << sector;
+        }
+    }
+    sectors
 }

@@ -178,7 +178,10 @@ impl SimDisk {
     /// Makes the 512-byte sector at this byte unreadable until it is written again. Returns `false`
     /// if the file does not exist.
     pub fn break_sector(&self, file: FileId, at: u64) -> bool {
-        self.lock().file_mut(file).map(|file| file.break_sector(at)).is_some()
+        let mut state = self.lock();
+        let Some(file) = state.file_mut(file) else { return false };
+        file.break_sector(at);
+        true
     }
 
     /// Drops clean pages from the page cache, so that reads return what the platter holds.
@@ -202,9 +205,9 @@ impl SimDisk {
     }
 
     /// Creates or replaces a file with durable contents, to prepare a test.
-    pub fn set_file(&self, file: FileId, shard: &[u8]) {
+    pub fn set_file(&self, file: FileId, contents: &[u8]) {
         let mut state = self.lock();
-        let inode = state.add_file(SimFile::durable(shard));
+        let inode = state.add_file(SimFile::durable(contents));
         state.names.force(file, Some(inode));
         state.remove_unnamed_files();
     }
@@ -275,7 +278,7 @@ impl Disk for SimDisk {
             state.answer_closed(done);
             return;
         }
-        if state.options.immediate || wait.is_some() && state.completed.is_empty() {
+        if state.options.immediate || (wait.is_some() && state.completed.is_empty()) {
             state.complete_all();
         }
         done.append(&mut state.completed);

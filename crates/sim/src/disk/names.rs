@@ -84,7 +84,8 @@ impl Names {
         let by_order = ordered || rng.chance(500);
         let mut kept = 0;
         for (index, change) in (0_u64..).zip(&changes) {
-            if if by_order { index < first } else { rng.chance(per_mille) } {
+            let survives = if by_order { index < first } else { rng.chance(per_mille) };
+            if survives {
                 apply(&mut self.durable, &change.op);
                 kept += 1;
             }
@@ -114,9 +115,9 @@ impl Names {
         });
         for map in [&mut self.seen, &mut self.durable] {
             match inode {
-                Some(inode) => drop(map.insert(name, inode)),
-                None => drop(map.remove(&name)),
-            }
+                Some(inode) => map.insert(name, inode),
+                None => map.remove(&name),
+            };
         }
     }
 
@@ -145,7 +146,9 @@ fn apply(names: &mut BTreeMap<FileId, Inode>, op: &NameOp) {
             names.retain(|_, other| *other != inode);
             names.insert(name, inode);
         }
-        NameOp::Remove(name) => drop(names.remove(&name)),
+        NameOp::Remove(name) => {
+            names.remove(&name);
+        }
     }
 }
 

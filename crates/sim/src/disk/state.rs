@@ -114,7 +114,8 @@ impl DiskState {
     pub(super) fn answer_closed(&mut self, into: &mut Vec<Completion>) {
         into.extend(self.completed.drain(..).map(|(op, _)| (op, Err(DiskError::Closed))));
         for pending in &mut self.in_flight {
-            if !std::mem::replace(&mut pending.is_answered, true) {
+            if !pending.is_answered {
+                pending.is_answered = true;
                 into.push((pending.op, Err(DiskError::Closed)));
             }
         }
@@ -202,20 +203,20 @@ impl DiskState {
     }
 
     fn latency(&mut self, io: &DiskOp) -> u64 {
-        let pace = &self.options.latency;
+        let latency = &self.options.latency;
         let range = match io {
             DiskOp::Write { dsync: true, .. } | DiskOp::Sync(_) | DiskOp::SyncDir(_) => {
-                &pace.sync_micros
+                &latency.sync_micros
             }
-            DiskOp::Write { .. } | DiskOp::Zero { .. } => &pace.write_micros,
+            DiskOp::Write { .. } | DiskOp::Zero { .. } => &latency.write_micros,
             DiskOp::Read { .. } | DiskOp::ReadDevice { .. } | DiskOp::Len(_) | DiskOp::List(_) => {
-                &pace.read_micros
+                &latency.read_micros
             }
-            DiskOp::Create(_) | DiskOp::Rename(..) | DiskOp::Remove(_) => &pace.name_micros,
+            DiskOp::Create(_) | DiskOp::Rename(..) | DiskOp::Remove(_) => &latency.name_micros,
         };
         let micros = self.rng.range(range.clone());
-        if self.rng.chance(pace.slow_per_mille) {
-            return micros.saturating_add(self.rng.range(pace.slow_micros.clone()));
+        if self.rng.chance(latency.slow_per_mille) {
+            return micros.saturating_add(self.rng.range(latency.slow_micros.clone()));
         }
         micros
     }
@@ -237,7 +238,7 @@ impl DiskState {
     }
 
     pub(super) fn execute(&mut self, pending: PendingOp) -> Result<DiskOutput, DiskError> {
-        let PendingOp { io, stamp, snapshot: covers, .. } = pending;
+        let PendingOp { io, stamp, snapshot, .. } = pending;
         match io {
             DiskOp::Write { file, at, parts, dsync } => {
                 let bytes = join(&parts);
@@ -258,7 +259,7 @@ impl DiskState {
                 self.find_mut(file)?.zero(at, len, stamp);
             }
             DiskOp::Sync(file) => {
-                let (inode, snapshot) = covers.ok_or_else(|| not_found(file))?;
+                let (inode, snapshot) = snapshot.ok_or_else(|| not_found(file))?;
                 if let Some(file) = self.files.get_mut(&inode) {
                     file.synced(snapshot);
                 }
@@ -393,11 +394,16 @@ impl DiskState {
 
     fn list(&self, dir: Dir) -> DiskOutput {
         DiskOutput::Files {
-            ours: self.names.seen().map(|(name, _)| name).filter(|n| n.dir() == dir).collect(),
+            ours: self
+                .names
+                .seen()
+                .map(|(name, _)| name)
+                .filter(|name| name.dir() == dir)
+                .collect(),
             foreign: self
                 .foreign
                 .iter()
-                .filter(|(of, _)| *of == dir)
+                .filter(|(parent, _)| *parent == dir)
                 .map(|(_, name)| name.clone())
                 .collect(),
         }
@@ -433,7 +439,7 @@ impl DiskState {
 
 fn join(parts: &[Bytes]) -> Bytes {
     match parts {
-        [one] => one.clone(),
+        [part] => part.clone(),
         parts => parts.concat().into(),
     }
 }

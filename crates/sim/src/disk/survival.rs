@@ -4,7 +4,7 @@
 //! prefix, a suffix, or whole folios of up to 2 MiB. `names` and `file` decide about names and
 //! lengths.
 
-use super::file::random_sectors;
+use super::file::{ALL_SECTORS, random_sectors};
 use crate::rng::Rng;
 
 /// The numbers of pages and names that a crash kept and lost.
@@ -32,9 +32,12 @@ pub(super) enum Survival {
     Pages(u32),
     /// Each sector independently.
     Sectors,
-    /// Aligned groups of pages, each as a whole: pages per group, salt, and probability in a
-    /// thousand.
-    Folios(u64, u64, u32),
+    /// Aligned groups of pages, each as a whole.
+    Folios {
+        pages: u64,
+        salt: u64,
+        per_mille: u32,
+    },
     /// Only pages before this one.
     Beginning(u64),
     /// Only this page and later ones.
@@ -54,29 +57,31 @@ impl Survival {
             2 => Self::Sectors,
             3 => Self::Beginning(somewhere),
             4 | 5 => Self::End(somewhere),
-            6 => Self::Folios(4 << rng.below(8), rng.next_u64(), per_mille),
+            6 => Self::Folios { pages: 4 << rng.below(8), salt: rng.next_u64(), per_mille },
             _ => Self::Pages(per_mille),
         }
     }
 
     /// Returns the surviving sectors of a page. Bit 0 is the first sector.
     pub(super) fn sectors(&self, page: u64, rng: &mut Rng) -> u8 {
-        let whole = match *self {
+        let survives = match *self {
             Self::Nothing => return 0,
-            Self::Everything => return 0xFF,
+            Self::Everything => return ALL_SECTORS,
             Self::Sectors => return random_sectors(rng),
             Self::Pages(per_mille) => rng.chance(per_mille),
             // Gives the same answer for all pages of the folio.
-            Self::Folios(pages, salt, per_mille) => {
+            Self::Folios { pages, salt, per_mille } => {
                 Rng::new(salt ^ (page / pages)).chance(per_mille)
             }
             Self::Beginning(end) => page < end,
             Self::End(start) => page >= start,
         };
-        match whole {
-            _ if rng.chance(TORN_PER_MILLE) => random_sectors(rng),
-            true => 0xFF,
-            false => 0,
+        if rng.chance(TORN_PER_MILLE) {
+            random_sectors(rng)
+        } else if survives {
+            ALL_SECTORS
+        } else {
+            0
         }
     }
 }

@@ -75,7 +75,9 @@ impl Trace {
             Ok(DiskOutput::Bytes(bytes)) => self.add_bytes(bytes),
             Ok(DiskOutput::Len(len)) => self.add(len.map_or(0, |len| len.wrapping_add(1))),
             Ok(DiskOutput::Files { ours, foreign }) => {
-                ours.iter().for_each(|file| self.add_file(2, *file));
+                for file in ours {
+                    self.add_file(2, *file);
+                }
                 foreign.iter().for_each(|name| self.add_bytes(name.as_bytes()));
             }
             Err(fault) => self.add_bytes(fault.to_string().as_bytes()),

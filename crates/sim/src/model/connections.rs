@@ -55,9 +55,9 @@ pub(super) struct StaleMessage {
 
 impl World {
     fn find_connection(&self, node: usize, link: LinkId) -> Option<(usize, usize)> {
-        self.conns.iter().enumerate().find_map(|(at, conn)| {
-            let is = |end: &Endpoint| end.node == node && end.link == link && end.is_open;
-            conn.ends.iter().position(is).map(|side| (at, side))
+        self.conns.iter().enumerate().find_map(|(connection, conn)| {
+            let is_link = |end: &Endpoint| end.node == node && end.link == link && end.is_open;
+            conn.ends.iter().position(is_link).map(|side| (connection, side))
         })
     }
 
@@ -69,7 +69,7 @@ impl World {
         message: Message,
         body: &[Bytes],
     ) {
-        let Some((at, side)) = self.find_connection(node, link) else { return };
+        let Some((connection, side)) = self.find_connection(node, link) else { return };
         let mut hasher = DefaultHasher::new();
         match encode(&envelope, &message) {
             Ok(bytes) => bytes.hash(&mut hasher),
@@ -77,13 +77,13 @@ impl World {
         }
         let body: Bytes = match body {
             [] => Bytes::new(),
-            [one] => one.clone(),
-            many => many.concat().into(),
+            [part] => part.clone(),
+            parts => parts.concat().into(),
         };
         body.hash(&mut hasher);
-        let print = hasher.finish();
-        let packet = Arc::new(Packet { envelope, message, body, fingerprint: print });
-        let conn = &mut self.conns[at];
+        let fingerprint = hasher.finish();
+        let packet = Arc::new(Packet { envelope, message, body, fingerprint });
+        let conn = &mut self.conns[connection];
         if conn.is_cut || !conn.ends[1 - side].is_open {
             let to = conn.ends[1 - side].node;
             self.on_undelivered(node, to, &packet);
@@ -107,13 +107,13 @@ impl World {
     }
 
     pub(super) fn close_link(&mut self, node: usize, link: LinkId) {
-        let Some((at, side)) = self.find_connection(node, link) else { return };
-        self.close_side(at, side);
+        let Some((connection, side)) = self.find_connection(node, link) else { return };
+        self.close_side(connection, side);
     }
 
     /// Closes one end. Its messages still arrive, then the other end learns of it.
-    pub(super) fn close_side(&mut self, at: usize, side: usize) {
-        let conn = &mut self.conns[at];
+    pub(super) fn close_side(&mut self, connection: usize, side: usize) {
+        let conn = &mut self.conns[connection];
         conn.ends[side].is_open = false;
         let (from, to) = (conn.ends[1 - side].node, conn.ends[side].node);
         let lost = std::mem::take(&mut conn.in_flight[1 - side]);
@@ -122,7 +122,7 @@ impl World {
             conn.in_flight[side].push_back(Item::Closed);
         }
         if !other_is_open {
-            self.conns.remove(at);
+            self.conns.remove(connection);
         }
         for item in lost {
             if let Item::Frame(packet) = item {
@@ -133,9 +133,9 @@ impl World {
 
     /// Cuts a connection. Messages from a side in `lose` do not arrive. Then both ends learn of the
     /// cut.
-    pub(super) fn cut_connection(&mut self, at: usize, lose: [bool; 2]) {
+    pub(super) fn cut_connection(&mut self, connection: usize, lose: [bool; 2]) {
         for (side, lose) in lose.into_iter().enumerate() {
-            let conn = &mut self.conns[at];
+            let conn = &mut self.conns[connection];
             conn.is_cut = true;
             let (from, to) = (conn.ends[side].node, conn.ends[1 - side].node);
             let lost =
@@ -150,8 +150,8 @@ impl World {
     }
 
     /// Delivers the next entry of one direction.
-    pub(super) fn deliver(&mut self, at: usize, side: usize, keep: bool) {
-        let conn = &mut self.conns[at];
+    pub(super) fn deliver(&mut self, connection: usize, side: usize, keep: bool) {
+        let conn = &mut self.conns[connection];
         let to = conn.ends[1 - side];
         let from = conn.ends[side].node;
         match conn.in_flight[side].pop_front() {
@@ -167,7 +167,7 @@ impl World {
             Some(Item::Closed) => {
                 conn.ends[1 - side].is_open = false;
                 if !conn.ends[side].is_open {
-                    self.conns.remove(at);
+                    self.conns.remove(connection);
                 }
                 if to.is_open {
                     self.step(to.node, Input::Closed(to.link));

@@ -84,24 +84,26 @@ pub struct Exploration {
 /// violation.
 #[must_use]
 pub fn explore(
-    begin: StartState,
-    down: u8,
+    start: StartState,
+    links_down: u8,
     bounds: Bounds,
     rules: Rules,
     steps: usize,
 ) -> Exploration {
     let coverage = Arc::new(Coverage::default());
-    let nodes = if matches!(begin, StartState::Cold | StartState::Serving) { 2 } else { 3 };
+    let nodes = if matches!(start, StartState::Cold | StartState::Serving) { 2 } else { 3 };
     let mut world = World::cold(rules, nodes, Arc::clone(&coverage));
-    if begin != StartState::Cold {
-        (0..nodes).for_each(|node| world.start(node));
+    if start != StartState::Cold {
+        for node in 0..nodes {
+            world.start(node);
+        }
         world.settle();
     }
-    if begin == StartState::AtFloor {
+    if start == StartState::AtFloor {
         world.crash(2, true, true);
         world.settle();
     }
-    world.begin_exploration(down, &bounds);
+    world.begin_exploration(links_down, &bounds);
     let began = Instant::now();
     let checker = FailoverModel { bounds, initial: world }
         .checker()
@@ -110,7 +112,7 @@ pub fn explore(
         .target_state_count(steps)
         .spawn_bfs()
         .join();
-    let broken = checker.discovery(PROPERTY).map(|path| {
+    let violation = checker.discovery(PROPERTY).map(|path| {
         let text = path.last_state().violation.clone().unwrap_or_default();
         let steps = path.into_vec().into_iter();
         (text, steps.map(|(world, step)| format!("{step:?} <- {world:?}")).collect())
@@ -119,9 +121,9 @@ pub fn explore(
         unique_states: checker.unique_state_count(),
         steps: checker.state_count(),
         depth: checker.max_depth(),
-        exhaustive: checker.state_count() < steps && broken.is_none(),
+        exhaustive: checker.state_count() < steps && violation.is_none(),
         seconds: began.elapsed().as_secs_f64(),
-        violation: broken,
+        violation,
         coverage,
     }
 }

@@ -33,7 +33,7 @@ pub(super) fn instance(node: usize) -> InstanceId {
 }
 
 pub(super) fn node_of(instance: InstanceId) -> Option<usize> {
-    INSTANCES.iter().position(|at| *at == instance)
+    INSTANCES.iter().position(|known| *known == instance)
 }
 
 /// A disk operation in flight.
@@ -174,7 +174,7 @@ impl Node {
         let mut blocking = disk.blocking();
         let mut write = |file, at, part: &Bytes| {
             let io = DiskOp::Write { file, at, parts: vec![part.clone()], dsync: true };
-            blocking.run(io).map(drop).map_err(|error| error.to_string())
+            blocking.run(io).map_err(|error| error.to_string())
         };
         for block in &self.durable.blocks {
             write(FileId::Segment(0), block.lsn().0, block.stored())?;

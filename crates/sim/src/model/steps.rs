@@ -1,5 +1,8 @@
 //! The transitions of the model, and the bounds that limit them. `world` computes their effects.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::core::{Input, Role, SwitchoverRequest, Timer};
 use outrigger_wal::Lsn;
@@ -111,17 +114,19 @@ impl World {
     fn channel_of(&self, step: &Step) -> Option<u16> {
         let from_replica = |node: usize| link_bit(node, COORDINATOR);
         match *step {
-            Step::Deliver(at, side) => {
-                let conn = self.conns.get(at)?;
+            Step::Deliver(index, side) => {
+                let conn = self.conns.get(index)?;
                 Some(link_bit(conn.ends[side].node, conn.ends[1 - side].node))
             }
-            Step::Decide(at) => self.config_requests.get(at).map(|(from, _)| from_replica(*from)),
-            Step::Report(at) => {
-                let report = self.reports.get(at)?;
+            Step::Decide(index) => {
+                self.config_requests.get(index).map(|(from, _)| from_replica(*from))
+            }
+            Step::Report(index) => {
+                let report = self.reports.get(index)?;
                 node_of(report.instance).map(from_replica)
             }
-            Step::RecordSwitchover(at) => {
-                self.step_downs.get(at).map(|(sender, _)| from_replica(*sender))
+            Step::RecordSwitchover(index) => {
+                self.step_downs.get(index).map(|(sender, _)| from_replica(*sender))
             }
             Step::SendConfig(node) => Some(link_bit(COORDINATOR, node)),
             Step::Connect(node, to) => Some(link_bit(node, to)),
@@ -136,7 +141,7 @@ impl World {
             return;
         }
         self.all_steps(bounds, steps);
-        let Some(holds) = bounds.delays else { return };
+        let Some(max_delays) = bounds.delays else { return };
         let mut has_progress = false;
         let mut channels = 0;
         let mut selected = Vec::with_capacity(steps.len());
@@ -147,15 +152,16 @@ impl World {
             };
             if self.delayed & channel == 0 {
                 channels |= channel;
-                if !std::mem::replace(&mut has_progress, true) {
+                if !has_progress {
+                    has_progress = true;
                     selected.push(step);
                 }
             }
         }
-        for channel in (0..u16::BITS).map(|at| 1 << at) {
+        for channel in (0..u16::BITS).map(|index| 1 << index) {
             if self.delayed & channel != 0 {
                 selected.push(Step::EndDelay(channel));
-            } else if channels & channel != 0 && self.used.delays < holds {
+            } else if channels & channel != 0 && self.used.delays < max_delays {
                 selected.push(Step::Delay(channel));
             }
         }
@@ -163,18 +169,18 @@ impl World {
     }
 
     fn all_steps(&self, bounds: &Bounds, steps: &mut Vec<Step>) {
-        let spent = self.used;
-        for (at, conn) in self.conns.iter().enumerate() {
+        let used = self.used;
+        for (index, conn) in self.conns.iter().enumerate() {
             for side in 0..2 {
                 let (from, to) = (conn.ends[side].node, conn.ends[1 - side].node);
                 match conn.in_flight[side].front() {
-                    Some(Item::Closed) => steps.push(Step::Deliver(at, side)),
+                    Some(Item::Closed) => steps.push(Step::Deliver(index, side)),
                     Some(Item::Frame(_)) if self.passes(from, to) => {
-                        steps.push(Step::Deliver(at, side));
-                        if spent.stale_messages < bounds.stale_messages
+                        steps.push(Step::Deliver(index, side));
+                        if used.stale_messages < bounds.stale_messages
                             && self.stale_message.is_none()
                         {
-                            steps.push(Step::DeliverTwice(at, side));
+                            steps.push(Step::DeliverTwice(index, side));
                         }
                     }
                     _ => {}
@@ -183,37 +189,37 @@ impl World {
             let stuck = !self.passes(0, 1) || !self.passes(1, 0);
             if !conn.is_cut
                 && conn.ends.iter().all(|end| end.is_open)
-                && (spent.cuts < bounds.cuts || stuck)
+                && (used.cuts < bounds.cuts || stuck)
             {
-                let some = [0, 1].map(|side| !conn.in_flight[side].is_empty());
+                let has_in_flight = [0, 1].map(|side| !conn.in_flight[side].is_empty());
                 for lose in [[false, false], [true, false], [false, true], [true, true]] {
-                    if (0..2).all(|side| some[side] || !lose[side]) {
-                        steps.push(Step::Cut(at, lose));
+                    if (0..2).all(|side| has_in_flight[side] || !lose[side]) {
+                        steps.push(Step::Cut(index, lose));
                     }
                 }
             }
         }
-        if self.stale_message.is_some() && spent.stale_messages < bounds.stale_messages {
+        if self.stale_message.is_some() && used.stale_messages < bounds.stale_messages {
             steps.push(Step::DeliverStale);
         }
-        for at in 0..self.config_requests.len() {
+        for index in 0..self.config_requests.len() {
             if self.config().version.0 < bounds.versions
-                && self.passes(self.config_requests[at].0, COORDINATOR)
+                && self.passes(self.config_requests[index].0, COORDINATOR)
             {
-                steps.push(Step::Decide(at));
+                steps.push(Step::Decide(index));
             }
         }
-        for (at, report) in self.reports.iter().enumerate() {
+        for (index, report) in self.reports.iter().enumerate() {
             if node_of(report.instance).is_some_and(|node| self.passes(node, COORDINATOR)) {
-                steps.push(Step::Report(at));
+                steps.push(Step::Report(index));
             }
         }
-        for (at, (sender, _)) in self.step_downs.iter().enumerate() {
+        for (index, (sender, _)) in self.step_downs.iter().enumerate() {
             if self.config().version.0 < bounds.versions && self.passes(*sender, COORDINATOR) {
-                steps.push(Step::RecordSwitchover(at));
+                steps.push(Step::RecordSwitchover(index));
             }
         }
-        if spent.coordinators < bounds.coordinators {
+        if used.coordinators < bounds.coordinators {
             steps.push(Step::ReplaceCoordinator);
         }
         for node in 0..self.nodes.len() {
@@ -222,17 +228,16 @@ impl World {
     }
 
     fn node_steps(&self, node: usize, bounds: &Bounds, steps: &mut Vec<Step>) {
-        let spent = self.used;
+        let used = self.used;
         let config = self.config();
         let version = config.version.0;
         let primary = node_of(config.primary);
-        if primary != Some(node) && spent.failovers < bounds.failovers && version < bounds.versions
-        {
+        if primary != Some(node) && used.failovers < bounds.failovers && version < bounds.versions {
             steps.push(Step::Promote(node));
         }
         let Some(core) = self.core(node) else {
             steps.push(Step::Start(node));
-            if spent.rollbacks < bounds.rollbacks && self.may_roll_back(node) {
+            if used.rollbacks < bounds.rollbacks && self.may_roll_back(node) {
                 steps.push(Step::RollBack(node));
             }
             return;
@@ -256,17 +261,17 @@ impl World {
             {
                 steps.push(Step::SendConfig(node));
             }
-            if spent.stale_configs < bounds.stale_configs {
+            if used.stale_configs < bounds.stale_configs {
                 let past = self.config_store.history.len() - 1;
                 steps.extend(
-                    (past.saturating_sub(3)..past).map(|at| Step::SendStaleConfig(node, at)),
+                    (past.saturating_sub(3)..past).map(|index| Step::SendStaleConfig(node, index)),
                 );
             }
-            if spent.switchovers < bounds.switchovers {
+            if used.switchovers < bounds.switchovers {
                 steps.push(Step::RequestSwitchover(node));
             }
         }
-        if spent.crashes < bounds.crashes {
+        if used.crashes < bounds.crashes {
             let (blocks, slot) = self.nodes[node].unsynced();
             for keep_blocks in [true, false] {
                 for keep_slot in [true, false] {
@@ -281,12 +286,12 @@ impl World {
         if bounds.switchovers > 0 {
             steps.push(Step::Timer(node, Timer::Switchover));
         }
-        if spent.reports < bounds.reports
+        if used.reports < bounds.reports
             && self.config_store.register.durable_floor(instance(node)).lsn != core.log().durable()
         {
             steps.push(Step::Timer(node, Timer::Report));
         }
-        if spent.writes < bounds.writes && core.role() == Role::Primary {
+        if used.writes < bounds.writes && core.role() == Role::Primary {
             steps.push(Step::Write(node));
         }
     }
@@ -296,10 +301,10 @@ impl World {
     fn may_roll_back(&self, node: usize) -> bool {
         let end = self.nodes[node].durable_end();
         let other = &self.nodes[self.next_node(node)];
-        let top = self.committed.last().copied().unwrap_or_default();
+        let (committed_end, committed_hash) = self.committed.last().copied().unwrap_or_default();
         self.config_store.register.durable_floor(instance(node)).lsn >= end
             && self.config().is_in_sync(instance(self.next_node(node)))
-            && other.hash_at(top.0) == Some(top.1)
+            && other.hash_at(committed_end) == Some(committed_hash)
             && self.snapshot.is_some()
     }
 
@@ -317,12 +322,14 @@ impl World {
 
     fn apply_step(&mut self, step: Step) -> bool {
         match step {
-            Step::Deliver(at, side) => self.deliver(at, side, false),
-            Step::DeliverTwice(at, side) => self.deliver(at, side, true),
+            Step::Deliver(index, side) => self.deliver(index, side, false),
+            Step::DeliverTwice(index, side) => self.deliver(index, side, true),
             Step::DeliverStale => return self.deliver_stale(),
-            Step::Cut(at, lose) => {
-                self.used.cuts += u8::from(self.links_down & 3 == 0);
-                self.cut_connection(at, lose);
+            Step::Cut(index, lose) => {
+                if self.links_down & 3 == 0 {
+                    self.used.cuts += 1;
+                }
+                self.cut_connection(index, lose);
             }
             Step::Connect(node, to) => return self.connect(node, to),
             Step::Unreachable(node, other) => {
@@ -330,20 +337,20 @@ impl World {
                 self.step(node, Input::Closed(link));
             }
             Step::CompleteDiskOp(node) => self.complete_oldest_disk_op(node),
-            Step::Decide(at) => self.decide(at),
-            Step::Report(at) => {
-                let report = self.reports.remove(at);
-                let desk = std::sync::Arc::make_mut(&mut self.config_store);
-                return desk.register.report(&report).is_ok();
+            Step::Decide(index) => self.decide(index),
+            Step::Report(index) => {
+                let report = self.reports.remove(index);
+                let store = Arc::make_mut(&mut self.config_store);
+                return store.register.report(&report).is_ok();
             }
             Step::SendConfig(node) => {
                 let (coordinator_epoch, config) =
                     (self.config_store.coordinator_epoch, self.config().clone());
                 self.step(node, Input::Config { config, coordinator_epoch });
             }
-            Step::SendStaleConfig(node, at) => {
+            Step::SendStaleConfig(node, index) => {
                 self.used.stale_configs += 1;
-                let (coordinator_epoch, config) = self.config_store.history[at].clone();
+                let (coordinator_epoch, config) = self.config_store.history[index].clone();
                 let before = self.nodes[node].fingerprint;
                 self.step(node, Input::Config { config, coordinator_epoch });
                 self.node(node).update_fingerprint();
@@ -360,7 +367,7 @@ impl World {
                 return self.config().version != seen;
             }
             Step::RequestSwitchover(node) => return self.request_switchover(node),
-            Step::RecordSwitchover(at) => return self.record_switchover(at),
+            Step::RecordSwitchover(index) => return self.record_switchover(index),
             Step::Crash(node, blocks, slot) => {
                 self.used.crashes += 1;
                 self.crash(node, blocks, slot);
@@ -371,7 +378,9 @@ impl World {
                 if !core.expire_timer(timer) {
                     return false;
                 }
-                self.used.reports += u8::from(timer == Timer::Report);
+                if timer == Timer::Report {
+                    self.used.reports += 1;
+                }
                 self.step(node, Input::Tick);
             }
             Step::Write(node) => {
@@ -385,7 +394,7 @@ impl World {
             }
             Step::ReplaceCoordinator => {
                 self.used.coordinators += 1;
-                std::sync::Arc::make_mut(&mut self.config_store).coordinator_epoch += 1;
+                Arc::make_mut(&mut self.config_store).coordinator_epoch += 1;
                 // Messages to the previous coordinator are lost.
                 self.step_downs.clear();
             }
@@ -405,15 +414,20 @@ impl World {
 
     fn deliver_stale(&mut self) -> bool {
         self.used.stale_messages += 1;
-        let Some(late) = self.stale_message.take() else { return false };
-        let found = self.conns.iter().rev().find_map(|conn| {
-            let from = conn.ends.iter().any(|end| end.node == late.from);
-            let to = conn.ends.iter().find(|end| end.node == late.to && end.is_open);
-            to.copied().filter(|_| from && !conn.is_cut)
-        });
-        let Some(end) = found.filter(|_| self.passes(late.from, late.to)) else { return false };
-        self.coverage.stale_messages.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        self.deliver_packet(end, &late.packet);
+        let Some(stale) = self.stale_message.take() else { return false };
+        if !self.passes(stale.from, stale.to) {
+            return false;
+        }
+        let newest = self
+            .conns
+            .iter()
+            .rev()
+            .filter(|conn| !conn.is_cut && conn.ends.iter().any(|end| end.node == stale.from))
+            .flat_map(|conn| conn.ends)
+            .find(|end| end.node == stale.to && end.is_open);
+        let Some(end) = newest else { return false };
+        self.coverage.stale_messages.fetch_add(1, Ordering::Relaxed);
+        self.deliver_packet(end, &stale.packet);
         true
     }
 
@@ -434,19 +448,19 @@ impl World {
         self.used.switchovers += 1;
         let config = self.config();
         let Some(primary) = node_of(config.primary) else { return false };
-        let asked = SwitchoverRequest {
+        let request = SwitchoverRequest {
             to: instance(self.next_node(primary)),
             max_pause_millis: 1_000,
             epoch: config.epoch,
             version: config.version,
             coordinator_epoch: self.config_store.coordinator_epoch,
         };
-        self.step(node, Input::Switchover(asked));
+        self.step(node, Input::Switchover(request));
         true
     }
 
-    fn record_switchover(&mut self, at: usize) -> bool {
-        let (_, epoch) = self.step_downs.remove(at);
+    fn record_switchover(&mut self, index: usize) -> bool {
+        let (_, epoch) = self.step_downs.remove(index);
         let config = self.config();
         let seen = config.version;
         let Some(primary) = node_of(config.primary).filter(|_| config.epoch == epoch) else {
@@ -459,17 +473,17 @@ impl World {
             return false;
         };
         self.swap(seen, &new, Initiator::Coordinator);
-        self.coverage.switchovers.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        self.coverage.switchovers.fetch_add(1, Ordering::Relaxed);
         true
     }
 
     pub(super) fn crash(&mut self, node: usize, blocks: bool, slot: bool) {
         self.node(node).crash(blocks, slot);
-        while let Some((at, side)) = self.conns.iter().enumerate().find_map(|(at, conn)| {
+        while let Some((index, side)) = self.conns.iter().enumerate().find_map(|(index, conn)| {
             let side = conn.ends.iter().position(|end| end.node == node && end.is_open);
-            side.map(|side| (at, side))
+            side.map(|side| (index, side))
         }) {
-            self.close_side(at, side);
+            self.close_side(index, side);
         }
     }
 
@@ -481,8 +495,8 @@ impl World {
         }
         let commit =
             self.core(node).map_or(Lsn::ZERO, outrigger_replica::core::ReplicaCore::commit);
-        let top = self.committed.last().map_or(Lsn::ZERO, |top| top.0);
-        if commit > top {
+        let committed_end = self.committed.last().map_or(Lsn::ZERO, |(end, _)| *end);
+        if commit > committed_end {
             self.record_violation(format!(
                 "n{node} starts with commit LSN {commit}, which was never committed"
             ));
@@ -496,11 +510,13 @@ impl World {
         for _ in 0..1_000 {
             let mut steps = Vec::new();
             self.steps(&bounds, &mut steps);
-            let quiet = |step: &Step| {
+            let is_optional = |step: &Step| {
                 matches!(step, Step::Timer(..) | Step::Unreachable(..) | Step::Start(_))
             };
-            let next =
-                steps.into_iter().filter(|step| !quiet(step)).find_map(|step| self.after(step));
+            let next = steps
+                .into_iter()
+                .filter(|step| !is_optional(step))
+                .find_map(|step| self.after(step));
             match next {
                 Some(next) => *self = next,
                 None => return,

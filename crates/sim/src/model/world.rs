@@ -81,7 +81,7 @@ impl Coverage {
             ("refusals below the durable floor", &self.below_durable_floor),
             ("replicas that need a base backup", &self.base_backups_needed),
         ]
-        .map(|(what, count)| (what, count.load(Ordering::Relaxed)))
+        .map(|(event, count)| (event, count.load(Ordering::Relaxed)))
     }
 }
 
@@ -252,20 +252,20 @@ impl World {
         while let Some(event) = events.pop_front() {
             let before = self.commit_of(node);
             let free = matches!(event, Input::Connected(_)).then(|| self.free_session());
-            let lives = self.nodes[node].starts;
+            let starts = self.nodes[node].starts;
             let Some(core) = self.node(node).core.as_mut() else { return };
             match free {
                 Some(free) => core.set_random_state(SESSIONS, free),
                 None => {
-                    let seed = (node as u64 + 1) << 32 | lives;
+                    let seed = (node as u64 + 1) << 32 | starts;
                     core.set_random_state(seed, core.control().version.0 * 64);
                 }
             }
             core.step(NOW, event, &mut actions);
             core.forget_closed_links();
             self.check_core(node, before);
-            for actions in actions.drain(..) {
-                self.perform(node, actions, &mut events);
+            for action in actions.drain(..) {
+                self.perform(node, action, &mut events);
             }
             // A replica dials again at once, because the network decides what happens first.
             if events.is_empty()
@@ -294,7 +294,7 @@ impl World {
                 known.push(packet.envelope.session);
             }
         }
-        known.extend(self.stale_message.iter().map(|late| late.packet.envelope.session));
+        known.extend(self.stale_message.iter().map(|stale| stale.packet.envelope.session));
         let session = |drawn| {
             SessionId(u64::try_from(ReplicaCore::random_after(SESSIONS, drawn) >> 64).unwrap_or(1))
         };
@@ -328,9 +328,9 @@ impl World {
                 let report =
                     DurableReport { instance: instance(node), epoch: epoch.number, durable };
                 let mut register = self.config_store.register.clone();
-                let says =
+                let is_news =
                     register.report(&report).is_ok() && register != self.config_store.register;
-                if says && !self.reports.contains(&report) {
+                if is_news && !self.reports.contains(&report) {
                     self.reports.push(report);
                 }
             }
@@ -466,8 +466,10 @@ impl World {
         if let Some(epoch) = serving.filter(|epoch| self.ended_epochs.contains(epoch)) {
             self.record_violation(format!("n{node} serves in epoch {epoch} after a step-down"));
         }
-        let committing = self.nodes.iter().filter_map(|it| it.core.as_ref()?.committing_epoch());
-        if committing.filter(|at| commits_in.is_some_and(|own| own.number == at.number)).count() > 1
+        let committing =
+            self.nodes.iter().filter_map(|other| other.core.as_ref()?.committing_epoch());
+        if let Some(own) = commits_in
+            && committing.filter(|other| other.number == own.number).count() > 1
         {
             self.record_violation("two replicas commit as primary in one epoch");
         }
@@ -478,11 +480,11 @@ impl World {
 
     /// Checks a commit LSN: all replicas must agree on the log before it.
     fn check_commit(&mut self, node: usize, commit: Lsn, primary_epoch: Option<Epoch>) {
-        let top = self.committed.last().copied().unwrap_or_default();
-        if commit <= top.0 {
+        let (committed_end, committed_hash) = self.committed.last().copied().unwrap_or_default();
+        if commit <= committed_end {
             let known = self.committed.iter().find(|(end, _)| *end == commit);
-            let same = self.nodes[node].hash_at(commit);
-            if known.map(|(_, hash)| *hash) != same {
+            let own_hash = self.nodes[node].hash_at(commit);
+            if known.map(|(_, hash)| *hash) != own_hash {
                 self.record_violation(format!("n{node} commits {commit} with a different history"));
             }
             return;
@@ -493,24 +495,27 @@ impl World {
             ));
             return;
         };
-        if self.nodes[node].hash_at(top.0) != Some(top.1) {
+        if self.nodes[node].hash_at(committed_end) != Some(committed_hash) {
             self.record_violation(format!(
                 "n{node} commits {commit} in epoch {}, but lacks acknowledged records up to {}",
-                epoch.number, top.0
+                epoch.number, committed_end
             ));
             return;
         }
         let hash = self.nodes[node].hash_at(commit);
-        let holds = |it: &&Arc<Node>| it.durable_end() >= commit && it.hash_at(commit) == hash;
+        let holds =
+            |other: &&Arc<Node>| other.durable_end() >= commit && other.hash_at(commit) == hash;
         let copies = self.nodes.iter().filter(holds).count();
         if copies + usize::from(self.used.rollbacks) < self.config().required_copies() {
             self.record_violation(format!("n{node} commits {commit} on {copies} disks"));
         }
         count(&self.coverage.commits);
         let blocks = &self.nodes[node].durable.blocks;
-        let more = blocks.iter().filter(|block| block.end() > top.0 && block.end() <= commit);
-        let more: Vec<_> = more.map(|block| (block.end(), block.hash_after())).collect();
-        Arc::make_mut(&mut self.committed).extend(more);
+        let new_commits =
+            blocks.iter().filter(|block| block.end() > committed_end && block.end() <= commit);
+        let new_commits: Vec<_> =
+            new_commits.map(|block| (block.end(), block.hash_after())).collect();
+        Arc::make_mut(&mut self.committed).extend(new_commits);
     }
 
     /// Updates the fingerprint of everything that determines the future, and nothing else.
@@ -529,14 +534,14 @@ impl World {
                 let knows = self.core(end.node).map(|core| core.link_kind(end.link));
                 (end.node, end.is_open, knows.filter(|_| end.is_open)).hash(&mut hasher);
             }
-            for way in &conn.in_flight {
-                for item in way {
+            for direction in &conn.in_flight {
+                for item in direction {
                     match item {
                         Item::Frame(packet) => packet.fingerprint.hash(&mut hasher),
                         Item::Closed => 1u64.hash(&mut hasher),
                     }
                 }
-                way.len().hash(&mut hasher);
+                direction.len().hash(&mut hasher);
             }
             conn.is_cut.hash(&mut hasher);
         }
@@ -546,20 +551,20 @@ impl World {
         // The order of the requests does not matter.
         let mut swaps = 0u64;
         for (from, swap) in &self.config_requests {
-            let mut one = DefaultHasher::new();
-            (from, &swap.1).hash(&mut one);
-            swaps = swaps.wrapping_add(one.finish());
+            let mut item_hasher = DefaultHasher::new();
+            (from, &swap.1).hash(&mut item_hasher);
+            swaps = swaps.wrapping_add(item_hasher.finish());
         }
         let mut reports = 0u64;
         for report in &self.reports {
-            let mut one = DefaultHasher::new();
-            report.hash(&mut one);
-            reports = reports.wrapping_add(one.finish());
+            let mut item_hasher = DefaultHasher::new();
+            report.hash(&mut item_hasher);
+            reports = reports.wrapping_add(item_hasher.finish());
         }
         (swaps, reports, &self.step_downs).hash(&mut hasher);
         self.stale_message
             .as_ref()
-            .map(|late| (late.from, late.to, late.packet.fingerprint))
+            .map(|stale| (stale.from, stale.to, stale.packet.fingerprint))
             .hash(&mut hasher);
         (self.used, self.links_down, self.delayed, &self.ended_epochs).hash(&mut hasher);
         self.committed.last().map(|(end, hash)| (end, hash.0)).hash(&mut hasher);
@@ -587,7 +592,7 @@ impl World {
             config_store.history.push((config_store.coordinator_epoch, config));
             // Proposals for an older version can no longer win.
             self.config_requests.retain(|(_, swap)| swap.0 == version);
-            self.step_downs.retain(|(_, given)| *given == epoch);
+            self.step_downs.retain(|(_, reported)| *reported == epoch);
         }
     }
 }

@@ -46,7 +46,8 @@ impl ShardSim {
         while self.plan.faults.coordinator == 0 && self.control.store.is_busy() {
             self.decide();
         }
-        if self.control.store.is_busy() && !std::mem::replace(&mut self.control.is_deciding, true) {
+        if self.control.store.is_busy() && !self.control.is_deciding {
+            self.control.is_deciding = true;
             let (micros, epoch) = (self.network.rng.range(200..30_000), self.control.store.epoch);
             self.after(micros, move |world| {
                 if epoch == world.control.store.epoch && !world.control.is_down {
@@ -75,7 +76,9 @@ impl ShardSim {
         for config in configs {
             self.record_config(0, self.control.store.epoch, config);
         }
-        (0..self.nodes.len()).for_each(|node| self.send_recorded_config(node));
+        for node in 0..self.nodes.len() {
+            self.send_recorded_config(node);
+        }
     }
 
     pub(super) fn repeat_broadcast(&mut self) {
@@ -103,7 +106,8 @@ impl ShardSim {
     }
 
     fn kill_coordinator(&mut self) {
-        if !std::mem::replace(&mut self.control.is_down, true) {
+        if !self.control.is_down {
+            self.control.is_down = true;
             self.trace(|| "the coordinator crashes".to_owned());
             let micros = self.faults.range(5_000..900_000);
             self.after(micros, Self::restart_coordinator);

@@ -72,13 +72,14 @@ impl ControlPlane for ScriptedCoordinator {
         let has_lost_commits =
             shadow.holds_lost_commits && retained_end.is_some_and(|end| shadow.commit > end);
         // The replica may lack blocks that are corrupt on the primary.
-        let is_primary_corrupt =
-            world.primary(0).is_some_and(|it| world.nodes[it].shadow.corrupt_block.is_some());
+        let is_primary_corrupt = world
+            .primary(0)
+            .is_some_and(|primary| world.nodes[primary].shadow.corrupt_block.is_some());
         let may_need_base_backup =
             shadow.rolled_back_from > Lsn::ZERO || has_lost_commits || is_primary_corrupt;
         shadow.corrupt_block.is_some()
             || world.nodes[node].state == NodeState::Corrupt
-            || may_need_base_backup && !world.is_in_sync(node)
+            || (may_need_base_backup && !world.is_in_sync(node))
     }
 
     fn on_exit(world: &mut ShardSim, node: usize, exit: Exit) {

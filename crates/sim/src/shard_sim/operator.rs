@@ -61,7 +61,9 @@ impl ShardSim {
     /// so, and it competes for a third replica.
     fn promote_while_alive(&mut self) {
         let (old, new) = (self.primary(0), self.promote_random());
-        if let Some((old, new)) = old.zip(new).filter(|_| self.faults.chance(200)) {
+        if let Some((old, new)) = old.zip(new)
+            && self.faults.chance(200)
+        {
             let micros = self.faults.range(50_000..1_000_000);
             self.block_for(self.outside_host(), old, micros);
             self.block_for(new, old, micros);
@@ -74,7 +76,10 @@ impl ShardSim {
                 && (world.is_in_sync(node) || !world.plan.rules.enforces(Rule::S3Member))
                 && (world.is_up(node) || !world.healed)
         });
-        candidate.inspect(|node| self.promote_to(*node))
+        if let Some(node) = candidate {
+            self.promote_to(node);
+        }
+        candidate
     }
 
     /// Promotes this replica.
@@ -138,7 +143,9 @@ impl ShardSim {
             return;
         }
         self.trace(|| format!("n{node} excluded: {excluded}"));
-        self.stats.exclusions += u64::from(excluded);
+        if excluded {
+            self.stats.exclusions += 1;
+        }
         self.control.store.set_excluded(instance(node), excluded);
         self.await_decision();
     }

@@ -18,7 +18,9 @@ impl<C: ControlPlane> World<C> {
             Action::Dial { link, peer, addresses, .. } => {
                 let Some(to) = self.node_of(peer) else { return };
                 let resolves = self.control.resolves(&addresses, to);
-                self.stats.unresolved_dials += u64::from(!resolves);
+                if !resolves {
+                    self.stats.unresolved_dials += 1;
+                }
                 let round_trip = self.network.delay() + self.network.delay();
                 self.after_if_alive(round_trip, self.process_id(node), move |world| {
                     let is_open = resolves && world.accept(node, link, to);
@@ -74,8 +76,10 @@ impl<C: ControlPlane> World<C> {
 
     /// Opens a dialled connection if the peer runs and can be reached.
     fn accept(&mut self, from: usize, link: LinkId, to: usize) -> bool {
-        let passes = self.can_connect(from, to);
-        let Some(peer) = self.nodes[to].process.as_mut().filter(|_| passes) else { return false };
+        if !self.can_connect(from, to) {
+            return false;
+        }
+        let Some(peer) = &mut self.nodes[to].process else { return false };
         let incoming = peer.incoming_link();
         self.connect(from, link, to, incoming);
         true
@@ -85,9 +89,11 @@ impl<C: ControlPlane> World<C> {
         let (Some(core), Some(last)) = (self.core(node), blocks.last()) else { return };
         let (id, commit, end) = (self.process_id(node), core.commit(), last.end());
         let is_checked = !self.nodes[node].shadow.holds_lost_commits;
-        for block in blocks.iter().filter(|_| is_checked) {
-            let (end, hash) = (block.end(), block.hash_after());
-            self.check(node, |checker, _| checker.check_apply(node, end, hash, commit));
+        if is_checked {
+            for block in blocks {
+                let (end, hash) = (block.end(), block.hash_after());
+                self.check(node, |checker, _| checker.check_apply(node, end, hash, commit));
+            }
         }
         match self.nodes[node].store.receive(blocks) {
             Ok(_) if !is_checked => {}
@@ -97,7 +103,8 @@ impl<C: ControlPlane> World<C> {
         let micros = self.rng.range(50..2_000);
         self.after_if_alive(micros, id, move |world| world.finish_applying(node, end));
         let Some(process) = &mut self.nodes[node].process else { return };
-        if !std::mem::replace(&mut process.is_checkpointing, true) {
+        if !process.is_checkpointing {
+            process.is_checkpointing = true;
             let micros = self.rng.range(10_000..1_500_000);
             self.after_if_alive(micros, id, move |world| {
                 let micros = world.rng.range(1_000..20_000);
@@ -138,7 +145,9 @@ impl<C: ControlPlane> World<C> {
 
     fn truncate_log(&mut self, node: usize, at: Lsn, hash: Option<RunningHash>) {
         let applied = self.nodes[node].store.applied();
-        self.check(node, |it, shadow| it.check_truncation(node, at, shadow.commit, applied));
+        self.check(node, |checker, shadow| {
+            checker.check_truncation(node, at, shadow.commit, applied)
+        });
         self.plan_disk_crash(node, self.plan.faults.crash_truncate);
         let Some(truncated) = self.nodes[node].truncate_log(at, hash) else { return };
         self.record_verdict(truncated.verdict.map_err(|error| format!("node {node}: {error}")));

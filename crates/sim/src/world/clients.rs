@@ -100,7 +100,8 @@ impl Client {
         let key = Bytes::copy_from_slice(&self.rng.below(ROWS).to_be_bytes());
         // Each value is unique to one write.
         let mut value = [write_id.client.to_le_bytes(), write_id.sequence.to_le_bytes()].concat();
-        value.extend(&self.rng.next_u64().to_le_bytes().repeat(bytes.div_ceil(8))[..bytes]);
+        let filler = self.rng.next_u64().to_le_bytes().repeat(bytes.div_ceil(8));
+        value.extend_from_slice(&filler[..bytes]);
         let write = Write { id: write_id, row: Some((key, value.into())) };
         ClientRecord { write_id, body: write.encode() }
     }
@@ -146,7 +147,7 @@ impl<C: ControlPlane> World<C> {
         let client = &mut self.clients[number];
         // Now and then a client does not wait for its writes, so that a primary that was cut off
         // and replaced still gets some. The store remembers only 64 records of a client.
-        if client.in_flight >= 24 || client.in_flight >= 7 && !client.rng.chance(50) {
+        if client.in_flight >= 24 || (client.in_flight >= 7 && !client.rng.chance(50)) {
             return;
         }
         let target = client.target;
@@ -155,7 +156,9 @@ impl<C: ControlPlane> World<C> {
             None => Some(client.next_request()),
             Some(in_doubt) => self.resolve_in_doubt(number, in_doubt),
         };
-        if let Some(Err(request)) = request.map(|it| self.append_request(number, target, it)) {
+        if let Some(request) = request
+            && let Err(request) = self.append_request(number, target, request)
+        {
             let (nodes, client) = (self.shard_of(target).nodes.clone(), &mut self.clients[number]);
             if request.is_resend {
                 client.in_doubt.push_back(request);
@@ -184,8 +187,11 @@ impl<C: ControlPlane> World<C> {
         node: usize,
         request: Request,
     ) -> Result<(), Request> {
-        let (runs, recorded) = (!self.is_paused(node), self.shard_of(node).config.epoch);
-        let Some(process) = self.nodes[node].process.as_mut().filter(|_| runs) else {
+        if self.is_paused(node) {
+            return Err(request);
+        }
+        let recorded = self.shard_of(node).config.epoch;
+        let Some(process) = &mut self.nodes[node].process else {
             return Err(request);
         };
         let bodies = request.bodies();
@@ -194,9 +200,14 @@ impl<C: ControlPlane> World<C> {
             return Err(request);
         };
         let (start, end, epoch) = (appended.start, appended.end, process.core.epoch());
-        self.stats.settled += u64::from(request.is_settle);
-        self.stats.resent += u64::from(request.is_resend && !request.is_settle);
-        self.stats.stale_appends += u64::from(recorded.number > epoch.number);
+        if request.is_settle {
+            self.stats.settled += 1;
+        } else if request.is_resend {
+            self.stats.resent += 1;
+        }
+        if recorded.number > epoch.number {
+            self.stats.stale_appends += 1;
+        }
         let digest = bodies.first().map_or(0, |body| xxh3_64(body));
         process.writes.push_back(PendingWrite { client, start, end, epoch, digest, request });
         self.clients[client].in_flight += 1;
@@ -215,7 +226,9 @@ impl<C: ControlPlane> World<C> {
             committed.extend(writes.pop_front());
             self.stats.commits += 1;
             self.shards[self.nodes[node].shard].commits += 1;
-            self.check(node, |it, shadow| it.record_acknowledged(node, shadow, start, end, digest));
+            self.check(node, |checker, shadow| {
+                checker.record_acknowledged(node, shadow, start, end, digest)
+            });
         }
     }
 
@@ -236,7 +249,7 @@ impl<C: ControlPlane> World<C> {
             let took_effect = status == WriteStatus::Applied;
             // A write that was sent only once must have taken effect. For every other one the
             // status must be known by now.
-            if status == WriteStatus::Unknown || !request.is_resend && !took_effect {
+            if status == WriteStatus::Unknown || (!request.is_resend && !took_effect) {
                 self.record_violation(format!(
                     "node {node} reports {status:?} for write {:?}, which it committed (sent \
                      before: {}, settles: {})",
@@ -256,7 +269,9 @@ impl<C: ControlPlane> World<C> {
         let mut status = WriteStatus::Unknown;
         for &ClientRecord { write_id, .. } in &request.records {
             status = self.nodes[node].store.write_status(write_id);
-            self.check(node, |it, shadow| it.check_write_status(node, shadow, write_id, status));
+            self.check(node, |checker, shadow| {
+                checker.check_write_status(node, shadow, write_id, status)
+            });
         }
         status
     }
@@ -265,8 +280,11 @@ impl<C: ControlPlane> World<C> {
     pub(super) fn fail_pending_writes(&mut self, node: usize, sealed: Lsn) {
         let Some(process) = &mut self.nodes[node].process else { return };
         for write in std::mem::take(&mut process.writes) {
-            self.stats.refused += u64::from(write.start >= sealed);
-            self.stats.in_doubt += u64::from(write.start < sealed);
+            if write.start >= sealed {
+                self.stats.refused += 1;
+            } else {
+                self.stats.in_doubt += 1;
+            }
             self.retry_later(write);
         }
     }

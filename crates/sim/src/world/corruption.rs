@@ -73,17 +73,14 @@ impl<C: ControlPlane> World<C> {
     /// other slot alone would not suffice, because it is torn or not durable.
     pub fn flip_control_bit(&mut self, node: usize, slot: u8) -> bool {
         let disk = &self.nodes[node].disk;
-        let other = FileId::Control(1 - slot.min(1));
-        let (other, seen) = (disk.durable_bytes(other), disk.file_bytes(other));
-        let whole =
-            |bytes: Option<&Bytes>| bytes.is_some_and(|bytes| ControlFile::decode(bytes).is_ok());
         let file = FileId::Control(slot);
-        let (Some(bytes), true) =
-            (disk.file_bytes(file), whole(other.as_ref()) && whole(seen.as_ref()))
-        else {
-            return false;
-        };
-        if self.nodes[node].process.is_some() || !whole(Some(&bytes)) {
+        let other = FileId::Control(1 - slot.min(1));
+        let Some(bytes) = disk.file_bytes(file) else { return false };
+
+        let is_intact = |bytes: &Bytes| ControlFile::decode(bytes).is_ok();
+        let other_suffices = disk.durable_bytes(other).as_ref().is_some_and(is_intact)
+            && disk.file_bytes(other).as_ref().is_some_and(is_intact);
+        if self.nodes[node].process.is_some() || !is_intact(&bytes) || !other_suffices {
             return false;
         }
         let at = self.faults.below(bytes.len() as u64);
@@ -104,8 +101,8 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
         let durable_floor = control.durable.valid_up_to(&control.epochs);
         Some(control.truncation.map_or(durable_floor, |pending| pending.to.min(durable_floor)))
     };
-    let (Some(one), Some(other)) = (slot(0), slot(1)) else { return Vec::new() };
-    let durable_floor = one.min(other);
+    let (Some(first), Some(second)) = (slot(0), slot(1)) else { return Vec::new() };
+    let durable_floor = first.min(second);
     let mut blocks = Vec::new();
     for file in node.disk.files() {
         let FileId::Segment(number) = file else { continue };

@@ -36,7 +36,8 @@ impl<C: ControlPlane> World<C> {
         &mut self,
         is_eligible: impl Fn(&Self, usize) -> bool,
     ) -> Option<usize> {
-        let nodes: Vec<usize> = (0..self.nodes.len()).filter(|it| is_eligible(self, *it)).collect();
+        let nodes: Vec<usize> =
+            (0..self.nodes.len()).filter(|node| is_eligible(self, *node)).collect();
         self.faults.pick(&nodes).copied()
     }
 
@@ -61,9 +62,9 @@ impl<C: ControlPlane> World<C> {
     /// Returns two different hosts, of which at least one has a node.
     pub(crate) fn random_host_pair(&mut self) -> (usize, usize) {
         let node = self.random_node();
-        let one = self.nodes[node].host;
-        let other = (one + 1 + self.faults.index(self.host_count - 1)) % self.host_count;
-        if self.faults.chance(500) { (one, other) } else { (other, one) }
+        let host = self.nodes[node].host;
+        let other = (host + 1 + self.faults.index(self.host_count - 1)) % self.host_count;
+        if self.faults.chance(500) { (host, other) } else { (other, host) }
     }
 
     fn inject_process_faults(&mut self) {
@@ -102,7 +103,9 @@ impl<C: ControlPlane> World<C> {
 
     pub(crate) fn cut_all_power(&mut self) {
         self.stats.blackouts += 1;
-        (0..self.host_count).for_each(|host| C::cut_power(self, host));
+        for host in 0..self.host_count {
+            C::cut_power(self, host);
+        }
     }
 
     fn inject_network_faults(&mut self) {
@@ -118,8 +121,9 @@ impl<C: ControlPlane> World<C> {
         if self.happens(faults.split) {
             self.stats.partitions += 1;
             let (sides, micros) = (self.faults.next_u64(), self.duration(20_000, 60));
+            let side_of = |host: usize| (sides >> host) & 1;
             for from in 0..self.host_count {
-                for to in (0..self.host_count).filter(|to| (sides >> from ^ sides >> to) & 1 == 1) {
+                for to in (0..self.host_count).filter(|to| side_of(*to) != side_of(from)) {
                     self.block_for(from, to, micros);
                 }
             }
@@ -134,7 +138,8 @@ impl<C: ControlPlane> World<C> {
         }
         if self.happens(faults.stall) {
             let connections = self.network.open_connections();
-            for direction in connections.into_iter().flat_map(|at| [at, reverse(at)]) {
+            for direction in connections.into_iter().flat_map(|forward| [forward, reverse(forward)])
+            {
                 if self.faults.chance(500) {
                     self.stats.stalls += 1;
                     let (nodes, micros) = (self.network.nodes(direction), self.duration(5_000, 18));
@@ -216,7 +221,10 @@ impl<C: ControlPlane> World<C> {
     /// Takes a snapshot of the disk of a running node, as a power cut would leave it.
     pub(crate) fn take_snapshot(&mut self, node: usize) -> Option<DiskSnapshot> {
         let source = &self.nodes[node];
-        let store = source.process.as_ref().and_then(|_| source.store.after_crash().ok())?;
+        let store = match source.process {
+            Some(_) => source.store.after_crash().ok()?,
+            None => return None,
+        };
         let (disk, shadow) = (source.disk.duplicate(self.faults.next_u64()), source.shadow.clone());
         let report = disk.power_cut();
         heal_disk(&disk);
@@ -250,7 +258,9 @@ impl<C: ControlPlane> World<C> {
             datagram_micros: 200..conditions.datagram_micros.end.min(2_000),
             ..conditions.clone()
         };
-        self.vote_disks.iter_mut().for_each(|disk| disk.slow_until = Micros(0));
+        for disk in &mut self.vote_disks {
+            disk.slow_until = Micros(0);
+        }
         for node in 0..self.nodes.len() {
             heal_disk(&self.nodes[node].disk);
             self.nodes[node].clock.set_drift(self.now, 0);

@@ -42,8 +42,8 @@ impl Packet {
     ) -> Result<Self, String> {
         let joined = match body {
             [] => Bytes::new(),
-            [one] => one.clone(),
-            many => many.concat().into(),
+            [part] => part.clone(),
+            parts => parts.concat().into(),
         };
         if !rng.chance(per_mille) {
             return Ok(Self { envelope, message, body: joined });
@@ -55,11 +55,11 @@ impl Packet {
         let mut rest = stream.as_slice();
         loop {
             let frame = decoder.decode(&mut buffer).map_err(|error| error.to_string())?;
-            if let Some(Frame { envelope: e, message: m, body: b }) = frame {
-                if (e, &m, &b[..]) != (envelope, &message, &stream[stream.len() - b.len()..]) {
-                    return Err(format!("{message:?} was decoded as {m:?}"));
+            if let Some(Frame { envelope: decoded_envelope, message: decoded, body }) = frame {
+                if decoded_envelope != envelope || decoded != message || !stream.ends_with(&body) {
+                    return Err(format!("{message:?} was decoded as {decoded:?}"));
                 }
-                return Ok(Self { envelope: e, message: m, body: b });
+                return Ok(Self { envelope, message, body });
             }
             if rest.is_empty() {
                 return Err(format!("{message:?} cannot be decoded from its encoding"));
@@ -76,8 +76,9 @@ impl Packet {
 fn check_partial_frame(packet: &Packet, rng: &mut Rng) -> Result<(), String> {
     let mut stream =
         encode(&packet.envelope, &packet.message).map_err(|error| error.to_string())?.to_vec();
-    // Cuts near the end as often as anywhere else.
     stream.extend_from_slice(&packet.body);
+
+    // Half of the cuts are near the end of the frame.
     let len = stream.len() as u64;
     let read = if rng.chance(500) { rng.below(len) } else { len - 1 - rng.below(len.min(64)) };
     stream.truncate(usize::try_from(read).unwrap_or(0));
@@ -200,8 +201,13 @@ impl Network {
 
     /// Returns the direction in which a process sends on a link, unless it has closed the link.
     fn find(&self, process: ProcessId, link: LinkId) -> Option<usize> {
-        let is_link = |it: &Direction| it.from.process == process && it.from.link == link;
-        self.directions.iter().rposition(is_link).filter(|at| !self.directions[*at].from.closed)
+        let is_link = |direction: &Direction| {
+            direction.from.process == process && direction.from.link == link
+        };
+        self.directions
+            .iter()
+            .rposition(is_link)
+            .filter(|direction| !self.directions[*direction].from.closed)
     }
 
     pub(super) fn receiver(&self, direction: usize) -> Endpoint {
@@ -215,26 +221,36 @@ impl Network {
 
     /// Returns the receiving end of the newest open connection from one node to another.
     pub(crate) fn newest_connection(&self, from: usize, to: usize) -> Option<Endpoint> {
-        let leads = |at: &usize| !self.directions[*at].is_cut && self.nodes(*at) == (from, to);
+        let leads = |direction: &usize| {
+            !self.directions[*direction].is_cut && self.nodes(*direction) == (from, to)
+        };
         let directions = (0..self.directions.len()).rev().filter(leads);
-        directions.map(|at| self.receiver(at)).find(|end| !end.closed)
+        directions.map(|direction| self.receiver(direction)).find(|end| !end.closed)
     }
 
     /// Returns the first direction of each open connection.
     pub(crate) fn open_connections(&self) -> Vec<usize> {
-        (0..self.directions.len()).step_by(2).filter(|at| !self.directions[*at].is_cut).collect()
+        (0..self.directions.len())
+            .step_by(2)
+            .filter(|direction| !self.directions[*direction].is_cut)
+            .collect()
     }
 
     pub(super) fn connections_of(&self, node: usize) -> Vec<usize> {
         let mut connections = self.open_connections();
-        connections.retain(|at| self.nodes(*at).0 == node || self.nodes(*at).1 == node);
+        connections.retain(|direction| {
+            self.nodes(*direction).0 == node || self.nodes(*direction).1 == node
+        });
         connections
     }
 
     /// Returns whether any connection of a node is stalled.
     pub(crate) fn is_stalled(&self, node: usize, now: Micros) -> bool {
-        let mut directions = self.connections_of(node).into_iter().flat_map(|at| [at, reverse(at)]);
-        directions.any(|at| now < self.directions[at].stalled_until)
+        let mut directions = self
+            .connections_of(node)
+            .into_iter()
+            .flat_map(|direction| [direction, reverse(direction)]);
+        directions.any(|direction| now < self.directions[direction].stalled_until)
     }
 
     pub(super) fn stall(&mut self, direction: usize, until: Micros) {
@@ -255,9 +271,10 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Returns whether traffic passes in both directions between two nodes.
-    pub(crate) fn can_connect(&self, one: usize, other: usize) -> bool {
-        let (one, other) = (self.nodes[one].host, self.nodes[other].host);
-        !self.is_blocked(one, other) && !self.is_blocked(other, one)
+    pub(crate) fn can_connect(&self, node: usize, peer: usize) -> bool {
+        let host = self.nodes[node].host;
+        let peer_host = self.nodes[peer].host;
+        !self.is_blocked(host, peer_host) && !self.is_blocked(peer_host, host)
     }
 
     /// Opens a connection that the process of `from` calls `link`, and that of `to` `incoming`.
@@ -370,11 +387,13 @@ impl<C: ControlPlane> World<C> {
                 &mut directions[direction];
             let is_stalled = self.now < *stalled_until;
             let drained_at = if is_stalled { self.now } else { self.now.max(*last_arrival) };
-            let lost =
-                in_flight.split_off(if is_stalled { 0 } else { rng.index(in_flight.len() + 1) });
+            let arriving = if is_stalled { 0 } else { rng.index(in_flight.len() + 1) };
+            let lost = in_flight.split_off(arriving);
             let verdict = lost.front().map_or(Ok(()), |torn| check_partial_frame(torn, rng));
             self.record_verdict(verdict);
-            lost.into_iter().for_each(|packet| self.keep_stale(direction, packet));
+            for packet in lost {
+                self.keep_stale(direction, packet);
+            }
             let notice = self.network.rng.range(notice_micros.clone());
             self.announce_close(direction, drained_at.plus(notice));
         }

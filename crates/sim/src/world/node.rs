@@ -183,11 +183,12 @@ impl Node {
         self.disk.set_immediate(true);
         let opened = self.read_and_recover(plan.rules);
         self.disk.set_immediate(false);
-        let (control, recovered) = opened?;
-        self.check_recovered(&control.1, &recovered).map_err(OpenError::Violation)?;
-        let (applied, persisted) = (self.store.checkpoint(), control.1.commit.lsn);
+        let ((generation, control), recovered) = opened?;
+        self.check_recovered(&control, &recovered).map_err(OpenError::Violation)?;
+        let (applied, persisted) = (self.store.checkpoint(), control.commit.lsn);
         let (now, has_torn_tail) = (self.clock.node_now(now), recovered.torn_tail.is_some());
         let options = plan.core.clone();
+        let control = (generation, control);
         let core = ReplicaCore::new(recovered, control, applied, seed, plan.rules, options, now);
         if core.commit() < persisted.min(core.log().end()) {
             return Err(OpenError::Violation(format!(
@@ -203,14 +204,14 @@ impl Node {
         rules: Rules,
     ) -> Result<((u64, ControlFile), RecoveredLog), OpenError> {
         let may_refuse = self.shadow.corrupt_block.is_some() || self.shadow.had_disk_errors;
-        let mut control =
+        let (generation, mut control) =
             ControlFile::open(&mut self.disk.blocking()).map_err(|error| match error {
                 ControlError::Io(fault) => OpenError::Disk(fault),
                 other if may_refuse => OpenError::Corrupt(other.to_string()),
                 other => OpenError::Violation(other.to_string()),
             })?;
-        match recover_log(&mut self.disk, &mut control.1, self.store.checkpoint(), rules, None) {
-            Ok(Some(recovered)) => Ok((control, recovered)),
+        match recover_log(&mut self.disk, &mut control, self.store.checkpoint(), rules, None) {
+            Ok(Some(recovered)) => Ok(((generation, control), recovered)),
             Ok(None) => Err(OpenError::Violation("the directory contains no log".to_owned())),
             Err(Error::Io(fault)) => Err(OpenError::Disk(fault)),
             Err(error) if may_refuse => Err(OpenError::Corrupt(error.to_string())),
@@ -259,10 +260,13 @@ impl Node {
         });
         let completions = exclusive.other_completions;
         self.disk.set_immediate(false);
-        let verdict = log.as_ref().map_or(Ok(()), |recovered| {
-            let durable_floor = core.control().durable.valid_up_to(&recovered.epochs);
-            self.shadow.check_recovered(recovered, Some(at), durable_floor)
-        });
+        let verdict = match &log {
+            Ok(recovered) => {
+                let durable_floor = core.control().durable.valid_up_to(&recovered.epochs);
+                self.shadow.check_recovered(recovered, Some(at), durable_floor)
+            }
+            Err(_) => Ok(()),
+        };
         Some(Truncated { log, completions, verdict })
     }
 }

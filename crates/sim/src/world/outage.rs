@@ -24,8 +24,11 @@ impl<C: ControlPlane> World<C> {
         has_quorum: fn(&Self) -> bool,
     ) {
         self.healed = true;
-        if let Some(primary) = primary.filter(|_| self.faults.chance(700)) {
-            self.stats.primaries_lost += u64::from(self.kill_for_good(primary, has_quorum));
+        if let Some(primary) = primary
+            && self.faults.chance(700)
+            && self.kill_for_good(primary, has_quorum)
+        {
+            self.stats.primaries_lost += 1;
         }
         let other = self.random_node();
         if self.dead.is_empty() || self.faults.chance(300) {
@@ -39,8 +42,9 @@ impl<C: ControlPlane> World<C> {
             self.slow_down_voter(node, save_micros, 2 * PROGRESS_MICROS);
         }
         self.demand_progress();
-        let mirror = self.pick_node(Self::is_in_sync_mirror);
-        if mirror.is_some_and(|mirror| self.kill_for_good(mirror, has_quorum)) {
+        if let Some(mirror) = self.pick_node(Self::is_in_sync_mirror)
+            && self.kill_for_good(mirror, has_quorum)
+        {
             self.demand_progress();
         }
         self.dead.clear();
@@ -74,12 +78,18 @@ impl<C: ControlPlane> World<C> {
             self.run_millis(self.plan.tick_micros / 1_000);
             let mut stuck = None;
             for (shard, before) in commits_before.iter_mut().enumerate().rev() {
-                let (failover, commits) =
-                    (self.unfinished_failover(shard), self.shards[shard].commits);
-                *before = failover.is_none().then(|| before.unwrap_or(commits));
-                let is_idle = self.holds_rows(shard) && *before == Some(commits);
-                let reason = failover.or(is_idle.then_some("no new write is committed"));
-                if let Some(reason) = reason.filter(|_| C::must_progress(self, shard)) {
+                let reason = if let Some(reason) = self.unfinished_failover(shard) {
+                    *before = None;
+                    reason
+                } else {
+                    let commits = self.shards[shard].commits;
+                    let has_committed = *before.get_or_insert(commits) != commits;
+                    if has_committed || !self.holds_rows(shard) {
+                        continue;
+                    }
+                    "no new write is committed"
+                };
+                if C::must_progress(self, shard) {
                     stuck = Some((self.shards[shard].id, reason));
                 }
             }
@@ -100,7 +110,10 @@ impl<C: ControlPlane> World<C> {
         if self.dead.iter().any(|node| self.nodes[*node].shard == shard && self.is_in_sync(*node)) {
             return Some("a dead replica is still in sync");
         }
-        (!C::can_record(self, primary)).then_some("the primary cannot record changes in its epoch")
+        if !C::can_record(self, primary) {
+            return Some("the primary cannot record changes in its epoch");
+        }
+        None
     }
 
     /// Returns whether enough replicas are able to fill the floor of the in-sync set, one of them
@@ -113,9 +126,11 @@ impl<C: ControlPlane> World<C> {
                 && node.shadow.rolled_back_from == Lsn::ZERO
                 && !self.dead.contains(&number)
         };
-        let live =
-            config.replicas.iter().filter(|it| self.node_of(it.instance).is_some_and(is_intact));
+        let live = config
+            .replicas
+            .iter()
+            .filter(|replica| self.node_of(replica.instance).is_some_and(is_intact));
         live.clone().any(|replica| replica.in_sync)
-            && live.filter(|it| !it.kind.is_learner()).count() >= config.required_copies()
+            && live.filter(|replica| !replica.kind.is_learner()).count() >= config.required_copies()
     }
 }

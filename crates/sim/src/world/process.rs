@@ -78,9 +78,17 @@ impl<C: ControlPlane> World<C> {
         let (end, commit) = (core.log().end(), core.commit());
         self.trace(|| format!("n{node} starts: end {end}, commit {commit}"));
         self.mix_into_hash(node, end.0);
-        let is_alone = self.shard_of(node).nodes.clone().all(|it| it == node || !self.is_up(it));
-        self.stats.lone_starts += u64::from(is_alone && commit > Lsn::ZERO);
-        self.stats.torn_tails += u64::from(has_torn_tail);
+        let is_alone = self
+            .shard_of(node)
+            .nodes
+            .clone()
+            .all(|replica| replica == node || !self.is_up(replica));
+        if is_alone && commit > Lsn::ZERO {
+            self.stats.lone_starts += 1;
+        }
+        if has_torn_tail {
+            self.stats.torn_tails += 1;
+        }
         let started = &mut self.nodes[node];
         started.shadow.commit = commit;
         started.process = Some(Process::new(core));
@@ -167,7 +175,9 @@ impl<C: ControlPlane> World<C> {
             // A primary that was promoted after the loss holds only retained commits.
             self.nodes[node].shadow.holds_lost_commits = false;
         }
-        self.stats.longer_logs += u64::from(has_longer_log);
+        if has_longer_log {
+            self.stats.longer_logs += 1;
+        }
         self.check(node, |checker, shadow| checker.check_new_primary(node, epoch, from, shadow));
     }
 
@@ -185,8 +195,12 @@ impl<C: ControlPlane> World<C> {
             ));
         } else if commit > before && (primary_epoch.is_some() || !shadow.holds_lost_commits) {
             self.trace(|| format!("n{node} commits {commit}"));
-            let in_sync: Vec<usize> =
-                self.shard_of(node).nodes.clone().filter(|it| self.is_in_sync(*it)).collect();
+            let in_sync: Vec<usize> = self
+                .shard_of(node)
+                .nodes
+                .clone()
+                .filter(|replica| self.is_in_sync(*replica))
+                .collect();
             let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();
             let checker = &mut self.shards[self.nodes[node].shard].checker;
             let verdict = checker.check_copies(node, commit, &shadows, floor);
@@ -201,18 +215,29 @@ impl<C: ControlPlane> World<C> {
         let (id, now, waking) = (self.process_id(node), self.now, &mut self.nodes[node]);
         let Some(process) = &mut waking.process else { return };
         let deadline = process.core.deadline().and_then(|at| waking.clock.global_at(at, now));
-        let deadline = deadline.map(|at| at.max(now.plus(200)));
-        let deadline =
-            deadline.filter(|at| process.deadline_at.is_none_or(|old| *at < old || old < now));
-        let disk_due = waking.disk.next_due().map(|at| at.max(now));
-        let disk_due = disk_due.filter(|at| process.disk_at.is_none_or(|old| *at < old));
-        process.deadline_at = deadline.or(process.deadline_at);
-        process.disk_at = disk_due.or(process.disk_at);
-        if let Some(at) = deadline {
-            self.after_if_alive(at.since(now), id, move |world| world.on_deadline(node));
+
+        // An event is needed only if it comes before the one that is scheduled already.
+        let mut new_deadline = None;
+        if let Some(due) = deadline.map(|due| due.max(now.plus(200)))
+            && process.deadline_at.is_none_or(|scheduled| due < scheduled || scheduled < now)
+        {
+            process.deadline_at = Some(due);
+            new_deadline = Some(due);
         }
-        if let Some(at) = disk_due {
-            self.after_if_alive(at.since(now), id, move |world| world.complete_disk_ops(node));
+
+        let mut new_completion = None;
+        if let Some(due) = waking.disk.next_due().map(|due| due.max(now))
+            && process.disk_at.is_none_or(|scheduled| due < scheduled)
+        {
+            process.disk_at = Some(due);
+            new_completion = Some(due);
+        }
+
+        if let Some(due) = new_deadline {
+            self.after_if_alive(due.since(now), id, move |world| world.on_deadline(node));
+        }
+        if let Some(due) = new_completion {
+            self.after_if_alive(due.since(now), id, move |world| world.complete_disk_ops(node));
         }
     }
 
@@ -316,10 +341,14 @@ impl<C: ControlPlane> World<C> {
         self.deferred.remove(&node);
         let exited = &mut self.nodes[node];
         if let Some(process) = exited.process.take() {
-            let interrupts = |activity| process.disk_activity.values().any(|it| *it == activity);
-            self.stats.segment_crashes += u64::from(interrupts(DiskActivity::SegmentFiles));
-            self.stats.checkpoint_crashes +=
-                u64::from(interrupts(DiskActivity::ControlFile) || process.is_checkpointing);
+            let interrupts =
+                |activity| process.disk_activity.values().any(|pending| *pending == activity);
+            if interrupts(DiskActivity::SegmentFiles) {
+                self.stats.segment_crashes += 1;
+            }
+            if interrupts(DiskActivity::ControlFile) || process.is_checkpointing {
+                self.stats.checkpoint_crashes += 1;
+            }
         }
         exited.life += 1;
         if exited.clock.is_paused() {

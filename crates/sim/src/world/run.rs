@@ -56,7 +56,9 @@ impl<C: ControlPlane> World<C> {
     }
 
     pub(crate) fn finish(mut self) -> Outcome {
-        (0..self.nodes.len()).for_each(|node| self.collect_counters(node));
+        for node in 0..self.nodes.len() {
+            self.collect_counters(node);
+        }
         let disks = self.nodes.iter().map(|node| node.disk.trace_hash().to_le_bytes());
         let trace_hash = disks.fold(self.hash, |hash, disk| xxh3_64_with_seed(&disk, hash));
         Outcome {
@@ -71,9 +73,12 @@ impl<C: ControlPlane> World<C> {
     /// Runs the next event if it is due by `until` and no property is violated. Returns whether it
     /// did.
     fn run_next_event(&mut self, until: Micros) -> bool {
-        let next = self.queue.first_entry().filter(|next| next.key().0 <= until);
-        let Some(next) = next.filter(|_| self.violation.is_none()) else { return false };
-        let ((time, _), event) = next.remove_entry();
+        let Some(next) = self.queue.first_entry() else { return false };
+        let (time, _) = *next.key();
+        if time > until || self.violation.is_some() {
+            return false;
+        }
+        let event = next.remove();
         self.now = self.now.max(time);
         self.stats.events += 1;
         event(self);
@@ -122,21 +127,21 @@ impl<C: ControlPlane> World<C> {
                 self.are_clients_stopped = true;
             }
             let is_idle =
-                self.are_clients_stopped && self.clients.iter().all(|it| it.in_flight == 0);
+                self.are_clients_stopped && self.clients.iter().all(|client| client.in_flight == 0);
             let is_late = self.now.since(began) >= C::CONVERGE_MICROS;
             if !is_idle && !is_late {
                 continue;
             }
             let reason = (0..self.shards.len())
                 .find_map(|shard| self.unconverged_reason(shard))
-                .or_else(|| C::unconverged_reason(self))
-                .or_else(|| (!is_idle).then(|| "new writes are not committed".to_owned()));
-            match reason {
-                None => return,
-                Some(reason) if is_late => {
-                    self.record_violation(format!("no convergence: {reason}"))
-                }
-                Some(_) => {}
+                .or_else(|| C::unconverged_reason(self));
+            let reason = match reason {
+                Some(reason) => reason,
+                None if is_idle => return,
+                None => "new writes are not committed".to_owned(),
+            };
+            if is_late {
+                self.record_violation(format!("no convergence: {reason}"));
             }
         }
     }
@@ -175,7 +180,9 @@ impl<C: ControlPlane> World<C> {
         if shard.checker.committed_end() != end {
             return Some(format!("{end} of shard {} is not committed", shard.id));
         }
-        let differs = store.rows() != Ok(shard.checker.rows());
-        differs.then(|| format!("the rows of n{primary} differ from the writes that took effect"))
+        if store.rows() != Ok(shard.checker.rows()) {
+            return Some(format!("the rows of n{primary} differ from the writes that took effect"));
+        }
+        None
     }
 }

@@ -147,9 +147,13 @@ impl<C: ControlPlane> World<C> {
         self.mix_into_hash(shard, config.version.0);
         self.stats.configs += 1;
         let before = std::mem::replace(&mut self.shards[shard].config, config.clone());
-        for replica in config.replicas.iter().filter(|_| !before.replicas.is_empty()) {
+        // No replica joins or leaves by the first configuration.
+        let compared = if before.replicas.is_empty() { &[][..] } else { &config.replicas };
+        for replica in compared {
             let was_in_sync = before.is_in_sync(replica.instance);
-            self.stats.in_sync_exits += u64::from(!replica.in_sync && was_in_sync);
+            if !replica.in_sync && was_in_sync {
+                self.stats.in_sync_exits += 1;
+            }
             if let Some(node) = self.node_of(replica.instance)
                 && replica.in_sync
                 && !was_in_sync

@@ -47,7 +47,7 @@ impl<C: ControlPlane> World<C> {
                 StaleDelivery::Never
             } else if rng.chance(700) {
                 self.network.awaiting_reconnect.push(direction);
-                StaleDelivery::AfterReconnects(1 + u64::from(rng.chance(300)))
+                StaleDelivery::AfterReconnects(if rng.chance(300) { 2 } else { 1 })
             } else {
                 let micros = rng.range(1_000..2_500_000);
                 self.schedule_stale(direction, micros)
@@ -72,9 +72,9 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Schedules the frames that were waiting for these two nodes to reconnect.
-    pub(super) fn release_stale_frames(&mut self, one: usize, other: usize) {
+    pub(super) fn release_stale_frames(&mut self, node: usize, other: usize) {
         for direction in std::mem::take(&mut self.network.awaiting_reconnect) {
-            let is_theirs = [(one, other), (other, one)].contains(&self.network.nodes(direction));
+            let is_theirs = [(node, other), (other, node)].contains(&self.network.nodes(direction));
             let delivery = match self.network.directions[direction].stale.delivery {
                 StaleDelivery::AfterReconnects(1) if is_theirs => {
                     // The delay can fall into the handshake, the stream, or the time after the
@@ -85,7 +85,7 @@ impl<C: ControlPlane> World<C> {
                 }
                 StaleDelivery::AfterReconnects(times) => {
                     self.network.awaiting_reconnect.push(direction);
-                    StaleDelivery::AfterReconnects(times - u64::from(is_theirs))
+                    StaleDelivery::AfterReconnects(if is_theirs { times - 1 } else { times })
                 }
                 other => other,
             };

@@ -114,7 +114,8 @@ impl Store {
             State::Catalog { slots, rules, .. } => State::open_catalog(slots.clone(), *rules)?,
         });
         store.records.extend(self.records.range(..store.received_end));
-        store.user_state = self.user_state.as_ref().map(|it| UserStates::new(&*it.checkpointed));
+        store.user_state =
+            self.user_state.as_ref().map(|states| UserStates::new(&*states.checkpointed));
         Ok(store)
     }
 

@@ -49,7 +49,8 @@ impl<C: ControlPlane> World<C> {
 
     /// Schedules the start of a node's process, unless one is scheduled already.
     pub(crate) fn schedule_restart(&mut self, node: usize) {
-        if !std::mem::replace(&mut self.nodes[node].is_start_scheduled, true) {
+        if !self.nodes[node].is_start_scheduled {
+            self.nodes[node].is_start_scheduled = true;
             let is_quick = self.healed || self.faults.chance(self.plan.quick_restart_per_mille);
             let micros = if is_quick { 2_000..120_000 } else { 200_000..4_000_000 };
             let micros = self.faults.range(micros);

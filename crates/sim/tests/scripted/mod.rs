@@ -1,14 +1,27 @@
 //! The initial state of scripted runs: replicas in sync, node 0 as primary, and one client that
 //! writes on request.
 
-#![allow(dead_code, reason = "each test uses a part")]
-
 use outrigger_replica::rules::Rules;
 use outrigger_sim::shard_sim::ShardSim;
 use outrigger_sim::world::Plan;
 
 /// The node number of the configuration store in a shard with two replicas.
 pub(crate) const CONFIG_STORE: usize = 2;
+
+pub(crate) trait WaitUntil {
+    /// Runs until the condition holds. Fails the test after this many simulated milliseconds, or at
+    /// a violation.
+    fn wait_until(&mut self, millis: u64, condition: impl Fn(&Self) -> bool);
+}
+
+impl WaitUntil for ShardSim {
+    #[track_caller]
+    fn wait_until(&mut self, millis: u64, condition: impl Fn(&Self) -> bool) {
+        let holds = self.run_while(millis, |shard| !condition(shard));
+        assert_eq!(self.violation(), None);
+        assert!(holds, "the condition does not hold within {millis} ms");
+    }
+}
 
 /// Returns two in-sync replicas, with node 0 as primary.
 pub(crate) fn in_sync_pair(seed: u64) -> ShardSim {
@@ -30,23 +43,23 @@ pub(crate) fn replicas_with_rules(rules: Rules, seed: u64, replicas: usize) -> S
 /// Starts the replicas of a plan, and returns when node 0 serves.
 pub(crate) fn serving(mut plan: Plan) -> ShardSim {
     plan.clients = 1;
-    let mut cluster = ShardSim::new(plan);
-    cluster.start();
-    assert!(cluster.run_while(5_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
-    cluster.run_millis(200);
-    cluster
+    let mut shard = ShardSim::new(plan);
+    shard.start();
+    shard.wait_until(5_000, |shard| shard.is_serving(0));
+    shard.run_millis(200);
+    shard
 }
 
 /// Appends records at a node, one after the other.
-pub(crate) fn append_records(cluster: &mut ShardSim, node: usize, writes: usize) {
+pub(crate) fn append_records(shard: &mut ShardSim, node: usize, writes: usize) {
     for _ in 0..writes {
-        assert!(cluster.append(node, 3_000));
-        cluster.run_millis(3);
+        assert!(shard.append(node, 3_000));
+        shard.run_millis(3);
     }
 }
 
 /// Ends all faults and checks that the shard converges without a violation.
-pub(crate) fn assert_converges(mut cluster: ShardSim) {
-    cluster.converge();
-    assert_eq!(cluster.violation(), None);
+pub(crate) fn assert_converges(mut shard: ShardSim) {
+    shard.converge();
+    assert_eq!(shard.violation(), None);
 }

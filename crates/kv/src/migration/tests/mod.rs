@@ -32,7 +32,7 @@ fn a_migration_survives_any_fault_at_any_step() {
         steps += 1;
     }
     assert!(steps > 20, "{steps}");
-    for trouble in [
+    for fault in [
         Fault::NewCoordinator,
         Fault::SourceFailover,
         Fault::TargetFailover,
@@ -47,12 +47,12 @@ fn a_migration_survives_any_fault_at_any_step() {
                 world.step_migration();
                 world.settle_shards();
             }
-            world.inject(trouble);
+            world.inject(fault);
             // A second fault, early in the next attempt.
             for _ in 0..at % 7 {
                 world.step_migration();
             }
-            world.inject(trouble);
+            world.inject(fault);
             world.run_to_completion(STEPS);
             world.check();
         }
@@ -61,7 +61,7 @@ fn a_migration_survives_any_fault_at_any_step() {
 
 #[test]
 fn concurrent_writes_get_correct_outcomes_during_a_migration() {
-    let (mut committed, mut settled, mut moved_on, mut troubles) = (0, 0, 0, 0);
+    let (mut committed, mut settled, mut redirected, mut faults) = (0, 0, 0, 0);
     for seed in 0..400 {
         let mut world = World::new(1_000 + seed, 16);
         // Move back and forth, so that shards own buckets again that they owned before.
@@ -73,13 +73,13 @@ fn concurrent_writes_get_correct_outcomes_during_a_migration() {
         world.check();
         committed += world.committed;
         settled += world.settled;
-        moved_on += world.redirected;
-        troubles += world.faults;
+        redirected += world.redirected;
+        faults += world.faults;
     }
     // Make sure that the races happened.
     assert!(
-        committed > 10_000 && settled > 500 && moved_on > 100 && troubles > 1_000,
-        "{committed} committed, {settled} settled, {moved_on} sent on, {troubles} troubles"
+        committed > 10_000 && settled > 500 && redirected > 100 && faults > 1_000,
+        "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
     );
 }
 

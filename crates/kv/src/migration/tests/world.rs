@@ -98,7 +98,7 @@ struct Zombie {
 }
 
 pub(crate) struct World {
-    seed: u64,
+    rng: fastrand::Rng,
     shards: Vec<Shard>,
     map: Buckets,
     maps: Vec<Buckets>,
@@ -154,7 +154,7 @@ impl World {
         });
         let map = Buckets::even(&[ShardId(0), ShardId(1)]).unwrap();
         let mut world = Self {
-            seed: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
+            rng: fastrand::Rng::with_seed(seed),
             shards: shards.collect(),
             maps: vec![map.clone()],
             map,
@@ -192,10 +192,7 @@ impl World {
     }
 
     fn random(&mut self, below: usize) -> usize {
-        self.seed ^= self.seed << 13;
-        self.seed ^= self.seed >> 7;
-        self.seed ^= self.seed << 17;
-        usize::try_from(self.seed >> 33).unwrap() % below.max(1)
+        self.rng.usize(..below.max(1))
     }
 
     /// Starts to migrate buckets to other shards.
@@ -420,7 +417,9 @@ impl World {
     }
 
     pub(crate) fn settle_shards(&mut self) {
-        (0..self.shards.len()).for_each(|at| self.apply_all(at));
+        for at in 0..self.shards.len() {
+            self.apply_all(at);
+        }
     }
 
     fn apply_one(&mut self, at: usize) -> bool {
@@ -489,7 +488,7 @@ impl World {
 
     pub(crate) fn inject(&mut self, trouble: Fault) {
         self.faults += 1;
-        let sides = self.map.moves().next().map(|(one, _)| one);
+        let sides = self.map.moves().next().map(|(moving, _)| moving);
         let number = |shard: ShardId| usize::try_from(shard.0).unwrap();
         match trouble {
             Fault::NewCoordinator => {
@@ -514,7 +513,9 @@ impl World {
                 self.lose_reply();
             }
             Fault::ReplyLost => {
-                if let Some(at) = self.requests.iter().position(|one| one.mover == self.mover_id) {
+                if let Some(at) =
+                    self.requests.iter().position(|request| request.mover == self.mover_id)
+                {
                     let asked = self.requests.swap_remove(at);
                     self.lose_reply();
                     self.carry_out(asked);
@@ -627,7 +628,7 @@ impl World {
         let all = std::iter::once(holder.owner).chain(holder.past_owners.iter().copied());
         let left = all.map(|at| usize::try_from(at.0).unwrap()).collect();
         let client = self.clients.get_mut(key).unwrap();
-        if let Some(busy) = client.busy.as_mut().filter(|busy| matches!(busy, Busy::Sent)) {
+        if let Some(busy @ Busy::Sent) = &mut client.busy {
             *busy = Busy::Settling { left, applied: false };
         }
     }
@@ -751,7 +752,9 @@ impl World {
             let owner = usize::try_from(self.map.shard_of(key).0).unwrap();
             for (at, shard) in self.shards.iter().enumerate() {
                 let found = shard.store.get(key).unwrap();
-                count += usize::from(found.is_some());
+                if found.is_some() {
+                    count += 1;
+                }
                 let wanted = if at == owner { client.acked.clone() } else { None };
                 assert_eq!(found, wanted, "{key:?} on content {at}, owner {owner}");
                 if at != owner {

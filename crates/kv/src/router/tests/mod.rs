@@ -44,8 +44,9 @@ fn all_rows(cluster: &TestCluster, client: &Client, limit: u32) -> Vec<(Bytes, B
 fn rows_are_stored_by_bucket_and_scanned_in_key_order() {
     let cluster = TestCluster::new(3, 1, RouterOptions::default());
     let client = cluster.client(&[&cluster.router.address]);
-    let rows: BTreeMap<Bytes, Bytes> =
-        (0..300).map(|n| (format!("row/{n}").into(), format!("value {n}").into())).collect();
+    let rows: BTreeMap<Bytes, Bytes> = (0..300)
+        .map(|number| (format!("row/{number}").into(), format!("value {number}").into()))
+        .collect();
     for (key, value) in &rows {
         let value = std::str::from_utf8(value).unwrap();
         let place = cluster.runtime.block_on(client.write_request(vec![put(key, value)])).unwrap();
@@ -79,12 +80,13 @@ fn scans_of_large_rows_skip_nothing() {
     let cluster = TestCluster::new(2, 1, RouterOptions::default());
     let client = cluster.client(&[&cluster.router.address]);
     let value = "x".repeat(100 << 10);
-    for n in 0..12 {
-        let key = Bytes::from(format!("large/{n:02}"));
+    for number in 0..12 {
+        let key = Bytes::from(format!("large/{number:02}"));
         cluster.runtime.block_on(client.write_request(vec![put(&key, &value)])).unwrap();
     }
     let keys: Vec<_> = all_rows(&cluster, &client, 4096).into_iter().map(|(key, _)| key).collect();
-    let expected: Vec<_> = (0..12).map(|n| Bytes::from(format!("large/{n:02}"))).collect();
+    let expected: Vec<_> =
+        (0..12).map(|number| Bytes::from(format!("large/{number:02}"))).collect();
     assert_eq!(keys, expected);
 }
 
@@ -167,7 +169,7 @@ fn writes_that_waited_for_a_primary_are_appended_in_order() {
     let mut table = cluster.routing_table();
     table.shards.get_mut(&outrigger_wal::ShardId(1)).unwrap().is_available = false;
     cluster.publish(table);
-    let keys: Vec<_> = (0..60).map(|n| cluster.key_on(1, n)).collect();
+    let keys: Vec<_> = (0..60).map(|number| cluster.key_on(1, number)).collect();
     let responses: Vec<_> = (1_u64..)
         .zip(&keys)
         .map(|(sequence, key)| send(&connection, &write(1, sequence, key, "x")))
@@ -307,7 +309,9 @@ fn a_direct_write_to_a_shard_that_does_not_own_the_row_is_refused() {
         let client = Client::new(options).unwrap();
         for key in &keys {
             let written = cluster.runtime.block_on(client.write_request(vec![put(key, "1")]));
-            refused += usize::from(matches!(written, Err(ClientError::Refused(_))));
+            if matches!(written, Err(ClientError::Refused(_))) {
+                refused += 1;
+            }
         }
     }
     assert_eq!(refused, keys.len(), "one of the two shards owns each row");

@@ -72,14 +72,18 @@ fn a_failed_durable_write_leaves_any_prefix_that_is_not_durable() {
         disk.fail_nth(OpKind::Write, 1);
         assert!(is_failed(&run(&mut disk, write_io(0, vec![2; 4 * 4096], true))));
         let written = shard(&disk).iter().position(|byte| *byte == 1).unwrap();
-        visible += u32::from(written > 0);
+        if written > 0 {
+            visible += 1;
+        }
         run_ok(&mut disk, DiskOp::Sync(FILE));
         disk.drop_clean_pages();
         let after = shard(&disk);
         assert!(after[..4 * 4096].contains(&1));
         disk.power_cut();
         assert_eq!(shard(&disk), after);
-        durable += u32::from(after.contains(&2));
+        if after.contains(&2) {
+            durable += 1;
+        }
     }
     assert!(visible > 50 && durable > 10 && durable < visible, "{visible} {durable}");
 }

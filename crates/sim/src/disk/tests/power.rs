@@ -36,13 +36,25 @@ fn unsynced_bytes_may_survive_in_any_subset() {
         let new: Vec<bool> = sectors.iter().map(|value| *value == 2).collect();
         let pages: Vec<&[bool]> = new.chunks(8).collect();
         let count = new.iter().filter(|new| **new).count();
-        all += u32::from(count == new.len());
-        none += u32::from(count == 0);
-        torn += u32::from(pages.iter().any(|page| page.contains(&true) && page.contains(&false)));
+        if count == new.len() {
+            all += 1;
+        }
+        if count == 0 {
+            none += 1;
+        }
+        if pages.iter().any(|page| page.contains(&true) && page.contains(&false)) {
+            torn += 1;
+        }
         let partial = count > 0 && count < new.len();
-        beginning += u32::from(partial && new.is_sorted_by(|a, b| a >= b));
-        end += u32::from(partial && new.is_sorted());
-        hole += u32::from(partial && new[0] && new[new.len() - 1]);
+        if partial && new.is_sorted_by(|a, b| a >= b) {
+            beginning += 1;
+        }
+        if partial && new.is_sorted() {
+            end += 1;
+        }
+        if partial && new[0] && new[new.len() - 1] {
+            hole += 1;
+        }
     }
     for seen in [all, none, torn, beginning, end, hole] {
         assert!(seen >= 20, "{:?}", [all, none, torn, beginning, end, hole]);
@@ -74,7 +86,9 @@ fn a_sync_covers_only_what_was_written_before_it_was_submitted() {
         disk.power_cut();
         let sectors = sectors(&disk);
         assert!(sectors[..8].iter().all(|value| *value == 2));
-        lost += u32::from(sectors[8..16].contains(&1));
+        if sectors[8..16].contains(&1) {
+            lost += 1;
+        }
     }
     assert!(lost > 50, "{lost}");
 }
@@ -213,9 +227,15 @@ fn directory_entries_are_lost_without_a_directory_sync() {
         run_ok(&mut disk, DiskOp::Remove(FILE));
         let report = disk.power_cut();
         assert_eq!(report.names_kept + report.names_lost, 2);
-        lost += u32::from(!disk.files().contains(&fresh));
-        kept += u32::from(disk.files().contains(&fresh));
-        back += u32::from(disk.files().contains(&FILE));
+        if !disk.files().contains(&fresh) {
+            lost += 1;
+        }
+        if disk.files().contains(&fresh) {
+            kept += 1;
+        }
+        if disk.files().contains(&FILE) {
+            back += 1;
+        }
 
         let mut disk = disk_with_file(seed);
         run_ok(&mut disk, DiskOp::Create(fresh));
