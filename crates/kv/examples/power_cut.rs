@@ -57,6 +57,7 @@ fn main() -> ExitCode {
         ["write", directory, how] => write(Path::new(directory), *how == "early").map(|()| true),
         _ => Err(USAGE.into()),
     };
+
     match ended {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -99,6 +100,7 @@ impl<'a> PowerCuts<'a> {
         let mut opening = 0;
         for cycle in 0..=cycles {
             command("mount", &["-o", "loop", self.image, self.directory])?;
+
             // The last child only reads. Some power cuts happen while the log is being opened.
             let moment = if cycle == cycles {
                 CutMoment::Never
@@ -110,6 +112,7 @@ impl<'a> PowerCuts<'a> {
             if matches!(moment, CutMoment::After(_)) {
                 opening += 1;
             }
+
             let ended = self.run_child(&moment);
             self.unmount()?;
             if let Err(error) = ended {
@@ -117,6 +120,7 @@ impl<'a> PowerCuts<'a> {
                 return Ok(false);
             }
         }
+
         println!(
             "{cycles} power cuts ({opening} of them soon after a start), {} acknowledged, {} lost",
             self.acknowledged, self.lost
@@ -138,6 +142,7 @@ impl<'a> PowerCuts<'a> {
             thread::sleep(*wait);
             is_cut = self.cut_power()?;
         }
+
         let mut acks = 0;
         let mut failed = None;
         for line in lines {
@@ -164,6 +169,7 @@ impl<'a> PowerCuts<'a> {
                 _ => failed = Some(line.clone()),
             }
         }
+
         self.acknowledged += acks;
         child.wait()?;
         match failed {
@@ -242,6 +248,7 @@ fn write(directory: &Path, early: bool) -> Result<(), Failure> {
             println!("found {what} {writer} {number}");
         }
     }
+
     println!("ready");
     for (writer, last) in logged {
         let wal = wal.clone();
@@ -249,6 +256,7 @@ fn write(directory: &Path, early: bool) -> Result<(), Failure> {
             for number in last + 1.. {
                 let record = [&[writer], body(writer, number).as_slice()].concat();
                 let Ok(at) = wal.append(&record) else { return };
+
                 // The first writer appends many records without waiting, and then waits once.
                 let is_among_first = number - last < 10 * BACKLOG;
                 if writer == 0 && is_among_first && !number.is_multiple_of(BACKLOG) {
@@ -261,6 +269,7 @@ fn write(directory: &Path, early: bool) -> Result<(), Failure> {
             }
         });
     }
+
     let replica = Arc::new(replica);
     for (writer, last) in rows {
         let replica = Arc::clone(&replica);
@@ -275,8 +284,10 @@ fn write(directory: &Path, early: bool) -> Result<(), Failure> {
             }
         });
     }
+
     drop(ended);
     wait_for_writers(&all);
+
     // Exits without closing anything, like a kill.
     std::process::exit(0);
 }
@@ -311,15 +322,18 @@ fn open_log(directory: &Path) -> Result<(Wal, BTreeMap<u8, u64>), Failure> {
         WalOptions { create: true, segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
     let wal = Wal::open(directory, &options)?;
     let mut reader = wal.reader(wal.start_lsn()?)?;
+
     // If old segments were removed, the numbers of a writer start at the marker record of a later
     // child.
     let is_whole = wal.start_lsn()? == Lsn::ZERO;
+
     let mut last: BTreeMap<u8, Option<u64>> =
         (0..WRITERS).map(|writer| (writer, is_whole.then_some(0))).collect();
     while let Some(record) = reader.next()? {
         let Some((writer, rest)) = record.body.split_first() else {
             return Err("an empty record".into());
         };
+
         let number = number_of(rest).ok_or("a short record")?;
         let is_beginning = *writer >= WRITERS;
         let before = last.entry(writer % WRITERS).or_default();
@@ -331,19 +345,23 @@ fn open_log(directory: &Path) -> Result<(Wal, BTreeMap<u8, u64>), Failure> {
         if !follows {
             return Err(format!("log {writer}: {before:?} is followed by {number}").into());
         }
+
         if is_beginning || before.is_some() {
             *before = Some(number);
         }
     }
+
     let last: BTreeMap<u8, u64> =
         last.into_iter().map(|(writer, last)| (writer, last.unwrap_or_default())).collect();
     drop(reader);
+
     let mut floor = None;
     for (writer, number) in &last {
         let record = [&[writer + WRITERS], number.to_le_bytes().as_slice()].concat();
         let at = wal.append_durable(&record)?;
         floor.get_or_insert(at.start);
     }
+
     wal.recycle_below(floor.unwrap_or_default())?;
     Ok((wal, last))
 }
@@ -364,22 +382,27 @@ fn open_store(directory: &Path) -> Result<(Replica, BTreeMap<u8, u64>), Failure>
         drop(std::fs::remove_dir_all(directory));
         Replica::init(directory, IDENTITY)?;
     }
+
     let control = Replica::read_control(directory)?;
     let limits = LsmOptions { memtable_bytes: 256 << 10, ..LsmOptions::default() };
     let store = Arc::new(LsmStore::open(&directory.join("store"), limits)?);
     let mut options = ReplicaOptions::new(directory, "127.0.0.1:0");
     options.checkpoint_bytes = 2 * SEGMENT_BYTES;
+
     let config_store = Arc::new(SingleReplicaConfig::default());
     let replica = Replica::open(options, store.clone(), config_store.clone(), None)?;
     let mut config = control.config.unwrap_or_else(|| first_config(IDENTITY.instance, Vec::new()));
     config.version = config.version.max(control.version).next();
+
     for entry in &mut config.replicas {
         entry.addresses = vec![replica.local_addr().to_string()];
     }
+
     config_store.record(config);
     if !replica.wait_serving(MAX_WAIT) {
         return Err(format!("the store is not serving: {:?}", replica.status()).into());
     }
+
     // Once this row is applied, all earlier ones are too.
     let mark = replica.append(&row(WRITERS, 1)?)?;
     if !mark.wait().is_committed()
@@ -387,6 +410,7 @@ fn open_store(directory: &Path) -> Result<(Replica, BTreeMap<u8, u64>), Failure>
     {
         return Err("the store refuses a row".into());
     }
+
     let mut last = BTreeMap::new();
     for writer in 0..WRITERS {
         last.insert(writer, last_row_of(&store, writer)?);
@@ -402,10 +426,12 @@ fn last_row_of(store: &LsmStore, writer: u8) -> Result<u64, Failure> {
             rows.insert(number_of(&value).ok_or("a short row")?, value);
         }
     }
+
     let last = rows.keys().next_back().copied().unwrap_or_default();
     let wanted = last.saturating_sub(SLOTS) + 1..=last;
     let is_whole = rows.keys().copied().eq(wanted)
         && rows.iter().all(|(number, value)| *value == body(writer, *number));
+
     if is_whole {
         Ok(last)
     } else {

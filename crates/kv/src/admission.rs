@@ -42,6 +42,7 @@ impl Admission {
         if waiting >= MAX_PER_CONNECTION || !has_slot {
             return None;
         }
+
         table.total = table.total.saturating_add(1);
         table.by_connection.insert(connection, waiting.saturating_add(1));
         Some(AdmissionPermit { admission: self.clone(), connection })
@@ -84,14 +85,17 @@ mod tests {
             (0..full).map(|at| admit_many(&admission, at as u64, MAX_PER_CONNECTION + 1)).collect();
         assert!(greedy.iter().all(|permits| permits.len() == MAX_PER_CONNECTION));
         assert_eq!(admission.count(), MAX_TOTAL);
+
         let reserved = admit_many(&admission, 77, MAX_PER_CONNECTION);
         assert_eq!(reserved.len(), RESERVED_PER_CONNECTION);
+
         // When one of them is gone, there is room for as many requests.
         greedy.pop();
         assert_eq!(
             admit_many(&admission, 77, MAX_PER_CONNECTION).len(),
             MAX_PER_CONNECTION - RESERVED_PER_CONNECTION
         );
+
         drop((greedy, reserved));
         assert_eq!(admission.count(), 0);
         assert!(admission.0.lock().by_connection.is_empty());

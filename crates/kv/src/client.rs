@@ -191,6 +191,7 @@ impl Client {
                 "check the system's random source",
             )
         })?;
+
         Ok(Self {
             shared: Arc::new(Shared {
                 request_timeout: options.request_timeout,
@@ -222,11 +223,13 @@ impl Client {
         if let Err(RequestError::Failed(text)) = &connection {
             refusal.get_or_insert_with(|| format!("the write was not sent: {text}"));
         }
+
         // The map version is read only now, because a new connection reports the current one.
         let map_version = shared.connector.map_version();
         let request =
             write_request(level, sequence.client, sequence.number, map_version, changes.clone());
         let mut response = None;
+
         if refusal.is_none() {
             match request.encode() {
                 Ok(body) => {
@@ -239,6 +242,7 @@ impl Client {
                 Err(error) => refusal = Some(error.to_string()),
             }
         }
+
         let shared = Arc::clone(shared);
         PendingWrite { shared, level, changes, sequence, map_version, deadline, response, refusal }
     }
@@ -249,6 +253,7 @@ impl Client {
         if let Some(owns) = self.shared.connector.owns(changes).await {
             return if owns { Ok(()) } else { Err(moved_message()) };
         }
+
         for change in changes {
             let key = Bytes::copy_from_slice(change.key());
             let get = Request::Read { key, consistency: ReadConsistency::Local, timeout_millis: 0 };
@@ -262,6 +267,7 @@ impl Client {
                     .to_owned());
             }
         }
+
         Ok(())
     }
 
@@ -371,6 +377,7 @@ impl PendingWrite {
     pub async fn wait_each(mut self) -> Result<Vec<CommitPosition>, ClientError> {
         let mut next = self.wait_ack().await?.position;
         let mut positions = Vec::with_capacity(self.changes.len());
+
         // The records of one write follow each other, and the position is that of the last one.
         for change in self.changes.iter().rev() {
             let bytes = record_bytes(change);
@@ -378,6 +385,7 @@ impl PendingWrite {
             positions.push(next);
             next.end = next.lsn;
         }
+
         positions.reverse();
         Ok(positions)
     }
@@ -387,12 +395,14 @@ impl PendingWrite {
         if let Some(text) = self.refusal.take() {
             return Err(ClientError::Refused(text));
         }
+
         let mut answer = match self.response.take() {
             None => Err(RequestError::Disconnected),
             Some((connection, response)) => {
                 self.shared.wait_response(&connection, response, self.deadline).await
             }
         };
+
         let mut backoff = Backoff::new();
         loop {
             // A write that the primary may never have received is settled like one in doubt.
@@ -437,6 +447,7 @@ impl PendingWrite {
                 Ok(_) | Err(RequestError::Disconnected) => {}
                 Err(RequestError::Failed(text)) => return Err(ClientError::InDoubt(text)),
             }
+
             match self.settle().await? {
                 Some(position) => return Ok(self.committed_ack(position)),
                 None => answer = self.resend_renamed().await,
@@ -447,10 +458,12 @@ impl PendingWrite {
     /// Decides the write on the current primary. Returns its position, or `None` if it has no
     /// effect and never will.
     async fn settle(&self) -> Result<Option<CommitPosition>, ClientError> {
-        let (client, sequence) = (self.sequence.client.0, self.sequence.number);
+        let client = self.sequence.client.0;
+        let sequence = self.sequence.number;
         let encode = |request: Request| {
             request.encode().map_err(|error| ClientError::InDoubt(error.to_string()))
         };
+
         // The router asks every shard that may have received the write under this map version.
         let map_version = self.map_version;
         let key = || match self.changes.first() {
@@ -459,6 +472,7 @@ impl PendingWrite {
         };
         let outcome = encode(Request::WriteStatus { client, sequence, map_version, key: key() })?;
         let settle = encode(Request::Settle { client, sequence, map_version, key: key() })?;
+
         let mut body = &outcome;
         let mut backoff = Backoff::new();
         loop {
@@ -490,7 +504,9 @@ impl PendingWrite {
         // ORDER: connect first, because a new connection may report a newer map.
         self.shared.connection(self.deadline).await?;
         self.map_version = self.map_version.max(self.shared.connector.map_version());
-        let (client, changes) = (self.sequence.client, self.changes.clone());
+
+        let client = self.sequence.client;
+        let changes = self.changes.clone();
         let request =
             write_request(self.level, client, self.sequence.number, self.map_version, changes);
         let body = request.encode().map_err(|error| RequestError::Failed(error.to_string()))?;
@@ -530,6 +546,7 @@ impl Shared {
             let mut released = std::pin::pin!(self.sequence_released.notified());
             // From here on no notification is missed.
             released.as_mut().enable();
+
             {
                 let mut sequences = self.sequences.lock();
                 let next = sequences.last + 1;
@@ -543,6 +560,7 @@ impl Shared {
                     };
                 }
             }
+
             released.await;
         }
     }
@@ -570,6 +588,7 @@ impl Shared {
                 return Err(RequestError::Disconnected);
             }
         };
+
         let answer = match result {
             Ok(Ok(body)) => {
                 Answer::decode(body).map_err(|error| RequestError::Failed(error.to_string()))?
@@ -579,6 +598,7 @@ impl Shared {
                 return Err(RequestError::Failed("the primary did not answer in time".to_owned()));
             }
         };
+
         if matches!(answer, Answer::NotPrimary { .. }) {
             let mut current = self.connection.lock();
             self.connector.skip_current();
@@ -598,6 +618,7 @@ impl Shared {
         if !self.connector.has_alternatives() {
             return std::future::pending().await;
         }
+
         loop {
             sleep(HEDGE_DELAY).await;
             // One task probes on behalf of all that wait.
@@ -620,6 +641,7 @@ impl Shared {
             if let Some(connection) = self.current_connection() {
                 return Ok(connection);
             }
+
             let finding = timeout_at(deadline, async {
                 let _connecting = self.connect_lock.lock().await;
                 match self.current_connection() {
@@ -627,11 +649,13 @@ impl Shared {
                     None => self.connect().await,
                 }
             });
+
             match finding.await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(RpcError(cause))) => last_error = cause,
                 Err(_) => return Err(self.timed_out(&last_error)),
             }
+
             if Instant::now() + backoff.0 >= deadline {
                 return Err(self.timed_out(&last_error));
             }

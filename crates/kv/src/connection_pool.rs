@@ -83,10 +83,12 @@ impl ConnectionPool {
         if let Some(connection) = slot.current(route.primary) {
             return Ok(connection);
         }
+
         let _connecting = slot.connect_lock.lock().await;
         if let Some(connection) = slot.current(route.primary) {
             return Ok(connection);
         }
+
         let mut attempts = Vec::new();
         for address in &route.addresses {
             let alternatives = route.addresses.iter().filter(|other| *other != address);
@@ -100,6 +102,7 @@ impl ConnectionPool {
             };
             attempts.push(open(self.tls.clone(), target, alternatives));
         }
+
         let connection = first_success(attempts, RpcError("no address given".to_owned())).await?;
         *slot.connection.lock() = Some((route.primary, Arc::clone(&connection)));
         Ok(connection)

@@ -112,11 +112,13 @@ impl Connector {
         if self.coordinators.is_empty() {
             return Some(true);
         }
+
         let owns = |owners: &BucketOwners| {
             changes.iter().all(|change| owners.owner(change.key()) == shard.0)
         };
         let mut known = self.bucket_owners.lock().await;
         let KnownOwners { owners, asked_at } = &mut *known;
+
         // The shard refuses rows that it has given away, so only a refusal needs a fresh map.
         let is_stale = asked_at.is_none_or(|time| time.elapsed() >= ADDRESS_TIMEOUT);
         if is_stale && !owners.as_ref().is_some_and(owns) {
@@ -143,6 +145,7 @@ impl Connector {
                 }
             });
         }
+
         timeout(ADDRESS_TIMEOUT, first_success(attempts, ())).await.ok()?.ok()
     }
 
@@ -215,6 +218,7 @@ impl Connector {
                 opened.map(|connection| (index, connection)).map_err(described)
             });
         }
+
         let (index, connection) =
             first_success(attempts, RpcError("no address given".to_owned())).await?;
         self.next.store(index, Ordering::SeqCst);
@@ -240,6 +244,7 @@ impl Connector {
             }
             Ok::<_, RpcError>((connection, answer))
         };
+
         let exchanged = timeout(ADDRESS_TIMEOUT, exchange).await;
         let (connection, answer) =
             exchanged.map_err(|_| RpcError("no answer in time".to_owned()))??;
@@ -272,13 +277,16 @@ impl Connector {
                     .map_err(described)
             });
         }
+
         match first_success(attempts, last_error.clone()).await {
             Ok(location) => *self.last_location.lock() = Some(location),
             Err(error) => last_error = error,
         }
+
         let Some(location) = self.last_location.lock().clone() else { return Err(last_error) };
         let mut replicas = location.config.replicas;
         replicas.sort_by_key(|replica| replica.instance != location.config.primary);
+
         for replica in replicas {
             for address in replica.addresses {
                 let target = RpcTarget {
@@ -288,6 +296,7 @@ impl Connector {
                     instance: replica.instance,
                     role: Role::Client,
                 };
+
                 match self.open(&target).await {
                     Ok(connection) => return Ok(connection),
                     Err(RpcError(cause)) => {
@@ -296,6 +305,7 @@ impl Connector {
                 }
             }
         }
+
         Err(last_error)
     }
 }

@@ -38,6 +38,7 @@ pub fn parse_line(line: &str) -> Option<(Bytes, Bytes)> {
         }
         return Some((key.to_owned().into(), value.to_owned().into()));
     }
+
     let object: Value = serde_json::from_str(line).ok()?;
     let field = |name: &str| match object.get(format!("{name}_base64")) {
         Some(encoded) => BASE64_STANDARD.decode(encoded.as_str()?).ok().map(Bytes::from),

@@ -52,6 +52,7 @@ impl<T> PromotionQueue<T> {
         if state.requests.len() >= MAX_REQUESTS || state.bytes >= MAX_BYTES {
             return Offer::Full(request);
         }
+
         state.requests.push_back(request);
         state.bytes = state.bytes.saturating_add(bytes);
         if is_first { Offer::QueuedFirst } else { Offer::Queued }
@@ -75,6 +76,7 @@ mod tests {
         let queue = PromotionQueue::default();
         assert_eq!(queue.offer(0, 1, false), Offer::NotQueued(0));
         assert_eq!(queue.offer(1, 1, true), Offer::QueuedFirst);
+
         // The replica serves by now, but the first request is still queued.
         assert_eq!(queue.offer(2, 1, false), Offer::Queued);
         let mut drained = Vec::new();
@@ -88,9 +90,11 @@ mod tests {
         let queue = PromotionQueue::default();
         assert_eq!(queue.offer(0, MAX_BYTES, true), Offer::QueuedFirst);
         assert_eq!(queue.offer(1, 1, true), Offer::Full(1));
+
         // Nor if the replica serves by now and has not drained the queue yet.
         assert_eq!(queue.offer(2, 1, false), Offer::Full(2));
         queue.drain(|_| ());
+
         for request in 0..MAX_REQUESTS {
             assert_ne!(queue.offer(request, 1, true), Offer::Full(request));
         }

@@ -50,6 +50,7 @@ impl RangeReads {
             RangeRead::Scan { .. } => &self.scans,
             RangeRead::Count { .. } => &self.counts,
         };
+
         // The semaphore is never closed, so this cannot fail.
         let permit = Arc::clone(permits).acquire_owned().await.ok();
         let rows = Arc::clone(rows);
@@ -60,6 +61,7 @@ impl RangeReads {
             // The caller may be gone.
             sender.send(answer).ok();
         });
+
         receiver.await.unwrap_or_else(|_| Answer::Failed {
             text: "reading the rows was interrupted; the instance is shutting down, or its log \
                    shows the cause"
@@ -72,12 +74,14 @@ impl RangeRead {
     /// Reads as long as `is_wanted` holds.
     fn execute(&self, rows: &dyn Rows, is_wanted: impl Fn() -> bool) -> Answer {
         let (Self::Scan { buckets, .. } | Self::Count { buckets }) = self;
-        let (buckets, ownership) = (buckets.as_ref(), rows.bucket_ownership());
+        let buckets = buckets.as_ref();
+        let ownership = rows.bucket_ownership();
         let version = ownership.may_read_all(|number| match (buckets, Bucket::new(number)) {
             (Some(buckets), Some(bucket)) => buckets.contains(bucket),
             _ => false,
         });
         let Some(version) = version else { return Answer::Moved { map_version: 0 } };
+
         let answer = match self {
             Self::Scan { from, limit, .. } => {
                 page(rows, from, *limit, buckets, is_wanted).map(Answer::Rows)
@@ -88,6 +92,7 @@ impl RangeRead {
             // The count is of one moment, and cannot be interrupted.
             Self::Count { buckets: None } => rows.count().map(Answer::Count),
         };
+
         if !ownership.is_unchanged_since(version) {
             return Answer::Moved { map_version: 0 };
         }
@@ -104,18 +109,22 @@ fn page(
     is_wanted: impl Fn() -> bool,
 ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     let limit = usize::try_from(limit).unwrap_or(MAX_ROWS).min(MAX_ROWS);
-    let (mut page, mut bytes) = (Vec::new(), 0_usize);
+    let mut page = Vec::new();
+    let mut bytes = 0_usize;
     let mut from = Bytes::copy_from_slice(from);
+
     while page.len() < limit && is_wanted() {
         let batch =
             if buckets.is_some() { SCAN_BATCH_ROWS } else { limit.saturating_sub(page.len()) };
         let found = rows.scan(&from, batch)?;
         let Some((last, _)) = found.last() else { break };
+
         from = next_key(last);
         for (key, value) in found {
             if buckets.is_some_and(|buckets| !buckets.contains_key(&key)) {
                 continue;
             }
+
             bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
             if page.len() >= limit || (!page.is_empty() && bytes > PAGE_BYTES) {
                 return Ok(page);
@@ -123,6 +132,7 @@ fn page(
             page.push((key, value));
         }
     }
+
     Ok(page)
 }
 
@@ -131,7 +141,8 @@ fn count(
     buckets: &BucketSet,
     is_wanted: impl Fn() -> bool,
 ) -> Result<u64, StoreError> {
-    let (mut count, mut from) = (0_u64, Bytes::new());
+    let mut count = 0_u64;
+    let mut from = Bytes::new();
     while is_wanted() {
         let found = rows.scan(&from, SCAN_BATCH_ROWS)?;
         let Some((last, _)) = found.last() else { break };

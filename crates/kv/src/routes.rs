@@ -79,6 +79,7 @@ impl RouteReceiver {
             {
                 return Some(Arc::clone(known));
             }
+
             match Buckets::from_partition_map(map) {
                 Ok(buckets) => *decoded = Some(Arc::new(buckets)),
                 Err(error) => {
@@ -90,6 +91,7 @@ impl RouteReceiver {
                     *decoded = None;
                 }
             }
+
             decoded.clone()
         });
         Routes { table, buckets }

@@ -110,6 +110,7 @@ impl Service {
             let hint = primary.and_then(|replica| replica.addresses.first().cloned());
             return Err(Answer::NotPrimary { hint: hint.unwrap_or_default() });
         }
+
         let read = |read| Ok(PendingAnswer::Read { applied: status.commit, read });
         match request {
             Request::Status { .. } => Err(Answer::Status(status_answer(status))),
@@ -151,6 +152,7 @@ impl Service {
         if client.is_reserved() {
             return Err("this client id is reserved; draw a random one".to_owned());
         }
+
         if !self.is_independent.load(Ordering::Relaxed) {
             if is_following(replica.identity().cluster, &*self.rows) {
                 let text = "this cluster follows an archive, and is read-only until `outrigger backup promote`";
@@ -171,6 +173,7 @@ impl Service {
         level: Option<SyncLevel>,
     ) -> Result<PendingAnswer, Answer> {
         self.check_writer(replica, client).map_err(|text| Answer::Refused { text })?;
+
         // Held until the record is in the log: if the shard acquires the bucket again under a later
         // map, that record comes after this one.
         let keys = changes.iter().map(Change::key);
@@ -178,6 +181,7 @@ impl Service {
         else {
             return Err(Answer::Moved { map_version: 0 });
         };
+
         // Copied, because a slice would keep the whole request in memory until it is answered.
         let first_key = changes.first().map(|change| Bytes::copy_from_slice(change.key()));
         let writes: Vec<_> = changes
@@ -208,7 +212,9 @@ impl Service {
                         // The client has disconnected.
                         () = caller.closed() => return,
                     };
+
                     drop(permit);
+
                     // A read can be repeated, so it may be refused here. The result of a write is
                     // always reported.
                     let is_repeatable = matches!(answer, Answer::Rows(_) | Answer::Value(_));
@@ -282,9 +288,11 @@ impl Service {
                 ));
             }
         };
+
         let latency = at.elapsed();
         self.commit_seconds.record(latency);
         record_commit(latency);
+
         let position = commit_position(replica, epoch.number, end, last_record_bytes);
         let ack = |committed| match level {
             Some(_) => Answer::LevelReached { position, epoch_nonce: epoch.nonce, committed },
@@ -299,9 +307,11 @@ impl Service {
                 _ => ack(false),
             };
         }
+
         if replica.applied(end).await.is_err() {
             return Answer::InDoubt(position);
         }
+
         match self.rows.write_status(client, sequence) {
             WriteStatus::Applied { end: applied_end } if applied_end == end => ack(true),
             // For a write without a client session, nothing records whether it came before
@@ -335,11 +345,13 @@ impl Service {
                 let epoch_before = replica.status().serving_epoch;
                 let read =
                     timeout(MAX_READ_TIME, self.range_reads.execute(&self.rows, range_read)).await;
+
                 // A scan takes time. If the replica stopped serving meanwhile, its rows may be
                 // outdated.
                 if epoch_before.is_none() || replica.status().serving_epoch != epoch_before {
                     return Answer::NotPrimary { hint: String::new() };
                 }
+
                 read.unwrap_or_else(|_| Answer::Failed {
                     text: format!(
                         "reading the rows took longer than {} s; request fewer rows, or retry \
@@ -356,10 +368,12 @@ impl Service {
         let Some(version) = ownership.may_read(key) else {
             return Answer::Moved { map_version: 0 };
         };
+
         let value = self.rows.get(key);
         if !ownership.is_unchanged_since(version) {
             return Answer::Moved { map_version: 0 };
         }
+
         match value {
             Ok(value) => Answer::Value(value),
             Err(error) => Answer::Failed { text: error.to_string() },
@@ -394,6 +408,7 @@ impl RequestHandler for Service {
         let (Some(service), Some(replica)) = (self.self_ref.upgrade(), self.replica.get()) else {
             return respond(caller, op, &Answer::NotPrimary { hint: String::new() });
         };
+
         self.requests_total.increment(1);
         let body_bytes = body.len();
         let request = match Request::accept(body, caller.peer_identity()) {
@@ -402,19 +417,23 @@ impl RequestHandler for Service {
         };
         let admission =
             if request.is_write() { &self.write_admission } else { &self.read_admission };
+
         if caller.queued_bytes() > MAX_QUEUED_BYTES {
             return respond(caller, op, &Answer::Busy);
         }
         let Some(permit) = admission.admit(caller.id()) else {
             return respond(caller, op, &Answer::Busy);
         };
+
         let status = replica.status();
+
         // Any replica answers a read at a level, so it need not wait for a promotion.
         let any_replica = matches!(request, Request::Read { .. });
         let incoming = IncomingRequest { caller: caller.clone(), op, request, permit };
         if any_replica {
             return service.process(replica, &status, incoming);
         }
+
         match self.promotion_queue.offer(incoming, body_bytes, is_promoting(&status)) {
             Offer::NotQueued(incoming) => service.process(replica, &status, incoming),
             Offer::Full(_) => respond(caller, op, &Answer::NotPrimary { hint: String::new() }),
@@ -526,10 +545,12 @@ fn append(
         .map(Write::encode)
         .collect::<Result<_, _>>()
         .map_err(|error| refused(error.to_string()))?;
+
     let last_record_bytes = records.last().map_or(0, |record| record_frame_bytes(record.len()));
     if records.is_empty() {
         return Err(refused("the write contains no changes".to_owned()));
     }
+
     match replica.append_batch(&records) {
         Ok(pending) => {
             Ok(AppendedWrite { at: Instant::now(), pending, client, sequence, last_record_bytes })
@@ -651,6 +672,7 @@ mod tests {
             let front = ClientService::Requests(Arc::new(Arc::clone(&service).services()));
             let local =
                 LocalCluster::for_shard(ClusterId(7), ShardId(0), MIN_SEGMENT_BYTES).unwrap();
+
             let store = Arc::clone(&rows.rows) as Arc<dyn StateStore>;
             let replica = local.open_with(&home.path().join("copy"), store, front).unwrap();
             service.set_replica(&replica);
@@ -708,19 +730,23 @@ mod tests {
     #[test]
     fn range_reads_do_not_delay_other_requests() {
         let instance = TestInstance::open();
-        let (connection, key) = (instance.connect(), Bytes::from_static(b"key"));
+        let connection = instance.connect();
+        let key = Bytes::from_static(b"key");
         let gate = instance.rows.scan_gate.lock();
         let pending = [
             Request::Count { buckets: None },
             Request::Count { buckets: Some(BucketSet::EMPTY) },
             Request::Scan { from: Bytes::new(), limit: 1, buckets: None },
         ];
+
         let pending = pending.map(|request| send(&connection, &request));
+
         // These run on the network thread, which also handles acknowledgements and keepalives.
         assert!(matches!(instance.request(&connection, &put(&key)), Answer::Committed(_)));
         let value = Bytes::from_static(b"x");
         let get = Request::Get { key: key.clone() };
         assert_eq!(instance.request(&connection, &get), Answer::Value(Some(value.clone())));
+
         drop(gate);
         let answers = pending.map(|pending| instance.answer(pending));
         assert_eq!(answers, [Answer::Count(1), Answer::Count(0), Answer::Rows(vec![(key, value)])]);
@@ -729,17 +755,21 @@ mod tests {
     #[test]
     fn waiting_reads_block_nobody_and_end_with_their_connection() {
         let instance = TestInstance::open();
-        let (greedy, other) = (instance.connect(), instance.connect());
+        let greedy = instance.connect();
+        let other = instance.connect();
         let key = Bytes::from_static(b"key");
         let consistency = ReadConsistency::AtLeast(Lsn(u64::MAX));
         let never = Request::Read { key: key.clone(), consistency, timeout_millis: u32::MAX };
         let pending: Vec<_> = (0..MAX_PER_CONNECTION).map(|_| send(&greedy, &never)).collect();
+
         assert_eq!(instance.request(&greedy, &never), Answer::Busy);
         assert_eq!(instance.service.read_admission.count(), MAX_PER_CONNECTION);
+
         // The same connection can still write, and other connections can read.
         assert!(matches!(instance.request(&greedy, &put(&key)), Answer::Committed(_)));
         let value = Some(Bytes::from_static(b"x"));
         assert_eq!(instance.request(&other, &Request::Get { key }), Answer::Value(value));
+
         drop((greedy, pending));
         while instance.service.read_admission.count() > 0 {
             instance.runtime.block_on(tokio::task::yield_now());

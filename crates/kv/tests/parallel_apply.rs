@@ -24,6 +24,7 @@ fn history(seed: u64, records: u64) -> Vec<Record> {
         }));
         let sequence = 1 + random.u64(..300);
         let several = random.u64(..50) == 0;
+
         for left in (0..if several { 3 } else { 1 }).rev() {
             let key = Bytes::from(format!("key-{}", random.u64(..60)));
             let op = match random.u64(..12) {
@@ -31,11 +32,13 @@ fn history(seed: u64, records: u64) -> Vec<Record> {
                 1 | 2 => Op::Delete { key },
                 _ => Op::Put { key, value: Bytes::from(random.u64(..1 << 40).to_string()) },
             };
+
             let made = record(log.len() as u64, Write { client, sequence, op }.encode().unwrap());
             let flag = if left > 0 { RecordFlag::BatchContinues } else { RecordFlag::Record };
             log.push(Record { flag, ..made });
         }
     }
+
     log
 }
 
@@ -46,8 +49,8 @@ fn parallel_apply_gives_the_same_state_as_sequential_apply() {
     for seed in 1..=6 {
         let log = history(seed, 12_000);
         let dir = tempfile::tempdir().unwrap();
-        let (model, store) =
-            (MemoryStore::new(outcomes), LsmStore::open(dir.path(), small).unwrap());
+        let model = MemoryStore::new(outcomes);
+        let store = LsmStore::open(dir.path(), small).unwrap();
         let mut random = fastrand::Rng::with_seed(seed);
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -61,26 +64,31 @@ fn parallel_apply_gives_the_same_state_as_sequential_apply() {
                     store.get(b"key-1").unwrap();
                 }
             });
+
             let mut from = 0;
             while from < log.len() {
                 let mut to = (from + 1 + random.usize(..5000)).min(log.len());
                 while log[to - 1].flag == RecordFlag::BatchContinues {
                     to += 1;
                 }
+
                 model.apply(&log[from..to]).unwrap();
                 store.apply_parallel(&log[from..to], 3).unwrap();
-                let (expected, found) =
-                    (model.hash(&KeyRange::all()).unwrap(), store.hash(&KeyRange::all()).unwrap());
+                let expected = model.hash(&KeyRange::all()).unwrap();
+                let found = store.hash(&KeyRange::all()).unwrap();
                 done.store(expected != found, Ordering::Relaxed);
                 assert_eq!(found, expected, "seed {seed}, records {from} to {to}");
                 from = to;
             }
+
             done.store(true, Ordering::Relaxed);
         });
+
         // After a kill the store has the state of a checkpoint. A replay from there reaches the
         // same state.
         let expected = model.hash(&KeyRange::all()).unwrap();
         drop(store);
+
         let store = LsmStore::open(dir.path(), small).unwrap();
         store.apply_parallel(&log, 3).unwrap();
         assert_eq!(store.hash(&KeyRange::all()).unwrap(), expected, "seed {seed}, after replay");

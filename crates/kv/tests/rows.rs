@@ -114,7 +114,8 @@ fn body(client: ClientId, sequence: u64, op: Op) -> Bytes {
 }
 
 fn put(client: ClientId, sequence: u64, key: &'static str, value: &'static str) -> Bytes {
-    let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));
+    let key = Bytes::from_static(key.as_bytes());
+    let value = Bytes::from_static(value.as_bytes());
     body(client, sequence, Op::Put { key, value })
 }
 
@@ -150,14 +151,17 @@ fn reading(kind: Kind) -> Outcome {
         apply(&store, &mut log, put(none, 0, "a", "1"))?;
         apply(&store, &mut log, put(none, 0, "b", "2"))?;
         assert_eq!(value(&store, "a")?, some("1"), "a row that was put");
+
         apply(&store, &mut log, put(none, 0, "a", ""))?;
         apply(&store, &mut log, put(none, 0, "", "no key"))?;
         apply(&store, &mut log, delete(none, 0, "b"))?;
         apply(&store, &mut log, delete(none, 0, "never there"))?;
+
         if crash {
             store.state.checkpoint()?;
             store = kind.crash(store)?;
         }
+
         assert_eq!(value(&store, "a")?, some(""), "a row that was overwritten");
         assert_eq!(value(&store, "")?, some("no key"), "the row with the empty key");
         assert_eq!(value(&store, "b")?, None, "a row that was deleted");
@@ -165,6 +169,7 @@ fn reading(kind: Kind) -> Outcome {
         assert_eq!(value(&store, &"x".repeat(100_000))?, None, "a row with too long a key");
         assert_eq!(store.state.count()?, 2, "the count of rows");
     }
+
     Ok(())
 }
 
@@ -180,10 +185,12 @@ fn scanning(kind: Kind) -> Outcome {
             2 => vec![n, 0xFF, 0xFF],
             _ => vec![n; MAX_KEY_BYTES],
         });
+
         let value = Bytes::from(vec![n; usize::from(n) * 10_000]);
         expected.push((key.clone(), value.clone()));
         log.push_record(body(ClientId::NONE, 0, Op::Put { key, value }));
     }
+
     store.state.apply(&log.records)?;
     for limit in [1, 7, 1000] {
         let mut found = Vec::new();
@@ -199,10 +206,12 @@ fn scanning(kind: Kind) -> Outcome {
         }
         assert!(found == expected, "paging by {limit} rows found others than were put");
     }
+
     for row in &expected {
         let found = store.state.scan(&row.0, 1)?;
         assert!(found.first() == Some(row), "a scan from a row's key begins elsewhere");
     }
+
     assert!(store.state.scan(&[], 0)?.is_empty(), "rows for a limit of 0");
     assert!(store.state.scan(&[0xFF; 100_000], 9)?.is_empty(), "rows after the last");
     Ok(())
@@ -216,15 +225,18 @@ fn duplicates(kind: Kind) -> Outcome {
         WriteStatus::Unknown,
         "status before the write"
     );
+
     let first = apply(&store, &mut log, put(CLIENT, 1, "a", "first"))?;
     let second = apply(&store, &mut log, put(CLIENT, 2, "a", "second"))?;
     apply(&store, &mut log, put(CLIENT, 1, "a", "first"))?;
     assert_eq!(value(&store, "a")?, some("second"), "the row after a duplicate put");
+
     apply(&store, &mut log, delete(CLIENT, 2, "a"))?;
     assert_eq!(value(&store, "a")?, some("second"), "the row after a duplicate under its name");
     let outcome = |sequence| store.state.write_status(CLIENT, sequence);
     assert_eq!(outcome(1), WriteStatus::Applied { end: first }, "status of the first write");
     assert_eq!(outcome(2), WriteStatus::Applied { end: second }, "status of the second write");
+
     apply(&store, &mut log, put(ClientId(0xC2), 1, "a", "another's"))?;
     assert_eq!(value(&store, "a")?, some("another's"), "the row after another client's write");
     for n in ["x", "y"] {
@@ -238,13 +250,16 @@ fn settling(kind: Kind) -> Outcome {
     let store = kind.create()?;
     let mut log = TestLog::default();
     apply(&store, &mut log, put(CLIENT, 1, "a", "1"))?;
+
     let end = apply(&store, &mut log, settle(CLIENT, 2))?;
     let refused = WriteStatus::Refused { end };
     assert_eq!(store.state.write_status(CLIENT, 2), refused, "status after settling");
+
     apply(&store, &mut log, put(CLIENT, 2, "a", "late"))?;
     assert_eq!(value(&store, "a")?, some("1"), "the row after the settled write came late");
     apply(&store, &mut log, settle(CLIENT, 2))?;
     assert_eq!(store.state.write_status(CLIENT, 2), refused, "status after settling again");
+
     apply(&store, &mut log, put(CLIENT, 3, "a", "3"))?;
     assert_eq!(value(&store, "a")?, some("3"), "the row after the next write");
     Ok(())
@@ -255,6 +270,7 @@ fn settle_after_apply(kind: Kind) -> Outcome {
     let mut log = TestLog::default();
     let end = apply(&store, &mut log, put(CLIENT, 1, "a", "1"))?;
     apply(&store, &mut log, settle(CLIENT, 1))?;
+
     let outcome = store.state.write_status(CLIENT, 1);
     assert_eq!(outcome, WriteStatus::Applied { end }, "status of an applied write after settling");
     assert_eq!(value(&store, "a")?, some("1"), "the row after settling");
@@ -264,6 +280,7 @@ fn settle_after_apply(kind: Kind) -> Outcome {
 fn batches(kind: Kind) -> Outcome {
     let store = kind.create()?;
     let mut log = TestLog::default();
+
     // The whole batch has one name.
     log.push_batch([put(CLIENT, 1, "a", "1"), put(CLIENT, 1, "b", "1")]);
     let end = log.end();
@@ -275,12 +292,14 @@ fn batches(kind: Kind) -> Outcome {
         WriteStatus::Applied { end },
         "status of the batch"
     );
+
     // One of its writes was settled before the batch arrived.
     apply(&store, &mut log, settle(CLIENT, 3))?;
     let from = log.records.len();
     log.push_batch([2, 3, 4].map(|sequence| put(CLIENT, sequence, "a", "half")));
     store.state.apply(&log.records[from..])?;
     assert_eq!(value(&store, "a")?, some("1"), "the row after a batch with a refused write");
+
     for sequence in [2, 3, 4] {
         let outcome = store.state.write_status(CLIENT, sequence);
         let refused = matches!(outcome, WriteStatus::Refused { .. });
@@ -294,11 +313,13 @@ fn sessions_survive(kind: Kind) -> Outcome {
     let mut log = TestLog::default();
     apply(&store, &mut log, put(CLIENT, 1, "a", "1"))?;
     apply(&store, &mut log, settle(CLIENT, 2))?;
+
     let outcomes = [1, 2].map(|sequence| store.state.write_status(CLIENT, sequence));
     let at = store.state.checkpoint()?;
     let before = store.state.hash(&KeyRange::all())?;
     let store = kind.crash(store)?;
     assert_eq!(store.state.hash(&KeyRange::all())?, before, "rows and sessions after a crash");
+
     let replica = kind.create()?;
     replica.state.restore(at, &mut store.state.snapshot(&KeyRange::all())?)?;
     for store in [&store, &replica] {
@@ -306,15 +327,18 @@ fn sessions_survive(kind: Kind) -> Outcome {
         for record in &log.records {
             replay.push(record.body.clone(), record.flag);
         }
+
         replay.push_record(put(CLIENT, 1, "a", "again"));
         replay.push_record(put(CLIENT, 2, "a", "late"));
         store.state.apply(&replay.records)?;
         assert_eq!(value(store, "a")?, some("1"), "the row after duplicates, after a crash");
+
         for (sequence, outcome) in (1..).zip(&outcomes) {
             let found = store.state.write_status(CLIENT, sequence);
             assert_eq!(found, *outcome, "status of write {sequence} after a crash");
         }
     }
+
     assert_eq!(hash(&replica)?, hash(&store)?, "hash of the restored store after duplicates");
     Ok(())
 }
@@ -326,9 +350,11 @@ fn session_limit(kind: Kind) -> Outcome {
     for sequence in 1..=many {
         log.push_record(put(CLIENT, sequence, "a", "1"));
     }
+
     store.state.apply(&log.records)?;
     let last = store.state.write_status(CLIENT, many);
     assert_eq!(last, WriteStatus::Applied { end: log.end() }, "status of the latest write");
+
     let first = store.state.write_status(CLIENT, 1);
     assert_eq!(first, WriteStatus::TooOld, "status of the first of {many} writes");
     apply(&store, &mut log, settle(CLIENT, 1))?;
@@ -337,6 +363,7 @@ fn session_limit(kind: Kind) -> Outcome {
         WriteStatus::TooOld,
         "status after settling it"
     );
+
     apply(&store, &mut log, put(CLIENT, 1, "a", "again"))?;
     assert_eq!(value(&store, "a")?, some("1"), "the row after a write that is too old");
     Ok(())
@@ -346,14 +373,17 @@ fn ended_session(kind: Kind) -> Outcome {
     let store = kind.create()?;
     let mut log = TestLog::default();
     log.push_record(put(CLIENT, 1, "a", "first"));
+
     for other in (1 << 64..).take(SessionLimits::default().clients) {
         log.push_record(put(ClientId(other), 1, "a", "later"));
     }
+
     store.state.apply(&log.records)?;
     store.state.checkpoint()?;
     let store = kind.crash(store)?;
     apply(&store, &mut log, put(CLIENT, 1, "a", "first"))?;
     assert_eq!(value(&store, "a")?, some("later"), "the row after the repeated write");
+
     apply(&store, &mut log, settle(CLIENT, 1))?;
     let status = store.state.write_status(CLIENT, 1);
     assert!(matches!(status, WriteStatus::SessionEnded { .. }), "{status:?}");
@@ -364,18 +394,22 @@ fn sticky_errors(kind: Kind) -> Outcome {
     let store = kind.create()?;
     let mut log = TestLog::default();
     apply(&store, &mut log, put(CLIENT, 1, "a", "1"))?;
+
     let at = store.state.checkpoint()?;
     let good = apply(&store, &mut log, put(CLIENT, 2, "a", "2"))?;
     let bad = apply(&store, &mut log, Bytes::from_static(b"no record"));
     assert!(bad.is_err(), "a record that means nothing was applied");
+
     let next = apply(&store, &mut log, put(CLIENT, 3, "a", "3"));
     assert_eq!(next, bad, "the error of a later record");
     assert!(store.state.checkpoint().is_err(), "a checkpoint after an error");
     assert_eq!(value(&store, "a")?, some("2"), "the row after an error");
     assert_eq!(store.state.applied(), good, "applied LSN after an error");
+
     let store = kind.crash(store)?;
     let found = store.state.applied();
     assert!(found == at || found == good, "applied LSN after an error and a restart: {found}");
+
     let expected = some(if found == at { "1" } else { "2" });
     assert_eq!(value(&store, "a")?, expected, "the row after an error and a restart");
     Ok(())

@@ -31,6 +31,7 @@ fn child_writes_until_it_is_killed() {
     let Some(dir) = std::env::var_os(DIR) else {
         return;
     };
+
     let store = LsmStore::open(Path::new(&dir), options()).unwrap();
     let mut out = std::io::stdout().lock();
     let first = store.applied().0.saturating_sub(4096).div_ceil(1024);

@@ -36,6 +36,7 @@ fn mixed_log(seed: u64, records: u64) -> Vec<Record> {
                 1 | 2 => Op::Delete { key },
                 _ => Op::Put { key, value: Bytes::from(b"value-".repeat(random.usize(..20))) },
             };
+
             // Clients come and go, and one whose session has ended may write once more.
             let client = ClientId(u128::from(1 + number / 40 + random.u64(..4)));
             record(number, Write { client, sequence: 1 + random.u64(..200), op }.encode().unwrap())
@@ -49,6 +50,7 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
         let log = mixed_log(seed, 1500);
         let dir = tempfile::tempdir().unwrap();
         let memory = MemoryStore::new(SMALL.sessions);
+
         let mut store = LsmStore::open(dir.path(), SMALL).unwrap();
         for (number, run) in log.chunks(150).enumerate() {
             let before = memory.hash(&KeyRange::all()).unwrap();
@@ -56,16 +58,19 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
             memory.apply(run).unwrap();
             store.apply(run).unwrap();
             assert_eq!(held.into_hash().unwrap(), before, "a snapshot from before the run");
+
             if number % 4 == 3 {
                 drop(store);
                 store = LsmStore::open(dir.path(), SMALL).unwrap();
                 assert!(store.applied() >= log[0].end, "it has flushed on its own");
                 store.apply(&log[..(number + 1) * 150]).unwrap();
             }
+
             let expected = memory.hash(&KeyRange::all()).unwrap();
             let found = store.hash(&KeyRange::all()).unwrap();
             assert_eq!(found, expected, "seed {seed}, run {number}");
             assert_eq!(store.count().unwrap(), memory.count().unwrap());
+
             for key in 0..40 {
                 let key = format!("key-{key}");
                 assert_eq!(store.get(key.as_bytes()), memory.get(key.as_bytes()));
@@ -86,9 +91,11 @@ fn the_directory_holds_exactly_the_checkpoint_at_any_time() {
             assert_eq!(store.checkpoint().unwrap(), store.applied());
             expected = store.hash(&KeyRange::all()).unwrap();
         }
+
         store.apply(&[record(2 * number + 1, body("lost"))]).unwrap();
         let replica = dir.path().join(format!("copy-{number}"));
         copy_dir(&dir.path().join("live"), &replica);
+
         let replica = open(&replica);
         assert_eq!(replica.applied(), store.checkpointed());
         assert_eq!(replica.hash(&KeyRange::all()).unwrap(), expected);
@@ -98,7 +105,8 @@ fn the_directory_holds_exactly_the_checkpoint_at_any_time() {
 #[test]
 fn a_crash_in_the_middle_of_a_restore_leaves_an_empty_store() {
     let dir = tempfile::tempdir().unwrap();
-    let (live, replica) = (dir.path().join("live"), dir.path().join("copy"));
+    let live = dir.path().join("live");
+    let replica = dir.path().join("copy");
     let store = LsmStore::open(&live, SMALL).unwrap();
     let pairs = |number: u64| -> Pair {
         (Bytes::from(format!("rkey-{number:05}")), Bytes::from(vec![b'v'; 100]))
@@ -113,10 +121,12 @@ fn a_crash_in_the_middle_of_a_restore_leaves_an_empty_store() {
     });
     store.restore(Lsn(8192), &mut all).unwrap();
     assert_eq!(store.count(), Ok(500));
+
     let copy_store = LsmStore::open(&replica, SMALL).unwrap();
     assert_eq!((copy_store.applied(), copy_store.count()), (Lsn::ZERO, Ok(0)));
     let files = std::fs::read_dir(replica.join("tables")).unwrap().count();
     assert_eq!(files, 0, "the files of the incomplete restore are deleted");
+
     copy_store.restore(Lsn(8192), &mut (0..500).map(|number| Ok(pairs(number)))).unwrap();
     drop(copy_store);
     let copy_store = LsmStore::open(&replica, SMALL).unwrap();
@@ -130,6 +140,7 @@ fn point_reads_during_flushes_and_compactions_never_go_back() {
     let store = LsmStore::open(dir.path(), SMALL).unwrap();
     let count = 6000_u64;
     store.apply(&[record(0, put("counter", 0_u64.to_be_bytes().to_vec()))]).unwrap();
+
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -145,6 +156,7 @@ fn point_reads_during_flushes_and_compactions_never_go_back() {
                 }
             });
         }
+
         for number in 1..=count {
             store.apply(&[record(number, put("counter", number.to_be_bytes().to_vec()))]).unwrap();
         }
@@ -162,6 +174,7 @@ fn the_largest_rows_survive_flushes_and_compactions() {
         store.apply(&[record(number, put(format!("key-{}", number % 2), value(number)))]).unwrap();
         store.checkpoint().unwrap();
     }
+
     drop(store);
     let store = open(dir.path());
     assert_eq!(store.get(b"key-0").unwrap(), Some(value(4)));
@@ -182,10 +195,12 @@ fn deleted_and_overwritten_rows_give_their_space_back() {
             .collect();
         store.apply(&run).unwrap();
     }
+
     store.checkpoint().unwrap();
     drop(store);
     let tables = std::fs::read_dir(dir.path().join("tables")).unwrap();
     let bytes: u64 = tables.map(|entry| entry.unwrap().metadata().unwrap().len()).sum();
+
     // 4 MB were written, of which 100 kB are live. Level 0 may have a dozen flushes that are not
     // merged yet.
     assert!(bytes < 1_900_000, "{bytes} bytes on disk");
@@ -201,6 +216,7 @@ fn corrupt_files_never_yield_wrong_rows() {
             .apply(&[record(number, put(format!("key-{number}"), format!("value-{number}")))])
             .unwrap();
     }
+
     store.checkpoint().unwrap();
     let rows = store.scan(b"", 1000).unwrap();
     let applied = store.applied();
@@ -211,9 +227,11 @@ fn corrupt_files_never_yield_wrong_rows() {
             true
         })
         .unwrap();
+
     let tables = files_below(&sound.join("tables"));
     assert_eq!(verified, tables.iter().map(|(_, len)| *len as u64).sum::<u64>());
     drop(store);
+
     let mut seen = BTreeMap::from([("refused", 0), ("unreadable", 0), ("harmless", 0)]);
     for (file, len) in files_below(&sound) {
         for at in (0..len).step_by(if len > 1000 { 211 } else { 1 }) {
@@ -223,6 +241,7 @@ fn corrupt_files_never_yield_wrong_rows() {
             let mut bytes = std::fs::read(&corrupt).unwrap();
             bytes[at] ^= 0x10;
             std::fs::write(&corrupt, bytes).unwrap();
+
             let what = match LsmStore::open(&replica, LsmOptions::default()) {
                 Err(_) => "refused",
                 Ok(store) => {
@@ -234,6 +253,7 @@ fn corrupt_files_never_yield_wrong_rows() {
                         "{}",
                         file.display()
                     );
+
                     match store.scan(b"", 1000) {
                         Err(_) => "unreadable",
                         Ok(found) => {
@@ -247,6 +267,7 @@ fn corrupt_files_never_yield_wrong_rows() {
             std::fs::remove_dir_all(&replica).unwrap();
         }
     }
+
     assert!(seen["refused"] > 50 && seen["unreadable"] > 0, "{seen:?}");
 }
 
@@ -265,6 +286,7 @@ fn files_below(dir: &Path) -> Vec<(std::path::PathBuf, usize)> {
             }
         }
     }
+
     files.sort();
     files
 }
@@ -292,11 +314,13 @@ fn an_implausible_part_count_is_reported() {
     store.apply(&mixed_log(1, 100)).unwrap();
     store.checkpoint().unwrap();
     drop(store);
+
     let table = std::fs::read_dir(dir.path().join("tables")).unwrap().next().unwrap().unwrap();
     let mut bytes = std::fs::read(table.path()).unwrap();
     let parts = bytes.windows(4).rposition(|found| found == b"TOC!").unwrap();
     bytes[parts + 7] ^= 0x80;
     std::fs::write(table.path(), bytes).unwrap();
+
     let opened = LsmStore::open(dir.path(), LsmOptions::default());
     let Err(StoreError::Corrupt { place, .. }) = opened else { panic!("{opened:?}") };
     assert_eq!(place, table.path().display().to_string());
@@ -324,9 +348,11 @@ fn a_failed_flush_is_permanent_and_reads_continue() {
     let store = open(&path);
     store.apply(&[record(0, put("a", "1"))]).unwrap();
     std::fs::remove_dir_all(path.join("tables")).unwrap();
+
     let failed = store.checkpoint().unwrap_err();
     assert!(matches!(failed, StoreError::Io { operation: "flushing", .. }), "{failed}");
     assert_eq!(store.checkpointed(), Lsn::ZERO);
+
     std::fs::create_dir(path.join("tables")).unwrap();
     assert_eq!(store.checkpoint(), Err(failed.clone()), "nothing is retried");
     assert_eq!(store.apply(&[record(1, put("a", "2"))]), Err(failed));
@@ -375,6 +401,7 @@ fn a_corrupt_manifest_is_detected_and_not_offered_for_a_backup() {
     let store = open(dir.path());
     store.apply(&[record(0, put("key", "value"))]).unwrap();
     store.checkpoint().unwrap();
+
     let mut names = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
     let manifest =
         names.find(|entry| entry.file_name().to_str().unwrap().starts_with('v')).unwrap();
@@ -382,6 +409,7 @@ fn a_corrupt_manifest_is_detected_and_not_offered_for_a_backup() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 0x08;
     std::fs::write(manifest.path(), bytes).unwrap();
+
     for found in [store.verify(&mut |_| true), store.files().map(drop)] {
         assert!(matches!(found, Err(StoreError::Corrupt { .. })), "{found:?}");
     }

@@ -83,6 +83,7 @@ impl Shadow {
             truncate_at.map_or(self.durable, |truncate_at| truncate_at.min(self.durable));
         self.corrupt_block =
             self.corrupt_block.filter(|corruption| corruption.start >= recovered_log.start);
+
         if let Some(corruption) = self.corrupt_block {
             if corruption.start < recovered_log.end {
                 return Err(format!(
@@ -90,6 +91,7 @@ impl Shadow {
                     corruption.start, recovered_log.end
                 ));
             }
+
             let must_remain =
                 truncate_at.map_or(durable_floor, |truncate_at| truncate_at.min(durable_floor));
             if must_remain >= corruption.end {
@@ -101,18 +103,21 @@ impl Shadow {
             }
             expected = expected.min(corruption.start);
         }
+
         if recovered_log.end < expected {
             return Err(format!(
                 "the log ends at {} after recovery, but {expected} was durable (torn tail: {:?})",
                 recovered_log.end, recovered_log.torn_tail
             ));
         }
+
         if self.boundaries.get(&recovered_log.end).is_some_and(|hash| *hash != recovered_log.hash) {
             return Err(format!(
                 "the log ends at {} after recovery, with a different hash than was written",
                 recovered_log.end
             ));
         }
+
         self.truncate(recovered_log.end);
         self.add_boundary(recovered_log.end, recovered_log.hash);
         self.durable = recovered_log.end;
@@ -197,7 +202,9 @@ impl Checker {
                  {other:?}"
             ));
         }
+
         self.epochs.insert(epoch.number, (epoch, node));
+
         // A late promotion, after commits in a higher epoch, is harmless as long as it commits
         // nothing. `check_commit` verifies that.
         if epoch.number < self.last_epoch {
@@ -267,6 +274,7 @@ impl Checker {
                 ))
             };
         }
+
         if shadow.holds_lost_commits {
             return self.check_late_commit(node, to, primary_epoch);
         }
@@ -276,6 +284,7 @@ impl Checker {
             self.commit_up_to(to, shadow);
             return Ok(());
         }
+
         if to <= self.committed_end {
             return Err(format!(
                 "node {node} commits {to}, which is no boundary of the committed log"
@@ -287,11 +296,13 @@ impl Checker {
                 self.committed_end
             ));
         };
+
         if self.epochs.get(&epoch.number) != Some(&(epoch, node)) {
             return Err(format!(
                 "node {node} commits {to} in epoch {epoch:?}, in which it is not primary"
             ));
         }
+
         self.check_not_stepped_down(node, to, epoch)?;
         self.check_contains_committed(node, to, shadow)?;
         for replica in in_sync {
@@ -308,6 +319,7 @@ impl Checker {
                 ));
             }
         }
+
         self.commit_up_to(to, shadow);
         self.last_epoch = self.last_epoch.max(epoch.number);
         Ok(())
@@ -354,6 +366,7 @@ impl Checker {
         // Only up to the divergence point: after it, two histories can have equal hashes by chance.
         let held = committed.iter().take_while(|(at, hash)| self.committed.get(at) == Some(hash));
         let Some(end) = held.map(|(at, _)| *at).last() else { return };
+
         committed.retain(|at, _| *at > end);
         write_positions.retain(|name, at| {
             let is_held = *at < end;
@@ -362,6 +375,7 @@ impl Checker {
             }
             !is_held
         });
+
         move_below(end, records, &mut self.records);
         move_below(end, effects, &mut self.effects);
         move_below(end, acked, &mut self.acked);
@@ -392,12 +406,14 @@ impl Checker {
         if self.last_epoch > epoch.number {
             return Ok(());
         }
+
         let is_complete = at >= self.committed_end
             && to.durable >= at
             && from.boundaries.get(&at) == to.boundaries.get(&at);
         if is_complete || to.rolled_back_from >= at {
             return Ok(());
         }
+
         Err(format!(
             "a switchover takes place at {at}, but {} is committed, and the new primary is durable \
              up to {}",
@@ -436,6 +452,7 @@ impl Checker {
         let common = common.filter(|(at, hash)| next.boundaries.get(at) == Some(hash));
         let end = common.map(|(at, _)| *at).next().unwrap_or(Lsn::ZERO);
         self.retained_end = Some(end);
+
         let committed = self.committed.split_off(&Lsn(end.0.saturating_add(1)));
         self.committed_end = self.committed.last_key_value().map_or(Lsn::ZERO, |(at, _)| *at);
         let committed_end = self.committed_end;
@@ -450,10 +467,12 @@ impl Checker {
             write_positions,
             acked: self.acked.split_off(&committed_end),
         };
+
         self.client_answers.retain(|name, _| self.write_positions.contains_key(name));
         for end in self.visible_ends.values_mut() {
             *end = committed_end.min(*end);
         }
+
         // A replica that is forced back brings along the commits that an earlier loss gave up.
         if next.holds_lost_commits && next.commit > committed_end {
             self.commit_up_to(next.commit, next);
@@ -487,6 +506,7 @@ impl Checker {
         if commit == Lsn::ZERO || shadow.holds_lost_commits {
             return Ok(());
         }
+
         let hash = shadow.boundaries.get(&commit);
         if hash.is_some() && self.lost.committed.get(&commit) == hash {
             // The replica holds more than the register knew when the loss was accepted.
@@ -539,6 +559,7 @@ impl Checker {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -553,9 +574,11 @@ impl Checker {
                      another replica had {known:?}"
                 ));
             }
+
             if effect.is_none() {
                 continue;
             }
+
             let first = *self.write_positions.entry(*write_id).or_insert(*lsn);
             if first != *lsn {
                 return Err(format!("write {write_id:?} took effect at {first} and at {lsn}"));
@@ -566,6 +589,7 @@ impl Checker {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -581,17 +605,20 @@ impl Checker {
             // The replica does not know of the accepted loss yet, so it reports the state before.
             return Ok(());
         }
+
         let applied = match outcome {
             WriteStatus::Applied => true,
             WriteStatus::Refused => false,
             WriteStatus::Unknown | WriteStatus::Forgotten => return Ok(()),
         };
+
         if self.write_positions.contains_key(&write_id) != applied {
             return Err(format!(
                 "node {node} reports {outcome:?} for write {write_id:?}, which took effect at {:?}",
                 self.write_positions.get(&write_id)
             ));
         }
+
         self.client_answers.insert(write_id, applied);
         Ok(())
     }
@@ -620,9 +647,11 @@ impl Checker {
                 self.committed_end
             ));
         }
+
         if self.acked.insert(start, digest).is_some() {
             return Err(format!("node {node} acknowledged two writes at {start}"));
         }
+
         match self.records.get(&start) {
             Some(applied) if *applied != digest => Err(format!(
                 "node {node} acknowledged a write at {start}, where a different one was applied"

@@ -60,6 +60,7 @@ impl NodeClock {
         if self.is_paused() {
             return None;
         }
+
         let pace = MILLION + i128::from(self.drift_ppm);
         if self.node_now(global) >= node {
             return Some(global);
@@ -67,6 +68,7 @@ impl NodeClock {
         if pace <= 0 {
             return None;
         }
+
         let needed = i128::from(node.since(self.shown)) * MILLION;
         let passed = u64::try_from((needed + pace - 1) / pace).unwrap_or(u64::MAX);
         Some(self.since.plus(passed).max(global))
@@ -115,12 +117,14 @@ mod tests {
 
     #[test]
     fn a_paused_process_sees_the_time_pass_and_a_paused_machine_does_not() {
-        let (mut process, mut machine) = (NodeClock::default(), NodeClock::default());
+        let mut process = NodeClock::default();
+        let mut machine = NodeClock::default();
         process.pause(Micros(100), Pause::Process);
         machine.pause(Micros(100), Pause::Machine);
         assert!(process.is_paused() && machine.is_paused());
         assert_eq!(process.global_at(Micros(200), Micros(100)), None);
         assert_eq!(machine.node_now(Micros(5000)), Micros(100));
+
         process.resume(Micros(5000));
         machine.resume(Micros(5000));
         assert_eq!(process.node_now(Micros(5010)), Micros(5010));
@@ -133,9 +137,11 @@ mod tests {
         clock.set_drift(Micros(1000), 100_000);
         assert_eq!(clock.node_now(Micros(1000)), Micros(1007));
         assert_eq!(clock.node_now(Micros(2000)), Micros(2107));
+
         clock.set_drift(Micros(2000), -100_000);
         assert_eq!(clock.node_now(Micros(2000)), Micros(2107));
         assert_eq!(clock.node_now(Micros(3000)), Micros(3007));
+
         clock.set_drift(Micros(3000), -2_000_000);
         assert_eq!(clock.node_now(Micros(9000)), Micros(3007));
         assert_eq!(clock.global_at(Micros(3008), Micros(9000)), None);

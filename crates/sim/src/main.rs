@@ -67,6 +67,7 @@ impl Arguments {
             (_, true) => Suite::Group,
             _ => Suite::Shard,
         };
+
         Ok(Runner {
             suite,
             rules: self.rule.as_deref().map_or(Ok(Rules::all()), rules_without)?,
@@ -84,6 +85,7 @@ impl Arguments {
             (self.cluster, " --cluster"),
             (self.archive, " --archive"),
         ];
+
         let mut command =
             format!("cargo run -p outrigger-sim -F simulators -- --seed {seed} --trace");
         for (is_set, flag) in flags {
@@ -91,6 +93,7 @@ impl Arguments {
                 command += flag;
             }
         }
+
         if let Some(rule) = &self.rule {
             command += &format!(" --rule {rule}");
         }
@@ -108,6 +111,7 @@ fn main() -> ExitCode {
     } else {
         run(&Arguments::parse())
     };
+
     match result {
         Ok(code) => code,
         Err(error) => {
@@ -122,6 +126,7 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     if arguments.archive {
         return archive_suite::run(&mut out, arguments);
     }
+
     let runner = arguments.runner()?;
     if let Some(seed) = arguments.seed {
         let outcome = runner.run_seed(seed);
@@ -132,27 +137,33 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
         writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
         return Ok(failure_code(outcome.panicked));
     }
+
     let seeds = arguments.from..arguments.from.saturating_add(arguments.seeds);
     let summary = runner.run_seeds(seeds, arguments.stop_after);
     for failure in &summary.failures {
-        let (seed, violation) = (failure.seed, failure.violation.as_deref().unwrap_or_default());
+        let seed = failure.seed;
+        let violation = failure.violation.as_deref().unwrap_or_default();
         writeln!(out, "seed {seed} failed (trace hash {:016x}): {violation}", failure.trace_hash)?;
         writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
     }
+
     writeln!(out, "{} seeds, {} failed", summary.seeds, summary.failures.len())?;
     report(&mut out, &summary.stats)?;
     if !summary.failures.is_empty() {
         return Ok(failure_code(summary.failures.iter().any(|failure| failure.panicked)));
     }
+
     let min_count = if arguments.cluster { MIN_ROW_COUNT } else { MIN_COUNT };
     let rare = runner.rare_events(&summary.stats, min_count);
     if rare.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
+
     writeln!(out, "too rare; {FULL_SUITE} seeds must exercise each at least {min_count} times:")?;
     for counter in rare {
         writeln!(out, "{:>10} {}", counter.count, counter.event)?;
     }
+
     let is_full = arguments.seeds >= FULL_SUITE && !arguments.kills_only;
     Ok(if is_full { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

@@ -45,10 +45,13 @@ pub(crate) fn run(rest: impl Iterator<Item = String>) -> io::Result<ExitCode> {
 }
 
 fn explore_all(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
-    let (mut unique_states, mut has_violation, mut seconds) = (0, false, 0.0);
+    let mut unique_states = 0;
+    let mut has_violation = false;
+    let mut seconds = 0.0;
     let mut seen = std::collections::BTreeMap::<&str, u64>::new();
     let is_selected = |name: &str| arguments.only.as_ref().is_none_or(|only| name.contains(only));
     let all = PLANS.into_iter().map(|plan| (0, plan)).chain((1..64).map(with_links_down));
+
     for (links_down, plan) in all.filter(|(_, plan)| is_selected(plan.name)) {
         let exploration = run_exploration(links_down, &plan, Rules::all(), arguments);
         let name = if links_down == 0 {
@@ -60,14 +63,17 @@ fn explore_all(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCo
         unique_states += exploration.unique_states;
         seconds += exploration.seconds;
         has_violation |= exploration.violation.is_some();
+
         for (event, times) in exploration.coverage.counts() {
             *seen.entry(event).or_default() += times;
         }
     }
+
     writeln!(out, "{unique_states} states in {seconds:.0} s")?;
     for (event, times) in &seen {
         writeln!(out, "{times:>10} {event}")?;
     }
+
     let missing: Vec<_> =
         REQUIRED_EVENTS.iter().filter(|event| seen.get(*event) == Some(&0)).collect();
     if arguments.only.is_none() && (!missing.is_empty() || unique_states < MIN_STATES) {
@@ -103,10 +109,12 @@ fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Res
             writeln!(out, "without {name}: this model has no exploration that detects it")?;
             continue;
         };
+
         let exploration = run_exploration(0, &plan, Rules::without(rule), arguments);
         print_exploration(out, &format!("without {name}"), &exploration, arguments)?;
         has_undetected_rule |= exploration.violation.is_none();
     }
+
     Ok(if has_undetected_rule { ExitCode::from(1) } else { ExitCode::SUCCESS })
 }
 
@@ -140,6 +148,7 @@ fn print_exploration(
         out,
         "{name}: {unique_states} states, {steps} steps, depth {depth}, {extent}, {seconds:.1} s"
     )?;
+
     if let Some((text, path)) = &exploration.violation {
         writeln!(out, "  VIOLATED after {} steps: {text}", path.len().saturating_sub(1))?;
         if arguments.trace {

@@ -38,7 +38,8 @@ impl Rng {
     pub fn next_u64(&mut self) -> u64 {
         let [a, b, c, d] = self.state;
         let result = b.wrapping_mul(5).rotate_left(7).wrapping_mul(9);
-        let (c2, d2) = (c ^ a, d ^ b);
+        let c2 = c ^ a;
+        let d2 = d ^ b;
         self.state = [a ^ d2, b ^ c2, c2 ^ (b << 17), d2.rotate_left(45)];
         result
     }
@@ -129,6 +130,7 @@ mod tests {
             let n = rng.range(5..15);
             seen[usize::try_from(n - 5).unwrap()] += 1;
         }
+
         assert!(seen.iter().all(|&count| (800..1200).contains(&count)), "{seen:?}");
         assert_eq!(rng.below(0), 0);
         assert_eq!(rng.range(9..9), 9);
@@ -149,6 +151,7 @@ mod tests {
         rng.shuffle(&mut items);
         assert_ne!(items, (0..50).collect::<Vec<_>>());
         assert!(rng.pick(&items).is_some_and(|n| *n < 50));
+
         items.sort_unstable();
         assert_eq!(items, (0..50).collect::<Vec<_>>());
         assert_eq!(rng.pick::<u64>(&[]), None);

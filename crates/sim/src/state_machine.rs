@@ -179,16 +179,19 @@ fn simulate<S: ReplicatedState>(
     assert!(machine.commands.is_some(), "set the commands before the simulation runs");
     let mut plan = Plan::swarm(seed);
     plan.replicas = machine.replicas;
+
     // These faults end with an accepted loss, or with a replica that must be rebuilt.
     plan.faults.forced_step_down = 0;
     plan.faults.bit_flip = 0;
     plan.faults.rollback = 0;
+
     let run = Arc::new(Run { machine: Arc::clone(machine), seed, seen: Mutex::default() });
     let mut sim = ShardSim::with_register(plan, Register::default());
     let first = Replica { state: (machine.first)(), run };
     for node in &mut sim.nodes {
         node.store.set_user_state(&first);
     }
+
     let outcome = Outcome::of(seed, || sim.run());
     match outcome.violation {
         Some(cause) => Err(SimulationFailure { seed, cause }),
@@ -224,6 +227,7 @@ impl<S: ReplicatedState> UserState for Replica<S> {
         let state = self.state.as_mut().map_err(|cause| cause.clone())?;
         let machine = &self.run.machine;
         let Some(draw) = &machine.commands else { return Ok(()) };
+
         let label = format!("{}.{}", write.client, write.sequence);
         let command = draw(&mut Rng::new(self.run.seed).fork(&label));
         let context = ApplyContext::new(lsn, 1, UNIX_EPOCH + Duration::from_millis(lsn.0 / 4));
@@ -231,6 +235,7 @@ impl<S: ReplicatedState> UserState for Replica<S> {
             .map_err(|_| "a command panicked".to_owned())??;
         let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
         compare(&mut seen.replies, lsn, digest(&reply)?, "gave another reply to a command")?;
+
         match machine.invariants.iter().find(|(_, holds)| !holds(state.view())) {
             Some((at, _)) => Err(format!("the property at {at} does not hold after a command")),
             None => Ok(()),
@@ -350,6 +355,7 @@ fn sort_maps(value: &mut Value) -> Result<(), String> {
                 sort_maps(&mut value)?;
                 sorted.insert(encoded(&key)?, (key, value));
             }
+
             entries.extend(sorted.into_values());
             Ok(())
         }

@@ -79,6 +79,7 @@ impl Runner {
                 }
             }
         }
+
         summary
     }
 

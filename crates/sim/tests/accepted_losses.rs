@@ -19,11 +19,13 @@ fn primary_lost_with_newer_commits(seed: u64) -> ShardSim {
     shard.run_millis(50);
     append_records(&mut shard, 0, 5);
     shard.run_millis(50);
+
     if seed.is_multiple_of(2) {
         shard.kill(0);
     } else {
         shard.cut_power(0);
     }
+
     shard.restart(1);
     shard.run_millis(300);
     assert!(shard.log_end(1) < shard.committed_end(), "nothing would be lost");
@@ -45,11 +47,13 @@ fn assert_stays_out(mut shard: ShardSim, seed: u64) {
     shard.restart(0);
     shard.run_millis(2_000);
     assert!(!shard.is_in_sync(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
+
     shard.set_excluded(0, false);
     for _ in 0..40 {
         shard.run_millis(100);
         assert!(!shard.is_in_sync(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
     }
+
     let old = shard.core(0).map(|core| (core.role(), core.commit()));
     assert!(old.is_some_and(|(role, _)| role == Role::Mirror), "seed {seed}: {old:?}");
     assert!(shard.is_serving(1));
@@ -85,15 +89,18 @@ fn an_accepted_loss_survives_a_crash_before_the_new_epoch_begins() {
         shard.accept_loss(1);
         let until = shard.now().plus(300 + seed * 150);
         shard.run_until(until);
+
         if seed % 2 == 0 {
             shard.kill(1);
         } else {
             shard.cut_power(1);
         }
+
         shard.run_millis(20);
         shard.restart(1);
         let serves = shard.run_while(5_000, |shard| !shard.is_serving(1));
         assert!(serves, "seed {seed}: {:?}", shard.violation());
+
         append_records(&mut shard, 1, 5);
         shard.cut_power(1);
         shard.restart(1);
@@ -114,10 +121,13 @@ fn accepting_a_loss_twice_loses_nothing_more() {
             append_records(&mut shard, 1, 5);
             shard.run_millis(20);
         }
-        let (epoch, committed) = (shard.config().epoch.number, shard.committed_end());
+
+        let epoch = shard.config().epoch.number;
+        let committed = shard.committed_end();
         accept_loss_and_serve(&mut shard, 1);
         assert!(shard.config().epoch.number > epoch);
         assert!(shard.committed_end() >= committed, "seed {seed}: it lost more");
+
         append_records(&mut shard, 1, 5);
         assert_stays_out(shard, seed);
     }
@@ -148,6 +158,7 @@ fn a_primary_stops_serving_when_it_learns_of_an_accepted_loss() {
             "seed {seed}: node 0 still serves"
         );
         assert!(!shard.append(0, 100));
+
         shard.kill(0);
         assert_stays_out(shard, seed);
     }
@@ -170,21 +181,25 @@ fn an_excluded_replica_stays_out_until_it_is_included() {
             // configuration store does not receive the primary's messages.
             shard.block(0, CONFIG_STORE);
             shard.restart(1);
+
             let streams = |shard: &ShardSim| shard.last_ack(1, 0).is_some();
             shard.wait_until(5_000, |shard| streams(shard));
             shard.run_millis(100);
             shard.set_excluded(1, true);
             shard.unblock(0, CONFIG_STORE);
         }
+
         for _ in 0..20 {
             shard.append(0, 2_000);
             shard.run_millis(100);
             assert!(!shard.is_in_sync(1), "seed {seed}: the replica returned by itself");
         }
+
         let mirror_end = shard.log_end(1);
         shard.run_millis(200);
         assert_eq!(shard.log_end(1), mirror_end, "seed {seed}: the primary still streams to it");
         assert!(shard.log_end(0) > mirror_end);
+
         shard.set_excluded(1, false);
         shard.wait_until(5_000, |shard| shard.is_in_sync(1));
         assert_converges(shard);
@@ -221,11 +236,13 @@ fn a_live_primary_steps_down_before_a_loss_is_recorded() {
         let mut shard = partitioned_pair(seed);
         let epoch = shard.config().epoch;
         assert!(shard.append(0, 9_000));
+
         shard.request_step_down(1, 500);
         let lost = shard.run_while(2_000, |shard| shard.config().accepted_loss.is_none());
         assert!(lost, "seed {seed}: {:?}", shard.violation());
         assert_eq!(stepped_down_epoch(&shard), epoch, "seed {seed}");
         assert!(!shard.is_serving(0) && !shard.append(0, 100));
+
         shard.wait_until(5_000, |shard| shard.is_serving(1));
         append_records(&mut shard, 1, 5);
         shard.unblock(0, 1);
@@ -253,22 +270,26 @@ fn a_primary_starts_a_new_epoch_when_its_step_down_is_not_used() {
         let mut shard = partitioned_pair(seed);
         let epoch = shard.config().epoch;
         let asked = shard.request_step_down(1, 100);
+
         // The coordinator does not receive the step-down report.
         shard.run_while(100, |shard| stepped_down_epoch(shard) != epoch && shard.is_serving(0));
         shard.block(0, CONFIG_STORE);
         shard.run_millis(150);
         assert!(!shard.is_serving(0), "seed {seed}");
+
         shard.restart_coordinator();
         shard.unblock(0, CONFIG_STORE);
         shard.wait_until(3_000, |shard| shard.is_serving(0));
         assert!(
             shard.config().accepted_loss.is_none() && shard.config().epoch.number > epoch.number
         );
+
         for _ in 0..2 {
             shard.deliver_step_down(0, asked);
             shard.run_millis(20);
             assert!(shard.is_serving(0), "seed {seed}: a late request ended another epoch");
         }
+
         append_records(&mut shard, 0, 3);
         shard.unblock(0, 1);
         shard.unblock(1, 0);
@@ -283,13 +304,17 @@ fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
     for seed in 0..10 {
         let mut shard = partitioned_pair(seed);
         let config = shard.config();
-        let (epoch, version, to) = (config.epoch, config.version, config.replicas[1].instance);
+        let epoch = config.epoch;
+        let version = config.version;
+        let to = config.replicas[1].instance;
         let old =
             SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
+
         shard.restart_coordinator();
         shard.run_millis(400);
         let coordinator_epoch = shard.core(0).map_or(0, |core| core.control().coordinator_epoch);
         assert!(coordinator_epoch > 1, "seed {seed}");
+
         let other = SwitchoverRequest { coordinator_epoch, version: version.next(), ..old };
         let earlier = SwitchoverRequest { coordinator_epoch, epoch: Epoch::NONE, ..old };
         for asked in [old, other, earlier] {
@@ -297,6 +322,7 @@ fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
             shard.run_millis(20);
             assert!(shard.is_serving(0), "seed {seed}: {asked:?}");
         }
+
         assert_eq!(shard.stats().forced_step_downs, 0);
         append_records(&mut shard, 0, 3);
         shard.unblock(0, 1);
@@ -310,11 +336,13 @@ fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
 /// commits.
 #[test]
 fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
-    let (mut lost, mut kept) = (0, 0);
+    let mut lost = 0;
+    let mut kept = 0;
     for seed in 0..60 {
         let mut shard = partitioned_pair(seed);
         let epoch = shard.config().epoch;
         assert!(shard.append(0, 9_000));
+
         shard.request_step_down(1, 200);
         let until = shard.now().plus(100 + seed * 150);
         shard.run_until(until);
@@ -323,6 +351,7 @@ fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
         } else {
             shard.cut_power(0);
         }
+
         shard.run_millis(20);
         shard.restart(0);
         let has_taken_over = |shard: &ShardSim| {
@@ -331,6 +360,7 @@ fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
         };
         let serves = shard.run_while(6_000, |shard| !has_taken_over(shard));
         assert!(serves, "seed {seed}: {:?}", shard.violation());
+
         shard.unblock(0, 1);
         shard.unblock(1, 0);
         if shard.config().accepted_loss.is_some() {
@@ -348,6 +378,7 @@ fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
             assert_converges(shard);
         }
     }
+
     assert!(lost > 5 && kept > 5, "{lost} lost, {kept} kept: one of the two cases never happened");
 }
 
@@ -365,27 +396,33 @@ fn a_paused_old_primary_acknowledges_nothing_after_a_loss() {
             // Blocks in flight to its disk when it steps down are never committed, however long it
             // pauses.
             assert!(shard.append(0, 9_000));
+
             shard.request_step_down(1, 200);
             shard.block(0, CONFIG_STORE);
             let has_stepped_down =
                 shard.run_while(400, |shard| shard.stats().forced_step_downs == 0);
             assert!(has_stepped_down, "seed {seed}: {:?}", shard.violation());
+
             shard.pause_node(0);
             shard.unblock(0, CONFIG_STORE);
         }
+
         shard.run_millis(30_000);
         if shard.config().accepted_loss.is_none() {
             shard.accept_loss(1);
         }
+
         shard.wait_until(5_000, |shard| shard.is_serving(1));
         append_records(&mut shard, 1, 5);
         shard.resume(0);
+
         let steps_down = shard.run_while(2_000, |shard| shard.is_serving(0));
         assert!(steps_down, "seed {seed}: node 0 still serves: {:?}", shard.violation());
         for _ in 0..20 {
             shard.run_millis(100);
             assert!(!shard.is_serving(0), "seed {seed}: node 0 serves again");
         }
+
         shard.unblock(0, 1);
         shard.unblock(1, 0);
         shard.kill(0);
@@ -420,12 +457,14 @@ fn old_primary_commits_late(seed: u64, at_once: bool) -> bool {
     append_records(&mut shard, 0, 5);
     shard.run_millis(50);
     assert!(shard.append(0, 9_000));
+
     shard.run_until(shard.now().plus(seed * 40));
     shard.pause_node(0);
     let committed = shard.core(0).map(|core| core.commit());
     shard.restart(2);
     shard.run_millis(20);
     shard.promote_to(1);
+
     if at_once {
         let epoch = |shard: &ShardSim| shard.core(1).map(|core| core.epoch());
         let before = epoch(&shard);
@@ -433,13 +472,17 @@ fn old_primary_commits_late(seed: u64, at_once: bool) -> bool {
     } else {
         shard.wait_until(10_000, |shard| shard.is_serving(1));
     }
+
     shard.request_step_down(2, 500);
     let lost = shard.run_while(2_000, |shard| shard.config().accepted_loss.is_none());
     assert!(lost, "seed {seed}: {:?}", shard.violation());
+
     shard.wait_until(5_000, |shard| shard.is_serving(2));
     shard.resume(0);
     shard.run_millis(100);
+
     let is_late = shard.core(0).map(|core| core.commit()) > committed;
+
     // Starts another epoch of the promoted replica.
     shard.kill(2);
     shard.restart(2);

@@ -13,7 +13,8 @@ fn run_seed(seed: u64) -> Outcome {
 #[test]
 fn one_seed_is_one_run() {
     for seed in [0, 3, 8, 41] {
-        let (first, second) = (run_seed(seed), run_seed(seed));
+        let first = run_seed(seed);
+        let second = run_seed(seed);
         assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
         assert_eq!(first.stats, second.stats, "seed {seed}");
     }
@@ -24,7 +25,8 @@ fn one_seed_is_one_run() {
 /// coordinators, and the cluster converges to its catalog.
 #[test]
 fn no_seed_loses_a_row_and_every_fault_happens() {
-    let (runner, mut stats) = (Runner::new(Suite::Cluster), Stats::default());
+    let runner = Runner::new(Suite::Cluster);
+    let mut stats = Stats::default();
     std::thread::scope(|scope| {
         // Every row happens within these seeds.
         let half = |first: u64| scope.spawn(move || runner.run_seeds((first..200).step_by(2), 1));
@@ -34,6 +36,7 @@ fn no_seed_loses_a_row_and_every_fault_happens() {
             stats.add(&summary.stats);
         }
     });
+
     let missing = runner.rare_events(&stats, 1);
     assert!(missing.is_empty(), "{missing:?}");
     assert!(stats.frozen_processes > 0);

@@ -12,7 +12,9 @@ use crate::scripted;
 fn a_mirror_stores_compressed_blocks_unchanged() {
     for seed in 0..5 {
         let mut plan = Plan::quiet(seed, 2);
-        (plan.clients, plan.core.log.compress) = (1, Compress::On);
+        plan.clients = 1;
+        plan.core.log.compress = Compress::On;
+
         let mut cluster = ShardSim::new(plan);
         cluster.start();
         assert!(
@@ -20,14 +22,17 @@ fn a_mirror_stores_compressed_blocks_unchanged() {
             "{:?}",
             cluster.violation()
         );
+
         for n in 0..30 {
             assert!(cluster.append(0, if n % 3 == 0 { 60_000 } else { 700 }));
             cluster.run_millis(3);
         }
+
         cluster.run_millis(500);
         let compressed = cluster.compressed_blocks(0);
         assert!(compressed >= 10, "{compressed}");
         assert_eq!(cluster.compressed_blocks(1), compressed);
+
         cluster.kill(1);
         cluster.restart(1);
         scripted::assert_converges(cluster);

@@ -33,6 +33,7 @@ fn durable_marks_survive_the_loss_of_either_slot() {
         shard.restart(0);
         shard.restart(1);
         shard.wait_until(9_000, |shard| shard.is_in_sync(1));
+
         for slot in [0, 1] {
             let mut disk = disk_after_power_cut(&shard, 1, seed);
             assert!(disk.flip_bit(FileId::Control(slot), 40 + seed, 3));
@@ -57,11 +58,13 @@ fn a_replica_continues_with_either_slot() {
         shard.run_millis(50);
         assert!(shard.flip_control_bit(1, slot));
         assert!(!shard.flip_control_bit(1, 1 - slot), "the last good slot was corrupted");
+
         shard.restart(1);
         shard.wait_until(9_000, |shard| shard.is_in_sync(1));
         shard.run_millis(300);
         shard.cut_power(0);
         assert!(shard.flip_control_bit(0, slot));
+
         shard.promote_to(1);
         shard.wait_until(9_000, |shard| shard.is_serving(1));
         shard.restart(0);
@@ -79,14 +82,17 @@ fn after_a_kill_both_slots_are_rewritten_before_the_file_is_used() {
         shard.promote_to(1);
         shard.run_millis(seed % 13);
         shard.kill(1);
+
         let mut disk = shard.disk(1).duplicate(seed).reopen();
         disk.set_immediate(true);
         let before = read_control(&mut disk).unwrap();
         disk.crash_after(seed % 4);
+
         let opened = ControlFile::open(&mut disk.blocking());
         disk.power_cut();
         let mut disk = disk.reopen();
         let after = read_control(&mut disk).unwrap();
+
         if opened.is_ok() {
             assert_eq!(after, before, "seed {seed}");
             for slot in [0, 1] {
@@ -107,10 +113,12 @@ fn an_error_names_both_corrupt_slots() {
     for slot in [0, 1] {
         assert!(disk.flip_bit(FileId::Control(slot), 50, 1));
     }
+
     let text = read_control(&mut disk).unwrap_err().to_string();
     assert!(text.contains("control-0") && text.contains("control-1"), "{text}");
     let mut disk = disk_after_power_cut(&shard, 1, 1);
     assert!(disk.break_sector(FileId::Control(0), 0) && disk.break_sector(FileId::Control(1), 0));
+
     let error = read_control(&mut disk).unwrap_err();
     assert!(
         matches!(&error, ControlError::Io(DiskError::Failed { file, .. }) if file.contains("control-"))
@@ -125,6 +133,7 @@ fn any_single_bit_flip_in_a_slot_is_tolerated() {
     let mut whole = disk_after_power_cut(&shard, 1, 2);
     let before = read_control(&mut whole).unwrap();
     let bytes = whole.file_bytes(FileId::Control(0)).unwrap();
+
     for at in 0..before.encode(1).len() as u64 {
         for bit in 0..8 {
             assert!(whole.flip_bit(FileId::Control(0), at, bit));
@@ -143,11 +152,13 @@ fn a_missing_or_unreadable_slot_is_rewritten() {
         shard.kill(1);
         let mut disk = disk_after_power_cut(&shard, 1, 3);
         let before = read_control(&mut disk).unwrap();
+
         if slot == 0 {
             disk.remove_file(FileId::Control(slot));
         } else {
             assert!(disk.break_sector(FileId::Control(slot), 0));
         }
+
         assert_eq!(ControlFile::open(&mut disk.blocking()).unwrap().1, before);
         assert!(disk.flip_bit(FileId::Control(1 - slot), 60, 2));
         assert_eq!(read_control(&mut disk).unwrap(), before);

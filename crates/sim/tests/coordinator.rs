@@ -27,10 +27,12 @@ fn a_replica_that_knows_the_successor_refuses_a_deposed_coordinator() {
         let alone = deposed_promotion(&shard);
         shard.restart_coordinator();
         shard.run_millis(50);
+
         if seed % 2 == 1 {
             shard.kill(1);
             shard.restart(1);
         }
+
         shard.deliver_config_from(1, 1, alone);
         shard.run_millis(50);
         let version = shard.core(1).map(|core| core.control().version);
@@ -55,16 +57,20 @@ fn durable_floors_survive_a_coordinator_restart() {
         shard.snapshot_disk(1);
         append_records(&mut shard, 0, 5);
         shard.run_millis(2_500);
+
         let committed = shard.committed_end();
+
         // One replica leaves, and the record of that change contains all reports so far.
         shard.kill(2);
         shard.wait_until(5_000, |shard| !shard.is_in_sync(2));
         if seed % 2 == 1 {
             shard.checkpoint_coordinator();
         }
+
         shard.restart_coordinator();
         shard.kill(1);
         assert_eq!(shard.stats().rollbacks, 1, "seed {seed}");
+
         shard.restart(1);
         shard.kill(0);
         shard.promote_to(1);
@@ -73,6 +79,7 @@ fn durable_floors_survive_a_coordinator_restart() {
             !shard.is_serving(1),
             "seed {seed}: node 1 serves without records that it had reported as durable"
         );
+
         shard.restart(0);
         shard.promote_to(0);
         assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");

@@ -14,6 +14,7 @@ fn restart_with_corrupt_block(rules: Rules, seed: u64) -> ShardSim {
     shard.run_millis(2_500);
     shard.corrupt_block(1);
     assert_eq!(shard.stats().corrupted_blocks, 1, "there was no durable block to corrupt");
+
     shard.kill(1);
     shard.restart(1);
     shard.run_millis(500);
@@ -49,6 +50,7 @@ fn a_corrupt_block_is_repaired_from_the_other_replica() {
             unproven += 1;
             continue;
         }
+
         shard.restart(1);
         assert!(shard.append(0, 3_000));
         assert!(
@@ -56,11 +58,13 @@ fn a_corrupt_block_is_repaired_from_the_other_replica() {
             "seed {seed}"
         );
         assert!(shard.append(0, 3_000));
+
         shard.run_millis(500);
         let ends = [0, 1].map(|node| shard.core(node).map(|at| (at.log().end(), at.log().hash())));
         assert_eq!(ends[0], ends[1], "seed {seed}");
         assert_eq!((shard.violation(), shard.stats().refused_logs), (None, 1), "seed {seed}");
     }
+
     assert!(unproven < 5, "{unproven} of 20 were not repaired");
 }
 

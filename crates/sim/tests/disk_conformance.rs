@@ -68,6 +68,7 @@ fn disk_on_files(method: WriteMethod) -> DiskUnderTest {
         create: true,
         ..PlainOptions::new(dir.path().join("data/wal"))
     };
+
     let open = move || -> Box<dyn Disk> {
         assert!(dir.path().exists());
         Box::new(PlainDisk::open(options.clone()).unwrap())
@@ -153,6 +154,7 @@ fn device_reads_return_written_bytes_or_fail(target: DiskUnderTest) {
     let mut target = target.with_shard("");
     let bytes = Bytes::from(vec![7; 3 * 4096]);
     target.run_ok(DiskOp::Write { file: FILE, at: 0, parts: vec![bytes.clone()], dsync: false });
+
     for (at, len, expected) in [(0, 4096, 4096), (4096, 1 << 20, 8192), (1 << 20, 4096, 0)] {
         match target.run(DiskOp::ReadDevice { file: FILE, at, len }) {
             Ok(DiskOutput::Bytes(found)) => assert_eq!(found, bytes.slice(..expected)),
@@ -164,9 +166,11 @@ fn device_reads_return_written_bytes_or_fail(target: DiskUnderTest) {
 
 fn many_durable_page_writes_in_any_layout_complete(mut target: DiskUnderTest) {
     const WRITES: u64 = 70;
+
     let page = |number: u64| Bytes::from(vec![u8::try_from(number).unwrap() + 1; 3 * 4096]);
     target.run_ok(DiskOp::Create(FILE));
     target.run_ok(DiskOp::Zero { file: FILE, at: 0, len: WRITES * 3 * 4096 });
+
     for number in 0..WRITES {
         let whole = page(number);
         // As one part, as parts of uneven length, and as more parts than the operating system
@@ -181,12 +185,14 @@ fn many_durable_page_writes_in_any_layout_complete(mut target: DiskUnderTest) {
         let io = DiskOp::Write { file: FILE, at: number * 3 * 4096, parts, dsync: true };
         target.disk.submit(OpId(number), io);
     }
+
     let mut done = Vec::new();
     while done.len() < usize::try_from(WRITES).unwrap() {
         target.disk.reap(Some(Micros(1_000_000)), &mut done);
     }
     assert!(done.iter().all(|(_, result)| *result == Ok(DiskOutput::Done)), "{done:?}");
     assert_eq!(done.iter().map(|(op, _)| op.0).collect::<BTreeSet<_>>(), (0..WRITES).collect());
+
     let mut target = DiskUnderTest { disk: (target.reopen)(), ..target };
     for number in 0..WRITES {
         assert_eq!(target.read(FILE, number * 3 * 4096, 3 * 4096), page(number), "{number}");
@@ -221,11 +227,13 @@ fn zeros_replace_bytes_and_extend_files(target: DiskUnderTest) {
     let mut target = target.with_shard("0123456789");
     target.run_ok(DiskOp::Zero { file: FILE, at: 2, len: 3 });
     assert_eq!(target.read(FILE, 0, 100), "01\0\0\x0056789");
+
     target.run_ok(DiskOp::Zero { file: FILE, at: 8, len: 600_000 });
     assert_eq!(target.len(FILE), Some(600_008));
     let read = target.read(FILE, 0, 600_008);
     assert_eq!(read[..8], *b"01\0\0\x00567");
     assert!(read[8..].iter().all(|byte| *byte == 0));
+
     target.run_ok(DiskOp::Zero { file: FILE, at: 0, len: 0 });
     assert_eq!(target.len(FILE), Some(600_008));
 }
@@ -251,6 +259,7 @@ fn a_missing_file_is_named_in_the_fault(mut target: DiskUnderTest) {
             other => panic!("{other:?}"),
         }
     }
+
     assert_eq!(target.len(FILE), None);
 }
 
@@ -278,6 +287,7 @@ fn a_rename_replaces_the_target(target: DiskUnderTest) {
     target.run_ok(DiskOp::Rename(fresh, FILE));
     assert_eq!(target.read(FILE, 0, 9), "new");
     assert_eq!(target.len(fresh), None);
+
     target.write(FILE, 3, "er");
     assert_eq!(target.read(FILE, 0, 9), "newer");
 }
@@ -296,6 +306,7 @@ fn lists_are_sorted_and_per_directory(mut target: DiskUnderTest) {
     for file in log.iter().rev().chain(&saved).chain(instance.iter().rev()) {
         target.run_ok(DiskOp::Create(*file));
     }
+
     for (dir, files) in [(Dir::Log, &log[..]), (Dir::Saved, &saved), (Dir::Instance, &instance)] {
         let list = target.disk.blocking().list(dir).unwrap();
         assert_eq!(list, (files.to_vec(), vec![]), "{dir:?}");
@@ -328,7 +339,9 @@ fn each_operation_in_flight_is_answered_once(target: DiskUnderTest) {
         let write = DiskOp::Write { file: FILE, at: op * 4096, parts, dsync: op % 3 == 0 };
         target.disk.submit(OpId(op), write);
     }
-    let (mut done, mut seen) = (Vec::new(), BTreeSet::new());
+
+    let mut done = Vec::new();
+    let mut seen = BTreeSet::new();
     while seen.len() < 100 {
         target.disk.reap(Some(Micros(1_000_000)), &mut done);
         for (op, result) in done.drain(..) {
@@ -336,6 +349,7 @@ fn each_operation_in_flight_is_answered_once(target: DiskUnderTest) {
             assert!(seen.insert(op), "{op:?} completed twice");
         }
     }
+
     target.disk.reap(None, &mut done);
     assert_eq!(done, []);
     for op in 0..100_u64 {

@@ -11,26 +11,31 @@ use crate::scripted::{CONFIG_STORE, WaitUntil, append_records, assert_converges,
 fn deposed_primary_with_longer_log(seed: u64) -> ShardSim {
     let mut shard = in_sync_pair(seed);
     append_records(&mut shard, 0, 3);
+
     // Varies the moment relative to the next report to the configuration store.
     shard.run_millis(seed % 20 * 50);
     shard.block(0, 1);
     shard.block(1, 0);
+
     // Long enough for the connection to fail, but not for the mirror to leave the in-sync set.
     shard.run_millis(520);
     for _ in 0..4 {
         assert!(shard.append(0, 9_000));
         shard.run_millis(1);
     }
+
     shard.run_millis(70);
     assert!(shard.is_in_sync(1));
     let end = shard.core(0).map(|core| core.log().end());
     shard.block(1, CONFIG_STORE);
     shard.promote_to(1);
     shard.kill(0);
+
     let has_taken_over =
         |shard: &ShardSim| shard.core(1).is_some_and(|core| core.counters().promotions == 1);
     shard.wait_until(5_000, |shard| has_taken_over(shard));
     shard.run_millis(300);
+
     let other = shard.core(1).map(|core| core.log().end());
     assert!(other < end, "{other:?} {end:?}");
     shard
@@ -59,11 +64,13 @@ fn a_primary_deposed_and_promoted_again_without_noticing_serves() {
         for (from, to) in cut_off.iter() {
             shard.block(*from, *to);
         }
+
         shard.promote_to(1);
         shard.run_millis(5);
         shard.unblock(CONFIG_STORE, 0);
         shard.promote_to(0);
         shard.run_millis(5);
+
         for (from, to) in cut_off.iter() {
             shard.unblock(*from, *to);
         }
@@ -83,10 +90,12 @@ fn a_primary_that_adopted_a_shorter_log_of_a_later_epoch_serves() {
         if Some(shard.config().replicas[0].durable.lsn) > other {
             floors_above_log += 1;
         }
+
         shard.restart(0);
         assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
         assert_converges(shard);
     }
+
     assert!(floors_above_log > 0, "the configuration store never knew of the longer log");
 }
 
@@ -119,13 +128,16 @@ fn a_primary_below_its_durable_floor_keeps_the_complete_replica_in_sync() {
         shard.snapshot_disk(0);
         append_records(&mut shard, 0, 5);
         shard.run_millis(3_000);
+
         let committed = shard.committed_end();
         shard.kill(0);
         assert_eq!(shard.stats().rollbacks, 1);
+
         shard.kill(1);
         shard.restart(0);
         shard.run_millis(4_000);
         assert!(shard.is_in_sync(1), "seed {seed}: no replica can become primary");
+
         shard.restart(1);
         assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
         assert!(shard.committed_end() >= committed);
@@ -145,16 +157,19 @@ fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark() {
         shard.block(1, 0);
         shard.block(CONFIG_STORE, 0);
         shard.block(CONFIG_STORE, 1);
+
         let asked = shard.run_while(5_000, |shard| shard.is_in_sync(1));
         assert!(asked, "{:?}", shard.violation());
         shard.unblock(0, 1);
         shard.unblock(1, 0);
         shard.run_millis(3_000);
         shard.disk(1).set_latency(Latency { sync_micros: 100..30_000, ..Latency::default() });
+
         for _ in 0..20 {
             shard.append(0, 3_000);
             shard.run_millis(1);
         }
+
         shard.unblock(CONFIG_STORE, 0);
         let knows = |shard: &ShardSim| {
             shard
@@ -162,6 +177,7 @@ fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark() {
                 .and_then(|core| core.config())
                 .is_some_and(|config| !config.replicas[1].in_sync)
         };
+
         for _ in 0..600 {
             shard.append(0, 3_000);
             shard.run_millis(1);
@@ -169,11 +185,13 @@ fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark() {
                 break;
             }
         }
+
         assert!(knows(&shard), "{:?}", shard.violation());
         for _ in 0..seed % 40 + 1 {
             shard.append(0, 3_000);
             shard.run_millis(1);
         }
+
         shard.cut_power(1);
         shard.unblock(CONFIG_STORE, 1);
         shard.disk(1).set_latency(Latency::default());
@@ -213,6 +231,7 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
         shard.unblock(0, 1);
         shard.unblock(1, 0);
         shard.restart(0);
+
         let is_truncated =
             |shard: &ShardSim| shard.core(0).is_some_and(|core| core.counters().truncations == 1);
         shard.wait_until(9_000, |shard| is_truncated(shard));
@@ -222,16 +241,20 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
         shard.unblock(0, CONFIG_STORE);
         shard.unblock(1, CONFIG_STORE);
         shard.restart(0);
+
         let end = shard.core(0).map(|core| core.log().end());
         if Some(floor) > end {
             floors_above_log += 1;
         }
+
         wait(&mut shard);
         shard.promote_to(0);
         assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+
         shard.restart(1);
         assert_converges(shard);
     }
+
     assert!(floors_above_log > 0, "the configuration store never knew of the longer log");
 }
 
@@ -248,22 +271,27 @@ fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation() {
         shard.unblock(0, 1);
         shard.unblock(1, 0);
         shard.restart(0);
+
         let is_truncated =
             |shard: &ShardSim| shard.core(0).is_some_and(|core| core.counters().truncations == 1);
         shard.wait_until(9_000, |shard| is_truncated(shard));
+
         // Before or after the first block of the new epoch.
         shard.run_millis(seed % 2 * 100);
         assert!(shard.is_in_sync(0), "seed {seed}");
+
         let end = shard.core(0).map(|core| core.log().end());
         shard.promote_to(0);
         if Some(shard.config().replicas[0].durable.lsn) > end {
             floors_above_log += 1;
         }
+
         shard.unblock(0, CONFIG_STORE);
         shard.unblock(1, CONFIG_STORE);
         assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
         assert_converges(shard);
     }
+
     assert!(
         floors_above_log > 4,
         "the configuration store rarely knew of the longer log: {floors_above_log}"
@@ -281,9 +309,11 @@ fn a_deposed_primary_that_streams_again_has_the_ordinary_grace() {
         shard.wait_until(5_000, |shard| shard.is_serving(1));
         append_records(&mut shard, 1, 3);
         assert!(shard.is_in_sync(0), "the old primary left the in-sync set");
+
         shard.kill(0);
         shard.run_millis(150);
         assert!(shard.is_in_sync(0), "seed {seed}: the replica had no grace");
+
         shard.wait_until(2_000, |shard| !shard.is_in_sync(0));
         shard.restart(0);
         assert_converges(shard);

@@ -27,12 +27,15 @@ fn measure_commit_millis(
     every: u64,
     mut act: impl FnMut(&mut ShardSim),
 ) -> u64 {
-    let (began, commits) = (shard.now().0, shard.stats().commits);
+    let began = shard.now().0;
+    let commits = shard.stats().commits;
     assert!(shard.append(0, 3_000));
+
     while shard.stats().commits == commits {
         assert!(shard.violation().is_none(), "{:?}", shard.violation());
         let waited = (shard.now().0 - began) / 1_000;
         assert!(waited <= most, "a commit waits for {waited} ms");
+
         for _ in 0..every / 10 {
             if shard.stats().commits == commits {
                 shard.run_millis(10);
@@ -40,6 +43,7 @@ fn measure_commit_millis(
         }
         act(shard);
     }
+
     (shard.now().0 - began) / 1_000
 }
 
@@ -51,6 +55,7 @@ fn a_flapping_replica_that_never_catches_up_delays_a_commit_by_its_grace_and_one
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         hang_mirror_disk(&mut shard);
+
         let waited = measure_commit_millis(&mut shard, 2 * flap + GRACE + 100, flap, |shard| {
             shard.cut_all_connections(2_000)
         });

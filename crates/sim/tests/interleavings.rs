@@ -20,10 +20,12 @@ fn a_primary_restarts_while_its_last_block_is_on_its_way_to_the_mirrors_disk() {
         append_records(&mut shard, 0, 5);
         let before = shard.core(1).map(|core| core.log().end());
         assert!(shard.append(0, 9_000));
+
         // Runs until the mirror has received the block, but not written it.
         let arrived =
             shard.run_while(100, |shard| shard.core(1).map(|core| core.log().end()) == before);
         assert!(arrived, "{:?}", shard.violation());
+
         shard.cut_power(0);
         shard.restart(0);
         shard.wait_until(5_000, |shard| shard.is_serving(0));
@@ -43,11 +45,13 @@ fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
         shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
         shard.run_millis(50);
         shard.restart(1);
+
         // The configuration store records the replica, but the primary does not learn of it.
         let config_store = 2;
         shard.block(config_store, 0);
         shard.wait_until(5_000, |shard| shard.is_in_sync(1));
         shard.kill(1);
+
         let committed = shard.committed_end();
         assert!(shard.append(0, 5_000));
         shard.run_millis(3_000);
@@ -55,10 +59,12 @@ fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
             shard.committed_end() <= committed.saturating_add(4096),
             "the primary committed alone"
         );
+
         shard.unblock(config_store, 0);
         shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
         shard.run_millis(100);
         assert!(shard.committed_end() > committed);
+
         shard.restart(1);
         assert_converges(shard);
     }
@@ -72,6 +78,7 @@ fn a_delayed_older_configuration_removes_no_replica() {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
         shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+
         let release = shard.config().clone();
         shard.restart(1);
         shard.wait_until(5_000, |shard| shard.is_in_sync(1));
@@ -79,6 +86,7 @@ fn a_delayed_older_configuration_removes_no_replica() {
         shard.block(0, 1);
         shard.block(1, 0);
         shard.block(0, CONFIG_STORE);
+
         let committed = shard.committed_end();
         assert!(shard.append(0, 5_000));
         shard.deliver_config(0, release);
@@ -87,6 +95,7 @@ fn a_delayed_older_configuration_removes_no_replica() {
             shard.committed_end() <= committed.saturating_add(4096),
             "the primary committed alone"
         );
+
         for (from, to) in [(0, 1), (1, 0), (0, CONFIG_STORE)] {
             shard.unblock(from, to);
         }
@@ -104,6 +113,7 @@ fn an_aborted_power_up_of_both_replicas_in_either_order_loses_nothing() {
         append_records(&mut shard, 0, 5);
         let committed = shard.committed_end();
         assert!(shard.append(0, 9_000));
+
         let (first, second) = if seed % 2 == 0 { (0, 1) } else { (1, 0) };
         shard.cut_power(0);
         shard.cut_power(1);
@@ -118,6 +128,7 @@ fn an_aborted_power_up_of_both_replicas_in_either_order_loses_nothing() {
         shard.restart(second);
         shard.wait_until(10_000, |shard| shard.is_serving(0));
         assert!(shard.committed_end() >= committed);
+
         append_records(&mut shard, 0, 3);
         assert_converges(shard);
     }
@@ -130,12 +141,15 @@ fn an_aborted_power_up_of_both_replicas_in_either_order_loses_nothing() {
 fn a_truncation_lowers_the_durable_floor_in_the_configuration_store() {
     let mut shard = in_sync_pair(7);
     append_records(&mut shard, 0, 5);
+
     // The primary continues alone for a moment and records a durable mark that no other replica
     // reaches.
     shard.block(0, 1);
+
     for _ in 0..5 {
         assert!(shard.append(0, 9_000));
     }
+
     shard.run_millis(300);
     shard.promote_to(1);
     shard.kill(0);
@@ -163,6 +177,7 @@ fn two_swaps_on_one_base_record_one() {
     shard.promote_to(1);
     shard.promote_to(2);
     shard.wait_until(9_000, |shard| shard.is_serving(2));
+
     let versions: Vec<u64> = shard.config_history().map(|config| config.version.0).collect();
     assert!(versions.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{versions:?}");
     assert_converges(shard);
@@ -178,6 +193,7 @@ fn a_replica_that_just_joined_has_all_commits() {
         shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
         shard.run_millis(20);
         shard.restart(1);
+
         for _ in 0..4_000 {
             if shard.is_in_sync(1) {
                 break;
@@ -185,6 +201,7 @@ fn a_replica_that_just_joined_has_all_commits() {
             shard.append(0, 2_000);
             shard.run_millis(1);
         }
+
         assert!(shard.is_in_sync(1), "{:?}", shard.violation());
         shard.kill(0);
         shard.promote_to(1);
@@ -200,6 +217,7 @@ fn a_replica_that_just_joined_has_all_commits() {
 fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
     let slow =
         || Latency { sync_micros: 400_000..400_001, slow_per_mille: 0, ..Latency::default() };
+
     // With this seed the power cut loses the unsynced bytes. With others they had reached the
     // device.
     let mut shard = replicas_with_rules(rules, 2, 2);
@@ -207,17 +225,21 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
     shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
     shard.run_millis(100);
     shard.restart(1);
+
     // The mirror streams, but is not recorded as in sync, because the configuration store does not
     // receive the primary's messages.
     shard.block(0, CONFIG_STORE);
+
     let streams = |shard: &ShardSim| shard.last_ack(1, 0).is_some();
     shard.wait_until(5_000, |shard| streams(shard));
     shard.run_millis(400);
+
     // From now on the mirror's disk completes writes, and the primary's does not.
     shard.disk(0).set_latency(slow());
     for _ in 0..20 {
         assert!(shard.append(0, 30_000));
     }
+
     shard.run_millis(100);
     let ack = shard.last_ack(1, 0)?;
     let held = shard.core(1).map(|core| core.log().durable());
@@ -230,11 +252,14 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
         "{:?}",
         shard.violation()
     );
+
     shard.run_millis(300);
     assert!(shard.core(0).map(|core| core.log().end()) < held, "nothing was lost");
+
     // Now the mirror's disk is slow, and the old acknowledgement arrives.
     shard.disk(1).set_latency(slow());
     assert!(shard.append(0, 30_000));
+
     shard.run_millis(20);
     assert!(shard.deliver_stale_ack(1, 0, ack));
     shard.run_millis(20);

@@ -39,6 +39,7 @@ fn the_last_mirror_stays_in_sync_and_can_take_over_with_every_commit() {
         shard.kill(1);
         assert!(!commits_within(&mut shard, 0, 5_000));
         assert!(shard.is_in_sync(1));
+
         shard.kill(0);
         shard.restart(1);
         shard.restart(2);
@@ -57,11 +58,13 @@ fn a_restarted_primary_goes_on_without_a_silent_mirror_and_waits_for_another_one
         shard.restart(0);
         shard.run_millis(5_000);
         assert!(shard.is_in_sync(1) && !shard.is_serving(0));
+
         let grant = shard.core(0).unwrap().grant_backup(shard.config().replicas[2].instance);
         assert!(grant.is_ok_and(|grant| grant.commit < grant.log_end));
         shard.restart(2);
         shard.wait_until(5_000, |shard| shard.is_serving(0));
         assert!(shard.config_history().all(|config| config.copies() >= 2));
+
         shard.restart(1);
         assert_converges(shard);
     }
@@ -80,6 +83,7 @@ fn a_mirror_that_keeps_stalling_stays_out_longer_unless_commits_wait_for_it() {
             shard.run_millis(delay_millis * 3 / 4);
             assert!(!shard.is_in_sync(2));
         }
+
         shard.pause_node(1);
         assert!(commits_within(&mut shard, 0, 300), "seed {seed}");
         assert!(shard.is_in_sync(2) && !shard.is_in_sync(1));
@@ -106,9 +110,11 @@ fn a_restarted_primary_whose_disk_fails_steps_down_before_it_has_heard_its_mirro
     let mut shard = three_replicas(1);
     shard.kill(0);
     shard.restart(0);
+
     let fitness = |shard: &ShardSim| shard.core(0).map(|core| core.fitness());
     shard.pause_node(2);
     assert!(shard.run_while(5_000, |shard| !matches!(fitness(shard), Some(Fitness::Blocked(_)))));
+
     let sync_micros = 60_000_000..60_000_001;
     shard.disk(0).set_latency(Latency { sync_micros, ..Latency::default() });
     shard.deliver_host_fault(0, HostFault::DiskUnwritable);
@@ -128,6 +134,7 @@ fn a_rolled_back_replica_that_the_floor_holds_leaves_before_it_follows_a_promote
         shard.run_millis(3_000);
         shard.kill(0);
         assert_eq!(shard.stats().rollbacks, 1);
+
         shard.promote_to(1);
         shard.run_millis(1_000);
         shard.restart(0);
@@ -135,6 +142,7 @@ fn a_rolled_back_replica_that_the_floor_holds_leaves_before_it_follows_a_promote
             shard.is_in_sync(0) && shard.reported_epoch(0) < shard.config().epoch.number
         });
         assert!(!shard.is_in_sync(0), "seed {seed}");
+
         shard.restart(2);
         assert_converges(shard);
     }

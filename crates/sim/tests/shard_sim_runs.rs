@@ -11,7 +11,8 @@ use outrigger_sim::world::{Faults, Plan};
 fn one_seed_is_one_run() {
     for runner in [Suite::Shard, Suite::Group].map(Runner::new) {
         for seed in [0, 3, 17, 42] {
-            let (first, second) = (runner.run_seed(seed), runner.run_seed(seed));
+            let first = runner.run_seed(seed);
+            let second = runner.run_seed(seed);
             assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
             assert_eq!(first.stats, second.stats, "seed {seed}");
         }
@@ -42,10 +43,12 @@ fn an_accepted_loss_removes_only_what_was_announced() {
             kill: 20,
             ..Faults::default()
         };
+
         let outcome = ShardSim::new(plan).run();
         assert_eq!(outcome.violation, None, "seed {seed}");
         losses += outcome.stats.losses;
     }
+
     assert!(losses > 0);
 }
 

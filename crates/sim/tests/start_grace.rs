@@ -16,6 +16,7 @@ fn both_replicas_down(seed: u64) -> ShardSim {
     for node in [0, 1] {
         shard.kill(node);
     }
+
     shard.run_millis(500);
     assert!(shard.is_in_sync(1));
     shard
@@ -37,6 +38,7 @@ fn a_mirror_that_starts_a_second_after_its_primary_stays_in_sync() {
         shard.restart(0);
         shard.run_millis(1_000);
         assert!(shard.is_in_sync(1), "seed {seed}: the mirror left the in-sync set");
+
         shard.restart(1);
         measure_millis(&mut shard, 2_000, |shard| !shard.is_serving(0));
         append_records(&mut shard, 0, 5);
@@ -75,11 +77,13 @@ fn a_mirror_that_connected_once_has_only_the_ordinary_grace() {
         append_records(&mut shard, 0, 5);
         shard.run_millis(100);
         shard.kill(1);
+
         let commits = shard.stats().commits;
         assert!(shard.append(0, 3_000));
         let waited =
             measure_millis(&mut shard, GRACE + 400, |shard| shard.stats().commits == commits);
         assert!(waited < START_GRACE / 2, "seed {seed}: {waited} ms");
+
         shard.restart(1);
         assert_converges(shard);
     }
@@ -99,10 +103,12 @@ fn a_deposed_primary_has_no_start_grace() {
         shard.run_millis(100);
         shard.kill(0);
         shard.promote_to(1);
+
         let waited = measure_millis(&mut shard, GRACE + 600, |shard| !shard.is_serving(1));
         assert!(waited < START_GRACE / 2, "seed {seed}: {waited} ms");
         let commits = shard.stats().commits;
         assert!(shard.append(1, 3_000));
+
         measure_millis(&mut shard, GRACE + 600, |shard| shard.stats().commits == commits);
         shard.restart(0);
         assert_converges(shard);

@@ -34,22 +34,26 @@ fn switchover_works_through_the_primary_and_through_the_mirror() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         assert!(shard.append(0, 9_000));
+
         let through = usize::from(seed % 2 == 1);
         if through == 1 {
             shard.block(0, CONFIG_STORE);
             shard.block(CONFIG_STORE, 0);
         }
+
         shard.request_switchover(through, 1, 500);
         wait_serving(&mut shard, 1, 400);
         assert_eq!(shard.stats().in_doubt, 0, "seed {seed}: a write is in doubt");
         assert_eq!(shard.stats().switchovers, 1);
         assert!(shard.is_in_sync(0), "seed {seed}: the old primary left the in-sync set");
+
         if through == 1 {
             // The old primary learns of the new configuration only now, from its former mirror.
             shard.run_millis(100);
             shard.unblock(0, CONFIG_STORE);
             shard.unblock(CONFIG_STORE, 0);
         }
+
         append_records(&mut shard, 1, 5);
         assert_converges(shard);
     }
@@ -79,6 +83,7 @@ fn a_lost_step_down_report_is_sent_again() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         shard.block(0, CONFIG_STORE);
+
         let asked = shard.request_switchover(0, 1, 500);
         let epoch = shard.config().epoch;
         let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
@@ -88,14 +93,17 @@ fn a_lost_step_down_report_is_sent_again() {
             !shard.append(0, 100) && !shard.append(1, 100),
             "seed {seed}: a write was accepted"
         );
+
         shard.run_millis(50);
         assert_eq!(shard.stats().switchovers, 0);
         shard.unblock(0, CONFIG_STORE);
+
         // The repeated request goes through the mirror.
         let other = usize::from(seed % 2 == 1);
         if other == 1 {
             shard.block(0, CONFIG_STORE);
         }
+
         shard.deliver_switchover(other, asked);
         wait_serving(&mut shard, 1, 400);
         shard.unblock(0, CONFIG_STORE);
@@ -115,10 +123,12 @@ fn a_primary_starts_a_new_epoch_when_its_switchover_is_not_recorded() {
         let epoch = shard.config().epoch;
         shard.block(0, CONFIG_STORE);
         shard.request_switchover(0, 1, 100);
+
         let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
         assert!(has_stepped_down, "{:?}", shard.violation());
         shard.run_millis(100);
         assert!(!shard.is_serving(0));
+
         shard.run_millis(150);
         shard.unblock(0, CONFIG_STORE);
         wait_serving(&mut shard, 0, 2_000);
@@ -127,6 +137,7 @@ fn a_primary_starts_a_new_epoch_when_its_switchover_is_not_recorded() {
             "seed {seed}: the primary returned to its old epoch"
         );
         assert!(shard.is_in_sync(1));
+
         append_records(&mut shard, 0, 5);
         assert_converges(shard);
     }
@@ -144,18 +155,22 @@ fn a_primary_that_dies_after_stepping_down_leaves_one_primary() {
         if seed % 2 == 0 {
             shard.block(0, CONFIG_STORE);
         }
+
         shard.request_switchover(0, 1, 500);
         let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
         assert!(has_stepped_down, "{:?}", shard.violation());
+
         if seed % 4 < 2 {
             shard.kill(0);
         } else {
             shard.cut_power(0);
         }
+
         shard.unblock(0, CONFIG_STORE);
         shard.run_millis(20);
         shard.restart(0);
         assert_eq!(stepped_down_epoch(&shard, 0), epoch, "seed {seed}");
+
         let served = shard.run_while(5_000, |shard| !shard.is_serving(0) && !shard.is_serving(1));
         assert!(served, "seed {seed}: {:?}", shard.violation());
         assert_converges(shard);
@@ -171,10 +186,13 @@ fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 3);
         assert!(shard.append(0, 9_000));
-        let (slow, most) = (if seed % 3 == 0 { 8_000 } else { 1_500 }, seed * 170);
+
+        let slow = if seed % 3 == 0 { 8_000 } else { 1_500 };
+        let most = seed * 170;
         let latency = Latency { sync_micros: 100..slow, slow_per_mille: 0, ..Latency::default() };
         shard.disk(0).set_latency(latency);
         shard.request_switchover(usize::from(seed % 2 == 1), 1, 300);
+
         let until = shard.now().plus(most);
         shard.run_until(until);
         let dies = usize::from(seed % 5 == 4);
@@ -183,9 +201,11 @@ fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
         } else {
             shard.kill(dies);
         }
+
         shard.disk(0).set_latency(Latency::default());
         shard.run_millis(30);
         shard.restart(dies);
+
         let served = shard.run_while(5_000, |shard| !shard.is_serving(0) && !shard.is_serving(1));
         assert!(served, "seed {seed}: {:?}", shard.violation());
         assert_converges(shard);
@@ -200,14 +220,17 @@ fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         let epoch = shard.config().epoch;
+
         // A slow disk of the mirror prolongs the pause.
         let slow =
             Latency { sync_micros: 300_000..300_001, slow_per_mille: 0, ..Latency::default() };
         shard.disk(1).set_latency(slow);
         assert!(shard.append(0, 9_000));
+
         shard.request_switchover(usize::from(seed % 2 == 1), 1, 5_000);
         shard.wait_until(100, |shard| is_switching_over(shard, 0));
         assert!(!shard.append(0, 100), "seed {seed}: writes are not stopped");
+
         shard.kill(1);
         assert!(
             shard.run_while(1_500, |shard| is_switching_over(shard, 0)),
@@ -215,6 +238,7 @@ fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
         );
         assert!(shard.is_serving(0) && shard.config().epoch == epoch);
         assert!(shard.append(0, 100));
+
         shard.wait_until(3_000, |shard| !shard.is_in_sync(1));
         shard.disk(1).set_latency(Latency::default());
         shard.restart(1);
@@ -232,6 +256,7 @@ fn the_primary_starts_a_new_epoch_when_the_mirror_dies_after_the_step_down() {
         append_records(&mut shard, 0, 5);
         shard.block(0, CONFIG_STORE);
         shard.request_switchover(0, 1, 100);
+
         let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
         assert!(has_stepped_down, "{:?}", shard.violation());
         shard.kill(1);
@@ -239,6 +264,7 @@ fn the_primary_starts_a_new_epoch_when_the_mirror_dies_after_the_step_down() {
         shard.unblock(0, CONFIG_STORE);
         wait_serving(&mut shard, 0, 5_000);
         assert!(!shard.is_in_sync(1));
+
         append_records(&mut shard, 0, 3);
         shard.restart(1);
         assert_converges(shard);
@@ -252,10 +278,12 @@ fn switchover_requests_for_older_versions_are_ignored() {
     for seed in 0..20 {
         let mut shard = in_sync_pair(seed);
         let config = shard.config();
-        let (epoch, version) = (config.epoch, config.version);
+        let epoch = config.epoch;
+        let version = config.version;
         let to = config.replicas[1].instance;
         let old =
             SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
+
         if seed % 2 == 0 {
             // The epoch is current, but the version is old.
             shard.kill(1);
@@ -267,6 +295,7 @@ fn switchover_requests_for_older_versions_are_ignored() {
             shard.restart(0);
             wait_serving(&mut shard, 0, 5_000);
         }
+
         shard.run_millis(300);
         for node in [0, 1] {
             shard.deliver_switchover(node, old);
@@ -274,6 +303,7 @@ fn switchover_requests_for_older_versions_are_ignored() {
             assert!(!is_switching_over(&shard, 0), "seed {seed}: n{node} accepted the request");
             assert!(shard.append(0, 100));
         }
+
         assert_eq!(shard.stats().step_downs, 0);
         assert_converges(shard);
     }
@@ -285,7 +315,10 @@ fn switchover_requests_of_a_deposed_coordinator_are_ignored() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         let config = shard.config();
-        let (epoch, version, to) = (config.epoch, config.version, config.replicas[1].instance);
+        let epoch = config.epoch;
+        let version = config.version;
+        let to = config.replicas[1].instance;
+
         shard.restart_coordinator();
         shard.run_millis(500);
         let old =
@@ -308,15 +341,18 @@ fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 3);
         assert!(shard.append(0, 9_000));
+
         shard.request_switchover(usize::from(seed % 2 == 1), 1, 300);
         let until = shard.now().plus(seed * 150);
         shard.run_until(until);
         shard.pause_node(0);
         shard.run_millis(3_000);
+
         if !shard.is_serving(1) {
             shard.promote_to(1);
             wait_serving(&mut shard, 1, 5_000);
         }
+
         append_records(&mut shard, 1, 5);
         shard.run_millis(27_000);
         shard.resume(0);
@@ -324,6 +360,7 @@ fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
         shard.append(0, 3_000);
         shard.run_millis(3_000);
         assert!(shard.is_serving(1) && !shard.is_serving(0), "seed {seed}");
+
         // Four writes preceded the pause and may be on both replicas, and five went to the new
         // primary.
         assert!(
@@ -344,6 +381,7 @@ fn a_dead_third_replica_only_delays_a_switchover() {
         append_records(&mut shard, 0, 3);
         shard.kill(2);
         assert!(shard.append(0, 9_000));
+
         let patient = seed % 2 == 0;
         shard.request_switchover(0, 1, if patient { 5_000 } else { 100 });
         if patient {
@@ -357,6 +395,7 @@ fn a_dead_third_replica_only_delays_a_switchover() {
             );
             assert_eq!(shard.stats().switchovers_refused, 1);
         }
+
         shard.restart(2);
         assert_converges(shard);
     }
@@ -370,12 +409,14 @@ fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
     shard.kill(2);
     shard.wait_until(5_000, |shard| !shard.is_in_sync(2));
     shard.run_millis(300);
+
     for (refused, to) in [(1, 0), (2, 2)] {
         shard.request_switchover(0, to, 500);
         shard.run_millis(50);
         assert_eq!(shard.stats().switchovers_refused, refused);
         assert!(!is_switching_over(&shard, 0));
     }
+
     assert!(shard.append(0, 100));
     shard.restart(2);
     assert_converges(shard);
@@ -398,6 +439,7 @@ fn an_idle_primary_wakes_up_when_its_keepalive_is_due() {
     let mut shard = in_sync_pair(1);
     append_records(&mut shard, 0, 5);
     shard.run_millis(30);
+
     let mut deadlines = std::collections::BTreeSet::new();
     for _ in 0..10 {
         shard.deliver_config(0, shard.config().clone());
@@ -415,15 +457,18 @@ fn a_late_keepalive_during_a_switchover_leaves_the_old_primary_in_sync() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         shard.block(0, CONFIG_STORE);
+
         let asked = shard.request_switchover(0, 1, 500);
         assert!(shard.run_while(400, |shard| shard.stats().step_downs == 0));
         shard.block(0, 1);
         shard.run_millis(silent_millis);
         shard.unblock(0, CONFIG_STORE);
         shard.deliver_switchover(0, asked);
+
         let is_mirror =
             |shard: &ShardSim| shard.core(1).is_some_and(|core| core.primary_heard_at().is_some());
         assert!(shard.run_while(400, is_mirror));
+
         shard.unblock(0, 1);
         wait_serving(&mut shard, 1, 400);
         shard.run_millis(100);

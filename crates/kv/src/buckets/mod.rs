@@ -259,13 +259,16 @@ impl Buckets {
             if assignment.owner != planned.from || assignment.moving != handoff {
                 return Err(invalid_step(assignment, planned));
             }
+
             assignment.past_owners.retain(|past| *past != planned.to);
             if !assignment.past_owners.contains(&planned.from) {
                 assignment.past_owners.push(planned.from);
             }
+
             if assignment.past_owners.len() > MAX_PAST {
                 return Err(BucketsError::TooManyPast { bucket: planned.bucket });
             }
+
             assignment.owner = planned.to;
             assignment.since = version;
             assignment.moving = Some((planned.from, MoveState::Moved));
@@ -289,6 +292,7 @@ impl Buckets {
             if !can_end {
                 return Err(invalid_step(assignment, planned));
             }
+
             assignment.moving = None;
             Ok(())
         })
@@ -306,6 +310,7 @@ impl Buckets {
                 change(assignment, planned)?;
             }
         }
+
         if changed != self.assignments {
             self.assignments = changed;
             self.version = self.version.next();

@@ -26,7 +26,9 @@ pub(super) fn plan_expansion(
     if let Some((bucket, _)) = map.iter().find(|(_, assignment)| assignment.moving.is_some()) {
         return Err(BucketsError::Moving { bucket });
     }
+
     let mut open_shares = shares(&map.counts(), &shards);
+
     // Each shard keeps its first buckets up to its share. The others go to shards that lack some.
     let mut surplus = Vec::new();
     for (bucket, assignment) in map.iter() {
@@ -35,6 +37,7 @@ pub(super) fn plan_expansion(
             _ => surplus.push((bucket, assignment.owner)),
         }
     }
+
     let receivers = open_shares.iter().flat_map(|(to, lacking)| std::iter::repeat_n(*to, *lacking));
     Ok(surplus
         .into_iter()

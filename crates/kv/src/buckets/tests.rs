@@ -77,6 +77,7 @@ fn move_steps_follow_their_order_and_past_owners_are_recorded() {
     assert_eq!(map.begin_handoff(&there), out_of_step);
     assert_eq!(map.finish_handoff(&there), out_of_step);
     assert_eq!(map.end_moves(&there), out_of_step);
+
     map.begin_moves(&there).unwrap();
     assert_eq!(map.begin_moves(&there), Err(BucketsError::Moving { bucket }));
     assert_eq!(map.plan_expansion(&shards(0..2)), Err(BucketsError::Moving { bucket }));
@@ -86,18 +87,23 @@ fn move_steps_follow_their_order_and_past_owners_are_recorded() {
         "the old owner serves while rows are \
                                                         copied"
     );
+
     map.begin_handoff(&there).unwrap();
     assert_eq!(map.end_moves(&there), out_of_step, "a handoff cannot be cancelled");
     map.finish_handoff(&there).unwrap();
+
     let assignment = map.assignment(bucket).clone();
     assert_eq!((assignment.owner, assignment.since), (ShardId(1), map.version()));
     assert_eq!(assignment.past_owners, [ShardId(0)]);
     assert_eq!(assignment.moving, Some((ShardId(0), MoveState::Moved)));
+
     map.end_moves(&there).unwrap();
+
     // And back: each past owner is listed once.
     let back = [BucketMove { bucket, from: ShardId(1), to: ShardId(0) }];
     complete_moves(&mut map, &back);
     assert_eq!(map.assignment(bucket).past_owners, [ShardId(1)]);
+
     complete_moves(&mut map, &there);
     assert_eq!(map.assignment(bucket).past_owners, [ShardId(0)]);
 }
@@ -109,6 +115,7 @@ fn an_abandoned_move_leaves_the_bucket_with_its_owner() {
     let there = [BucketMove { bucket, from: ShardId(0), to: ShardId(1) }];
     map.begin_moves(&there).unwrap();
     map.end_moves(&there).unwrap();
+
     let assignment = map.assignment(bucket);
     assert_eq!(
         (assignment.owner, assignment.past_owners.len(), assignment.moving),
@@ -171,7 +178,8 @@ proptest! {
             let moves = map.plan_expansion(&over).unwrap();
             // A shard with more than the larger share has to give the difference away. A shard with
             // less than the smaller share has to get the difference.
-            let (share, remainder) = (BUCKETS / over.len(), BUCKETS % over.len());
+            let share = BUCKETS / over.len();
+            let remainder = BUCKETS % over.len();
             let held = |shard: &ShardId| before.get(shard).copied().unwrap_or(0);
             let mut kept: Vec<_> = over.iter().map(held).collect();
             kept.sort_unstable_by(|a, b| b.cmp(a));

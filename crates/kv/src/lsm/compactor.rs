@@ -65,9 +65,11 @@ impl Compactor {
         if !runs_at_least(usize::from(LEVEL0_TABLES)) {
             return;
         }
+
         let mut state = self.signal.state.lock();
         state.due = true;
         self.signal.changed.notify_all();
+
         while (state.due || state.running)
             && shared.check_not_failed().is_ok()
             && runs_at_least(STALL_RUNS)
@@ -98,11 +100,15 @@ fn run(shared: &Shared, signal: &Signal) {
         while !state.due && !state.stop {
             signal.changed.wait(&mut state);
         }
+
         if state.stop {
             return;
         }
-        (state.due, state.running) = (false, true);
+
+        state.due = false;
+        state.running = true;
         drop(state);
+
         let more = compact(shared);
         let mut state = signal.state.lock();
         state.running = false;
@@ -116,6 +122,7 @@ fn compact(shared: &Shared) -> bool {
     if shared.check_not_failed().is_err() {
         return false;
     }
+
     // A merge writes again what it reads. After a failure its output stays on disk until the store
     // is reopened.
     let needed = shared.tree.file_bytes().min(MERGE_BYTES);

@@ -60,6 +60,7 @@ impl Signal {
             tracing::error!(%error, "the store's disk is full; committed records are not applied \
                                      until there is space");
         }
+
         state.disk_full = Some(error);
         self.changed.notify_all();
         while !state.stop && polls > 0 {
@@ -109,13 +110,16 @@ impl Flusher {
             state.check_space()?;
             self.signal.changed.wait(&mut state);
         }
+
         shared.check_not_failed()?;
+
         // Lock order: this state before the writer.
         let mut writer = shared.writer.lock();
         let at = shared.tree.visible();
         if at == writer.sealed {
             return Ok(at);
         }
+
         let bytes = shared.tree.memtable_bytes();
         writer
             .seal(&shared.tree, &shared.ownership, at)
@@ -158,15 +162,17 @@ fn run(shared: &Shared, compactor: &Compactor, signal: &Signal) {
         while state.sealed.is_none() && !state.stop {
             signal.changed.wait(&mut state);
         }
+
         if state.stop {
             return;
         }
         let Some((at, bytes)) = state.sealed.take() else {
             return;
         };
+
         drop(state);
-        let (needed, mut polls) =
-            (bytes.saturating_add(bytes / 4).saturating_add(MIN_FREE_BYTES), 1);
+        let needed = bytes.saturating_add(bytes / 4).saturating_add(MIN_FREE_BYTES);
+        let mut polls = 1;
         let flushed = loop {
             let error = match shared.check_free_space(needed).and_then(|()| shared.flush(at)) {
                 Err(error @ StoreError::DiskFull { .. }) => error,
@@ -178,6 +184,7 @@ fn run(shared: &Shared, compactor: &Compactor, signal: &Signal) {
             }
             polls = wait.saturating_mul(2).min(MAX_POLLS);
         };
+
         match flushed {
             Ok(()) => {
                 tracing::debug!(path = %shared.path.display(), %at, "checkpoint");
@@ -187,6 +194,7 @@ fn run(shared: &Shared, compactor: &Compactor, signal: &Signal) {
                 tracing::error!(%error, "flushing the store failed; it accepts no more changes");
             }
         }
+
         // This wakes callers that wait for the checkpoint. Callers that want to seal also wait for
         // compaction.
         signal.state.lock().disk_full = None;

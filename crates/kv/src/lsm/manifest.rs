@@ -46,7 +46,8 @@ impl CurrentVersion {
     }
 
     fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let (version, hash) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u128_le().ok()?);
+        let version = bytes.try_get_u64_le().ok()?;
+        let hash = bytes.try_get_u128_le().ok()?;
         match bytes {
             [0] => Some(Self { version, hash }),
             _ => None,
@@ -77,6 +78,7 @@ pub(super) fn read_manifest(path: &Path) -> Result<Option<(CurrentVersion, Bytes
     let Some(current) = CurrentVersion::decode(&current) else {
         return Err(corrupt(path, "`current` is malformed".to_owned()));
     };
+
     let name = current.manifest_name();
     let manifest = std::fs::read(path.join(&name))
         .map_err(|cause| io_error(path, "reading the manifest", &cause))?;
@@ -91,6 +93,7 @@ pub(super) fn check(path: &Path) -> Result<(), StoreError> {
     if read_manifest(path)?.is_none() {
         return Ok(());
     }
+
     let failed = |cause: io::Error| io_error(path, "checking the tables", &cause);
     for table in std::fs::read_dir(path.join(TABLES)).map_err(failed)? {
         let table = table.map_err(failed)?.path();
@@ -109,23 +112,28 @@ pub(super) fn check(path: &Path) -> Result<(), StoreError> {
 /// table itself.
 fn part_count_fits(table: &Path) -> io::Result<bool> {
     let file = File::open(table)?;
-    let (mut trailer, mut head) = ([0; TRAILER_BYTES], [0; 8]);
+    let mut trailer = [0; TRAILER_BYTES];
+    let mut head = [0; 8];
     let len = file.metadata()?.len();
     let Some(at) = len.checked_sub(TRAILER_BYTES as u64) else { return Ok(true) };
+
     file.read_exact_at(&mut trailer, at)?;
     let mut rest = &trailer[..];
     if !rest.starts_with(b"SFA!") {
         return Ok(true);
     }
+
     // Skips the magic, the version, and the checksum with its kind.
     rest.advance(22);
     let parts_at = rest.get_u64_le();
     let Some(room) = len.checked_sub(parts_at.saturating_add(8)) else { return Ok(true) };
+
     file.read_exact_at(&mut head, parts_at)?;
     let mut head = &head[..];
     if !head.starts_with(b"TOC!") {
         return Ok(true);
     }
+
     head.advance(4);
     Ok(u64::from(head.get_u32_le()).saturating_mul(PART_BYTES) <= room)
 }

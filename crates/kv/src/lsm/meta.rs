@@ -63,10 +63,12 @@ mod tests {
         let bytes = meta.encode();
         let path = Path::new("store");
         assert_eq!(Meta::decode(&bytes, path), Ok(meta));
+
         for len in 0..bytes.len() {
             let truncated = Meta::decode(&bytes[..len], path);
             assert!(matches!(truncated, Err(StoreError::Corrupt { .. })), "{len} bytes");
         }
+
         let mut newer = bytes.to_vec();
         newer[0] = 99;
         let newer = Meta::decode(&newer, path);

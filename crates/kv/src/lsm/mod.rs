@@ -134,16 +134,19 @@ impl LsmStore {
             tree = Tree::open(path, options.cache_bytes)?;
             meta = Meta::default();
         }
+
         let mut sessions = ClientSessions::new(options.sessions);
         for pair in tree.newest_range(&[SESSION_PREFIX], &[SESSIONS_END]) {
             let (key, value) = pair?;
             sessions.import(&key, &value)?;
         }
+
         let ownership = BucketOwnership::default();
         for pair in tree.newest_range(&[OWNERSHIP_PREFIX], &[OWNERSHIP_END]) {
             let (key, value) = pair?;
             ownership.import(&key, &value)?;
         }
+
         ownership.drain_changed();
         tree.publish(meta.applied);
         let writer =
@@ -158,6 +161,7 @@ impl LsmStore {
             durable: Mutex::new(()),
             failed: OnceLock::new(),
         });
+
         let compactor = Arc::new(Compactor::start(Arc::clone(&shared))?);
         let flusher = Flusher::start(Arc::clone(&shared), Arc::clone(&compactor))?;
         Ok(Self { flusher, _compactor: compactor, shared })
@@ -213,36 +217,42 @@ impl Shared {
         let mut applied = self.tree.visible();
         let mut batches = run::batches(run, applied)?;
         let result = loop {
-            let (mut decided, mut failed, mut taken) = (None, None, 0);
+            let mut decided_end = None;
+            let mut failed = None;
+            let mut taken_bytes = 0;
+
             // One batch is always inserted, however small the memtable is.
             let max_bytes = self.options.memtable_bytes / INSERT_BATCH_DIVISOR;
-            while (decided.is_none()
-                || (writer.changes.len() < INSERT_BATCH_CHANGES && taken < max_bytes))
-                && let Some(batch) = batches.next()
-            {
+            for batch in batches.by_ref() {
                 let Writer { sessions, changes, .. } = writer;
                 if let Err(error) = store::decide(sessions, &self.ownership, batch, changes) {
                     failed = Some(error);
                     break;
                 }
-                decided = batch.last().map(|last| last.end);
-                taken = batch.iter().fold(taken, |sum, record| sum + record.body.len() as u64);
+                decided_end = batch.last().map(|last| last.end);
+                taken_bytes += batch.iter().map(|record| record.body.len() as u64).sum::<u64>();
+                if changes.len() >= INSERT_BATCH_CHANGES || taken_bytes >= max_bytes {
+                    break;
+                }
             }
+
             let bytes = match writer.insert_changes(&self.tree, workers) {
                 Ok(bytes) => bytes,
                 Err(error) => break Err(self.set_failed(error)),
             };
-            applied = decided.unwrap_or(applied);
+            applied = decided_end.unwrap_or(applied);
+
             if let Some(error) = failed {
                 break Err(self.set_failed(error));
             }
-            if decided.is_none() {
+            if decided_end.is_none() {
                 break Ok(ApplyProgress::Complete);
             }
             if bytes >= self.options.memtable_bytes {
                 break Ok(ApplyProgress::MemtableFull);
             }
         };
+
         // ORDER: whole batches are in the tree before readers see any of them.
         self.tree.publish(applied);
         result
@@ -265,6 +275,7 @@ impl Writer {
         if workers > 1 && self.changes.len() >= parallel_apply::MIN_PARALLEL_RECORDS {
             return self.insert_parallel(tree, workers);
         }
+
         let mut bytes = 0;
         for change in self.changes.drain(..) {
             bytes = insert(tree, &mut self.key, &change)?;
@@ -283,6 +294,7 @@ impl Writer {
             bytes.fetch_max(grown, Ordering::Relaxed);
             Ok::<_, StoreError>(())
         })?;
+
         self.changes.clear();
         Ok(bytes.into_inner())
     }
@@ -300,9 +312,11 @@ impl Writer {
         for (key, value) in self.sessions.drain_changed() {
             tree.insert(&key, value.as_deref(), number)?;
         }
+
         for (key, value) in ownership.drain_changed() {
             tree.insert(&key, Some(&value), number)?;
         }
+
         let meta = Meta { applied: at, restoring: false };
         tree.insert(META_KEY, Some(&meta.encode()), number)?;
         tree.seal()?;
@@ -321,12 +335,14 @@ impl Writer {
         let mut order = store::PairOrder::default();
         let mark = Meta { applied: Lsn::ZERO, restoring: true };
         tree.insert(META_KEY, Some(&mark.encode()), FIRST_SEQNO)?;
+
         // ORDER: the marker is durable before any row. It is then compacted into the last level, so
         // that the rows can follow it there unchanged. Two runs in the first level would be merged,
         // which writes all rows again.
         tree.seal()?;
         tree.flush()?;
         tree.compact()?;
+
         let sessions = &mut self.sessions;
         let mut import_or_pass = |pair: Result<Pair, StoreError>| {
             let (key, value) = pair?;
@@ -393,6 +409,7 @@ impl StateStore for LsmStore {
             .filter(|(key, _)| range.contains(key))
             .map(Ok)
             .collect();
+
         let from = range.from.as_ref().max(&[ROW_PREFIX]);
         let to = range.to.as_deref().unwrap_or(&[ROWS_END]).min(&[ROWS_END]);
         let rows = self.shared.tree.range(from, to);
@@ -425,6 +442,7 @@ impl StateStore for LsmStore {
         shared.check_not_failed()?;
         let mut writer = shared.writer.lock();
         store::check_empty(shared.tree.visible(), shared.tree.is_empty())?;
+
         if at > run::MAX_LSN {
             let fault = outrigger_replica::store::RunError::LsnTooLarge;
             return Err(StoreError::InvalidRun { lsn: at, fault });
@@ -436,6 +454,7 @@ impl StateStore for LsmStore {
             shared.tree.clear().map_err(|error| shared.set_failed(error))?;
             return Err(error);
         }
+
         shared.tree.publish(at);
         shared.checkpointed.store(at.0, Ordering::Release);
         Ok(())
@@ -496,7 +515,8 @@ mod tests {
             let key = Bytes::copy_from_slice(&number.to_be_bytes());
             let op = Op::Put { key, value: vec![7; 8 << 10].into() };
             let body = Write { client: ClientId::NONE, sequence: 0, op }.encode().unwrap();
-            let (lsn, end) = (Lsn(4096 * (number + 1)), Lsn(4096 * (number + 2)));
+            let lsn = Lsn(4096 * (number + 1));
+            let end = Lsn(4096 * (number + 2));
             Record { lsn, end, flag: RecordFlag::Record, body }
         });
         rows.collect()
@@ -515,7 +535,8 @@ mod tests {
     #[test]
     fn applying_stops_when_the_memtable_is_full() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, run) = (store(dir.path(), 64 << 10), rows(100));
+        let store = store(dir.path(), 64 << 10);
+        let run = rows(100);
         for workers in [1, 2] {
             let before = store.count().unwrap();
             let applied = store.shared.apply_until_full(&run, workers).unwrap();

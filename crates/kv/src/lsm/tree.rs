@@ -94,12 +94,14 @@ impl Tree {
             cause: fault.to_string(),
         })?;
         manifest::check(path)?;
+
         let versions = SequenceNumberCounter::default();
         let config = Config::new(path, versions.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes)))
             .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_FILES))));
         let tree = call_tree(path, "opening", || config.open())?;
-        let (visible, gate) = (AtomicU64::new(0), RwLock::new(()));
+        let visible = AtomicU64::new(0);
+        let gate = RwLock::new(());
         Ok(Self { path: path.to_owned(), tree, versions, visible, gate })
     }
 
@@ -168,6 +170,7 @@ impl Tree {
             let (key, value) = entry?;
             self.call("loading", || tables.write(key.as_ref(), value.as_ref()))?;
         }
+
         // The new version and the sequence number of its entries are below any reader's.
         self.versions.set(0);
         self.call("loading", || tables.finish())
@@ -200,6 +203,7 @@ impl Tree {
                     .collect::<Vec<_>>())
             })
         };
+
         // Opening the store depends on the manifest, so it is verified as well.
         drop(self.files()?);
         let mut buffer = vec![0; VERIFY_READ_BYTES];
@@ -214,6 +218,7 @@ impl Tree {
                     cause: cause.to_string(),
                 },
             };
+
             let mut file = match File::open(&path) {
                 Ok(file) => file,
                 Err(cause) if cause.kind() == ErrorKind::NotFound => {
@@ -225,24 +230,29 @@ impl Tree {
                 }
                 Err(cause) => return Err(failed(cause)),
             };
+
             // The page cache proves nothing about the device. If the system refuses to drop the
             // pages, the cache is read.
             fadvise(&file, 0, None, Advice::DontNeed).ok();
+
             let mut hash = Xxh3Default::new();
             loop {
                 let read = file.read(&mut buffer).map_err(failed)?;
                 if read == 0 {
                     break;
                 }
+
                 hash.update(&buffer[..read]);
                 if !keep_going(read as u64) {
                     return Ok(());
                 }
             }
+
             if hash.digest128() != checksum.into_u128() {
                 return Err(corrupt(&path, "its checksum is wrong".to_owned()));
             }
         }
+
         Ok(())
     }
 
@@ -263,6 +273,7 @@ impl Tree {
                     return Err(corrupt(&self.path, what));
                 }
             };
+
             let mut files = vec![
                 StoreFile {
                     name: CURRENT.to_owned(),
@@ -270,6 +281,7 @@ impl Tree {
                 },
                 StoreFile { name: current.manifest_name(), source: FileSource::Inline(manifest) },
             ];
+
             files.extend(version.iter_tables().map(|table| {
                 let name = format!("{TABLES}/{}", table.id());
                 let path = self.path.join(&name);
@@ -329,6 +341,7 @@ impl Tree {
         at: SeqNo,
     ) -> impl Iterator<Item = Result<Pair, StoreError>> + Send + 'static {
         let path = self.path.clone();
+
         // No key is longer, so the shortened bounds select the same keys. The crate asserts a limit
         // of 64 KiB.
         let from = from.get(..MAX_BOUND_BYTES).unwrap_or(from);
@@ -339,6 +352,7 @@ impl Tree {
             }
             Ok(Some(self.tree.range::<&[u8], _>(from..to, at, None)))
         });
+
         let (mut entries, mut failed) = match opened {
             Ok(entries) => (entries, None),
             Err(error) => (None, Some(error)),
@@ -347,6 +361,7 @@ impl Tree {
             if let Some(error) = failed.take() {
                 return Some(Err(error));
             }
+
             let next = call_tree(&path, "reading", || {
                 entries.as_mut().and_then(Iterator::next).map(Guard::into_inner).transpose()
             });

@@ -79,6 +79,7 @@ impl MigrationHandler {
         if self.replica.status().serving_epoch.is_none() {
             return Err(MigrationError("this replica is not serving".to_owned()));
         }
+
         match request {
             MigrationRequest::SetOwnership { buckets, change } => {
                 self.change_ownership(&buckets, change).await
@@ -118,6 +119,7 @@ impl MigrationHandler {
                 return Err(MigrationError("the epoch has ended".to_owned()));
             }
         }
+
         self.replica.applied(end).await.map_err(migration_error)?;
         Ok(())
     }
@@ -132,7 +134,9 @@ impl MigrationHandler {
                 .encode()
                 .map_err(migration_error)
         });
+
         let records = records.collect::<Result<Vec<_>, _>>()?;
+
         // ORDER: freeze the buckets before the record is appended and until it is applied. A write
         // after the record has no effect, but a client that does not wait for a commit would be
         // told that it was accepted.
@@ -141,6 +145,7 @@ impl MigrationHandler {
             let appended = self.replica.append_batch(&records).map_err(migration_error)?;
             self.wait_committed(vec![appended]).await?;
         }
+
         // Only the result counts. An earlier request, or a later attempt, may have caused it.
         let is_applied = |bucket: &Bucket| match (self.ownership().get(bucket.number()), change) {
             (
@@ -150,6 +155,7 @@ impl MigrationHandler {
             (Some(Ownership::OwnedSince(_)), OwnershipChange::Acquire { .. }) => true,
             _ => false,
         };
+
         match buckets.iter().find(|bucket| !is_applied(bucket)) {
             None => Ok(MigrationReply::Done),
             Some(bucket) => Err(MigrationError(format!(
@@ -167,6 +173,7 @@ impl MigrationHandler {
     ) -> Result<MigrationReply, MigrationError> {
         self.ownership()
             .track_changes(token, buckets.iter().map(|bucket| bucket.number()).collect());
+
         // ORDER: a record that was being applied when tracking began is not tracked. It must be
         // visible before any row is read, so wait until a record after it is applied. This shard
         // receives no rows under this token, so that record has no effect.
@@ -179,13 +186,15 @@ impl MigrationHandler {
 
     /// Returns some rows of these buckets, and the key from which to continue.
     fn scan_page(&self, buckets: &BucketSet, from: &[u8]) -> Result<Page, MigrationError> {
-        let (mut page, mut bytes) = (Vec::new(), 0_usize);
+        let mut page = Vec::new();
+        let mut bytes = 0_usize;
         let mut from = Bytes::copy_from_slice(from);
         for _ in 0..MAX_SCANS {
             let rows = self.rows.scan(&from, SCAN_BATCH_ROWS).map_err(migration_error)?;
             if rows.is_empty() {
                 return Ok((page, None));
             }
+
             for (key, value) in rows {
                 let next = next_key(&key);
                 if buckets.contains_key(&key) {
@@ -198,6 +207,7 @@ impl MigrationHandler {
                 from = next;
             }
         }
+
         Ok((page, Some(from)))
     }
 
@@ -208,22 +218,27 @@ impl MigrationHandler {
             .take_changed(token, applied, MAX_CHANGED_KEYS)
             .map_err(migration_error)?;
         let mut rows: Changes = Vec::new();
-        let (mut bytes, mut postponed) = (0_usize, Vec::new());
+        let mut bytes = 0_usize;
+        let mut postponed = Vec::new();
+
         for key in keys {
             let is_page_full = !postponed.is_empty() || bytes > PAGE_BYTES;
             if is_page_full {
                 postponed.push(key);
                 continue;
             }
+
             let value = self.rows.get(&key).map_err(migration_error)?;
             let size = key.len().saturating_add(value.as_ref().map_or(0, Bytes::len));
             if !rows.is_empty() && bytes.saturating_add(size) > PAGE_BYTES {
                 postponed.push(key);
                 continue;
             }
+
             bytes = bytes.saturating_add(size);
             rows.push((key, value));
         }
+
         let remaining = remaining.saturating_add(postponed.len());
         self.ownership().put_back(token, postponed);
         Ok(MigrationReply::Changes { rows, left: u32::try_from(remaining).unwrap_or(u32::MAX) })
@@ -250,7 +265,9 @@ impl MigrationHandler {
                 .map_err(migration_error)?;
             appended.push(self.replica.append(&record).map_err(migration_error)?);
         }
+
         self.wait_committed(appended).await?;
+
         // If the token is valid now, it was valid all the time.
         if !keys.iter().all(|key| self.ownership().accepts_moved_row(key, token)) {
             let reason = "another attempt has begun, or this shard owns the rows";

@@ -259,6 +259,7 @@ impl BucketMigration {
         if self.in_flight || self.now < self.not_before {
             return None;
         }
+
         if self.task.is_none() {
             self.task = self.next_group(map, ready);
             if self.task.is_none() && map.moves().next().is_some() {
@@ -266,6 +267,7 @@ impl BucketMigration {
                 self.not_before = self.now.plus(READY_POLL_MICROS);
             }
         }
+
         let action = self.current_action(map);
         self.in_flight = action.is_some();
         action
@@ -326,6 +328,7 @@ impl BucketMigration {
                 rounds: 0,
             });
         }
+
         None
     }
 
@@ -339,9 +342,11 @@ impl BucketMigration {
                 MigrationRequest::WriteRows { token, rows: task.pending_rows.clone() },
             ));
         }
+
         let batch = || task.batch.clone();
         let set_ownership =
             |change| MigrationRequest::SetOwnership { buckets: task.batch.clone(), change };
+
         // ORDER: use the newest version of the map. It overrides everything that an older map told
         // the shard.
         let map_version = map.version().0;
@@ -357,7 +362,8 @@ impl BucketMigration {
                 )
             }
             Stage::ClearTarget(start) => {
-                let (buckets, from) = (task.group.clone(), start.clone());
+                let buckets = task.group.clone();
+                let from = start.clone();
                 MigrationAction::Send(to, MigrationRequest::DeleteRows { buckets, token, from })
             }
             Stage::Track => MigrationAction::Send(
@@ -368,7 +374,8 @@ impl BucketMigration {
                 MigrationAction::Send(from, MigrationRequest::ReadChanges { token })
             }
             Stage::ReadRows(start) => {
-                let (buckets, start) = (task.group.clone(), start.clone());
+                let buckets = task.group.clone();
+                let start = start.clone();
                 MigrationAction::Send(from, MigrationRequest::ReadRows { buckets, from: start })
             }
             Stage::CatchUp | Stage::DrainChanges => {
@@ -401,7 +408,8 @@ impl BucketMigration {
                 )
             }
             Stage::DeleteFromSource(start) => {
-                let (token, start) = (task.delete_token, start.clone());
+                let token = task.delete_token;
+                let start = start.clone();
                 MigrationAction::Send(
                     from,
                     MigrationRequest::DeleteRows { buckets: batch(), token, from: start },
@@ -419,11 +427,13 @@ impl BucketMigration {
             return self.fail(text);
         }
         let Some(task) = &mut self.task else { return };
+
         let written_bytes = rows_bytes(&task.pending_rows);
         match task.advance(reply) {
             Ok(()) => self.last_error.clear(),
             Err(text) => return self.fail(text.to_owned()),
         }
+
         if written_bytes > 0 && self.max_rate_bytes > 0 && self.may_throttle() {
             let micros = written_bytes.saturating_mul(1_000_000) / self.max_rate_bytes;
             self.not_before = self.now.plus(micros);
@@ -445,6 +455,7 @@ impl BucketMigration {
             return self.fail(text);
         }
         let Some(task) = &mut self.task else { return };
+
         task.stage = match task.stage {
             Stage::BeginHandoff => Stage::ReleaseSource,
             Stage::FinishHandoff => Stage::AcquireTarget,
@@ -470,7 +481,8 @@ impl BucketMigration {
 
 impl BucketGroup {
     fn moves(&self) -> Vec<BucketMove> {
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         self.batch.iter().map(|bucket| BucketMove { bucket: *bucket, from, to }).collect()
     }
 
@@ -483,10 +495,12 @@ impl BucketGroup {
 
     fn advance(&mut self, reply: MigrationReply) -> Result<(), &'static str> {
         const UNEXPECTED_REPLY: &str = "a content sent an unexpected reply";
+
         if !self.pending_rows.is_empty() {
             self.pending_rows.clear();
             return if reply == MigrationReply::Done { Ok(()) } else { Err(UNEXPECTED_REPLY) };
         }
+
         let stage = std::mem::replace(&mut self.stage, Stage::Receive);
         self.stage = match (stage, reply) {
             (Stage::Receive, MigrationReply::Done) => Stage::ClearTarget(Bytes::new()),
@@ -515,6 +529,7 @@ impl BucketGroup {
                 let changed_rows = u64::from(left).saturating_add(rows.len() as u64);
                 let has_caught_up = changed_rows <= u64::from(HANDOFF_THRESHOLD);
                 self.pending_rows = rows;
+
                 if has_caught_up || self.rounds >= MAX_CATCH_UP_ROUNDS {
                     let batch_len = HANDOFF_BATCH.min(self.remaining.len());
                     self.batch = self.remaining.drain(..batch_len).collect();

@@ -59,10 +59,12 @@ impl Mover {
                 }
                 return;
             };
+
             if self.epoch != conditions.epoch {
                 self.epoch = conditions.epoch;
                 self.steps = BucketMigration::new(conditions.epoch, conditions.max_rate_bytes);
             }
+
             self.steps.max_rate_bytes = conditions.max_rate_bytes;
             let mut newer = self.routes.clone();
             let ended = newer.wait_for(|table| {
@@ -101,6 +103,7 @@ impl Mover {
             None => None,
             Some(map) => self.next_action(map, &shards, conditions),
         };
+
         match action {
             Some(MigrationAction::Send(shard, request)) => {
                 let reply = self.call(routes, shard, &request).await;
@@ -117,6 +120,7 @@ impl Mover {
                 let Some(deadline) = self.steps.deadline() else {
                     return self.routes.changed().await;
                 };
+
                 let deadline = self.started + Duration::from_micros(deadline.0);
                 tokio::select! {
                     is_open = self.routes.changed() => is_open,
@@ -136,10 +140,12 @@ impl Mover {
             let is_ready = |shard| conditions.ready_shards.contains(&shard);
             return self.steps.next_action(self.now(), map, is_ready);
         }
+
         let counts = map.counts();
         if !conditions.is_layout_complete || shards.iter().all(|shard| counts.contains_key(shard)) {
             return None;
         }
+
         let moves = map.plan_expansion(shards).unwrap_or_default();
         if moves.is_empty() {
             return None;
@@ -162,8 +168,10 @@ impl Mover {
         moves: &[BucketMove],
     ) -> Result<(), String> {
         let Some(mut map) = routes.buckets.as_deref().cloned() else { return Ok(()) };
-        let (known, first) = (map.version().0, PartitionMap::first_version(self.epoch));
+        let known = map.version().0;
+        let first = PartitionMap::first_version(self.epoch);
         map.take_step(step, moves, MapVersion(first)).map_err(|error| error.to_string())?;
+
         let progress = routes.partition_map.as_ref().and_then(|map| map.moves);
         let planned = progress.map_or(moves.len(), |progress| progress.planned as usize);
         let planned = u32::try_from(planned).unwrap_or(u32::MAX);
@@ -181,12 +189,14 @@ impl Mover {
         let Some(route) = routes.shards.get(&shard) else {
             return Err(RpcError(format!("content {shard} has no primary")));
         };
+
         let body = request.encode();
         let exchange = async {
             let connection =
                 self.pool.connection(routes.cluster, shard, route, Purpose::Migration).await?;
             connection.request(Service::MoveRows, body)?.wait().await
         };
+
         let answer = timeout(REQUEST_TIMEOUT, exchange)
             .await
             .unwrap_or_else(|_| Err(RpcError(format!("content {shard} did not answer in time"))))?;

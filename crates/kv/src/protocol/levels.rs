@@ -67,6 +67,7 @@ impl FromStr for ReadConsistency {
             let token = Token { shard: shard.parse().ok()?, write: write.parse().ok()? };
             Some(Self::Token(token))
         };
+
         let consistency = match text.split_once('=') {
             None if text == "local" => Some(Self::Local),
             None if text == "linearizable" => Some(Self::Linearizable),

@@ -88,6 +88,7 @@ fn answers() -> Vec<Answer> {
             wire_bytes: 13,
         }),
     };
+
     vec![
         Answer::Committed(position),
         Answer::Refused { text: "no".to_owned() },
@@ -131,6 +132,7 @@ fn truncated_and_overlong_messages_are_refused() {
         let longer = Bytes::from([&body[..], &[0]].concat());
         assert!(Request::decode(longer).is_err());
     }
+
     for body in answers().iter().map(|answer| answer.encode().unwrap()) {
         for len in 0..body.len() {
             assert!(Answer::decode(body.slice(..len)).is_err());
@@ -212,6 +214,7 @@ fn a_length_that_the_bytes_do_not_back_allocates_nothing() {
         Answer::Value(Some(Bytes::new())),
         Answer::Failed { text: String::new() },
     ];
+
     for answer in answers {
         let mut body = answer.encode().unwrap().to_vec();
         assert_eq!(body.pop(), Some(0));

@@ -56,6 +56,7 @@ impl ClientConnection {
         if self.busy_answers.fetch_add(1, Ordering::Relaxed) < MAX_BUSY_ANSWERS {
             return true;
         }
+
         self.hang_up();
         false
     }
@@ -70,6 +71,7 @@ impl ClientConnection {
         if self.is_behind() || self.requests.load(Ordering::SeqCst) >= options.requests_per_client {
             return None;
         }
+
         let own_bytes = self.bytes.load(Ordering::SeqCst);
         let is_small = own_bytes.saturating_add(bytes) <= SMALL_BYTES;
         let allowance = if is_small { options.total_bytes / 4 } else { 0 };
@@ -78,6 +80,7 @@ impl ClientConnection {
         if own_bytes >= options.bytes_per_client || total.saturating_add(bytes) > total_limit {
             return None;
         }
+
         self.requests.fetch_add(1, Ordering::SeqCst);
         self.bytes.fetch_add(bytes, Ordering::SeqCst);
         router.pending_bytes.fetch_add(bytes, Ordering::SeqCst);

@@ -81,10 +81,12 @@ impl Router {
                 return None;
             }
         };
+
         if !route.is_available {
             wait.reason = format!("content {shard} has no serving primary");
             return None;
         }
+
         // A new routing table takes precedence over a primary that does not answer.
         let mut changes = wait.routes.clone();
         let opening = self.pool.connection(routes.cluster, shard, route, purpose);
@@ -96,6 +98,7 @@ impl Router {
                 Err(RpcError("the primary does not answer".to_owned()))
             }
         };
+
         match opened {
             Ok(connection) => Some(connection),
             Err(RpcError(reason)) => {
@@ -127,6 +130,7 @@ impl Router {
                     None => {}
                 }
             }
+
             if !wait.wait().await {
                 return wait.timed_out();
             }
@@ -143,6 +147,7 @@ impl Router {
         if connection.pending_requests() >= MAX_PENDING_REQUESTS {
             return Some(Answer::Busy);
         }
+
         let exchange = async { connection.request(Service::Rows, body)?.wait().await };
         wait.reason = match timeout_at(wait.deadline, exchange).await {
             Ok(Ok(body)) => match Answer::decode(body) {
@@ -209,6 +214,7 @@ impl Router {
                     Err(error) => return Err(Answer::Failed { text: error.to_string() }),
                 }
             }
+
             if !requests.is_empty() {
                 let answers = self.ask_shards(requests, deadline).await;
                 if !answers.iter().any(|answer| matches!(answer, Answer::Moved { .. })) {
@@ -216,6 +222,7 @@ impl Router {
                 }
                 wait.reason = "buckets are being moved".to_owned();
             }
+
             if !wait.wait().await {
                 return Err(wait.timed_out());
             }
@@ -230,6 +237,7 @@ impl Router {
         else {
             return Answer::Busy;
         };
+
         let request_for =
             |buckets| Request::Scan { from: from.clone(), limit, buckets: Some(buckets) };
         let max_rows = usize::try_from(limit).unwrap_or(MAX_ROWS).min(MAX_ROWS);
@@ -271,6 +279,7 @@ impl Router {
                 let requests = owners.into_iter().map(|shard| (shard, body.clone())).collect();
                 return merge::write_status(self.ask_shards(requests, deadline).await);
             }
+
             wait.reason =
                 "this coordinator does not know the bucket map that the write named".to_owned();
             if !wait.wait().await {

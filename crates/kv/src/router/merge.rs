@@ -47,12 +47,14 @@ pub(super) fn destination(routes: &Routes, keys: &[Bytes], map_version: u64) -> 
     if map_version > version {
         return Destination::Wait;
     }
+
     let assignments = || keys.iter().map(|key| buckets.assignment(bucket_of(key)));
     let Some(first) = assignments().next() else {
         return Destination::Respond(Answer::Refused {
             text: "the write contains no changes".to_owned(),
         });
     };
+
     // ORDER: checked before anything is sent. The client settles its write under this map version,
     // so the write must not reach a shard that acquired the rows later.
     if assignments().any(|assignment| assignment.since.0 > map_version) {
@@ -66,6 +68,7 @@ pub(super) fn destination(routes: &Routes, keys: &[Bytes], map_version: u64) -> 
         );
         return Destination::Respond(Answer::Refused { text });
     }
+
     if assignments().any(|assignment| matches!(assignment.moving, Some((_, MoveState::Handoff)))) {
         return Destination::Wait;
     }
@@ -116,22 +119,27 @@ pub(super) fn rows(answers: Vec<Answer>, max_rows: usize) -> Answer {
             other => return other,
         }
     }
-    let (mut merged, mut bytes) = (Vec::new(), 0_usize);
+
+    let mut merged = Vec::new();
+    let mut bytes = 0_usize;
     while merged.len() < max_rows {
         // An exhausted page may continue after its last row, so nothing is known from there on.
         if pages.iter().any(VecDeque::is_empty) {
             break;
         }
+
         let first = pages
             .iter_mut()
             .min_by(|left, right| left.front().map(key).cmp(&right.front().map(key)));
         let Some(row) = first.and_then(VecDeque::pop_front) else { break };
+
         bytes = bytes.saturating_add(row.0.len()).saturating_add(row.1.len());
         if !merged.is_empty() && bytes > PAGE_BYTES {
             break;
         }
         merged.push(row);
     }
+
     Answer::Rows(merged)
 }
 

@@ -132,6 +132,7 @@ impl Router {
                     client.hang_up();
                 }
             }
+
             if !routes.changed().await {
                 return;
             }
@@ -143,6 +144,7 @@ impl Router {
         if !client.accepts_request() {
             return;
         }
+
         let request = match Request::accept(body.clone(), client.connection.peer_identity()) {
             Ok(request) => request,
             Err(text) => return client.answer(op, &Answer::Failed { text }),
@@ -157,6 +159,7 @@ impl Router {
         let Some(reservation) = client.reserve(self, body.len() as u64) else {
             return client.answer(op, &Answer::Busy);
         };
+
         let deadline = Instant::now() + self.options.request_timeout;
         let routed =
             RoutedRequest { op, body, map_version: 0, keys: Vec::new(), deadline, reservation };
@@ -167,7 +170,8 @@ impl Router {
                 write_queue::enqueue(self, client, RoutedRequest { map_version, keys, ..routed });
             }
             request => {
-                let (router, client) = (Arc::clone(self), Arc::clone(client));
+                let router = Arc::clone(self);
+                let client = Arc::clone(client);
                 tokio::spawn(async move {
                     let answer = router.answer(request, routed.body.clone(), deadline).await;
                     router.respond(&client, routed, &answer);
@@ -217,6 +221,7 @@ impl Router {
         let bytes = merge::row_bytes(answer);
         let is_large = bytes > SMALL_BYTES || client.unread_bytes() > SMALL_BYTES;
         let is_over_limit = || is_large && self.unread_bytes() > self.options.total_unread_bytes;
+
         if bytes > 0 && (client.is_behind() || is_over_limit()) {
             // A read can be repeated, so it may be refused here. The result of a write is always
             // reported.

@@ -52,15 +52,18 @@ pub(super) fn enqueue(
         // No shard accepts the write yet, so it waits in the queue of the current owner.
         Destination::Wait => current_owner.unwrap_or_default(),
     };
+
     let mut queues = client.write_queues.lock();
     if client.is_closed() {
         return;
     }
+
     let queue_sender = queues.entry(shard).or_insert_with(|| {
         let (queue_sender, queue) = unbounded_channel();
         tokio::spawn(run(Arc::clone(router), Arc::clone(client), queue));
         queue_sender
     });
+
     // The queue's task ends only with the runtime.
     drop(queue_sender.send(request));
 }
@@ -89,6 +92,7 @@ async fn run(
                 delay_first = false;
             }
         }
+
         tokio::select! {
             biased;
             Some(result) = in_flight.join_next() => {
@@ -121,10 +125,12 @@ async fn send(
     if delay_first && !wait.wait().await {
         return client.answer(request.op, &wait.timed_out());
     }
+
     loop {
         if client.is_closed() {
             return;
         }
+
         let routes = wait.current_routes();
         match merge::destination(&routes, &request.keys, request.map_version) {
             Destination::Respond(answer) => return client.answer(request.op, &answer),
@@ -137,6 +143,7 @@ async fn send(
                 {
                     return client.answer(request.op, &Answer::Busy);
                 }
+
                 // If the connection has closed meanwhile, nothing was sent.
                 if let Some(connection) = connection
                     && let Ok(response) = connection.request(Service::Rows, request.body.clone())
@@ -147,6 +154,7 @@ async fn send(
                 }
             }
         }
+
         if !wait.wait().await {
             return client.answer(request.op, &wait.timed_out());
         }
@@ -165,6 +173,7 @@ async fn wait_response(
         Ok(Ok(body)) => Answer::decode(body),
         _ => Ok(Answer::InDoubt(CommitPosition { shard: shard.0, ..CommitPosition::default() })),
     };
+
     match answer {
         Ok(Answer::NotPrimary { .. } | Answer::Moved { .. }) => {
             SendResult::Rejected(number, request)

@@ -265,13 +265,15 @@ impl BucketOwnership {
         mut keys: impl Iterator<Item = &'k Bytes>,
         map_version: u64,
     ) -> Option<(OwnershipGuard<'_>, OwnershipVersion)> {
-        let (frozen, table) = (self.frozen.read(), self.table.read());
+        let frozen = self.frozen.read();
+        let table = self.table.read();
 
         let is_writable = |key: &Bytes| {
             let bucket = bucket_of(key);
             if frozen.contains_key(&bucket) {
                 return false;
             }
+
             match table.buckets.get(&bucket) {
                 None => true,
                 Some(Ownership::OwnedSince(since)) => map_version == 0 || *since <= map_version,
@@ -298,7 +300,8 @@ impl BucketOwnership {
         buckets: impl IntoIterator<Item = u16>,
         change: OwnershipChange,
     ) -> FrozenBuckets<'_> {
-        let (mut frozen, table) = (self.frozen.write(), self.table.read());
+        let mut frozen = self.frozen.write();
+        let table = self.table.read();
         let is_released = |bucket: &u16| {
             let known = table.buckets.get(bucket).copied();
             matches!(Ownership::after_change(known, change), Some(Ownership::NotOwned { .. }))
@@ -367,15 +370,18 @@ impl BucketOwnership {
         if !self.is_tracking.load(Ordering::Acquire) {
             return;
         }
+
         let mut slot = self.tracker.lock();
         let Some(tracker) = slot.as_mut() else { return };
         if !tracker.buckets.contains(&bucket_of(key)) {
             return;
         }
+
         // Cloned, because a slice would keep the whole block in memory.
         if tracker.keys.insert(Bytes::copy_from_slice(key), at).is_none() {
             tracker.bytes = tracker.bytes.saturating_add(key.len());
         }
+
         if tracker.keys.len() > MAX_TRACKED || tracker.bytes > MAX_TRACKED_BYTES {
             *slot = None;
             self.is_tracking.store(false, Ordering::Release);
@@ -395,6 +401,7 @@ impl BucketOwnership {
     ) -> Result<(Vec<Bytes>, usize), NotTracked> {
         let mut slot = self.tracker.lock();
         let tracker = slot.as_mut().filter(|tracker| tracker.token == token).ok_or(NotTracked)?;
+
         // ORDER: a key stays if readers cannot see its change yet, because its row would be read in
         // the old state.
         let due = tracker.keys.iter().filter(|(_, at)| **at < visible).take(limit);
@@ -435,6 +442,7 @@ impl BucketOwnership {
         if self.table.read().changed.is_empty() {
             return Vec::new();
         }
+
         let mut table = self.table.write();
         let changed = std::mem::take(&mut table.changed);
         let changes = changed.into_iter().filter_map(|bucket| {
@@ -455,6 +463,7 @@ impl BucketOwnership {
         if prefix != OWNERSHIP_PREFIX || bucket >= BUCKETS {
             return Err(OwnershipError::Malformed);
         }
+
         self.table.write().set(bucket, Some(ownership));
         Ok(())
     }
@@ -502,6 +511,7 @@ mod tests {
         let receive = |number| OwnershipChange::Receive { token: token(number) };
         let not_owned =
             |at, number| Some(Ownership::NotOwned { map_version: at, token: token(number) });
+
         // Released, and acquired again under a later map.
         assert_eq!(after_changes(&[release(3, 1), acquire(5)]), Some(Ownership::OwnedSince(5)));
         assert_eq!(
@@ -512,6 +522,7 @@ mod tests {
             after_changes(&[release(3, 1), acquire(5), receive(9)]),
             Some(Ownership::OwnedSince(5))
         );
+
         // Released once more, which outdates the first acquisition.
         let twice = [release(3, 1), acquire(5), release(7, 2)];
         assert_eq!(after_changes(&twice), not_owned(7, 2));
@@ -523,38 +534,49 @@ mod tests {
 
     #[test]
     fn writes_under_an_outdated_bucket_map_are_refused() {
-        let (ownership, key) = (BucketOwnership::default(), Bytes::from_static(b"key"));
+        let ownership = BucketOwnership::default();
+        let key = Bytes::from_static(b"key");
         let may_write =
             |map_version| ownership.may_write([&key].into_iter(), map_version).is_some();
         assert!(may_write(1));
+
         ownership.apply_change(
             bucket_of(&key),
             OwnershipChange::Release { map_version: 3, token: token(1) },
         );
         assert!(!may_write(1) && !may_write(9) && ownership.may_read(&key).is_none());
+
         ownership.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
         assert!(!may_write(4) && may_write(5) && may_write(0));
     }
 
     #[test]
     fn writes_are_refused_while_a_bucket_release_is_pending() {
-        let (ownership, key) = (BucketOwnership::default(), Bytes::from_static(b"key"));
+        let ownership = BucketOwnership::default();
+        let key = Bytes::from_static(b"key");
         let may_write =
             |map_version| ownership.may_write([&key].into_iter(), map_version).is_some();
         let release = |at| OwnershipChange::Release { map_version: at, token: token(at) };
         let freeze = |change| ownership.freeze([bucket_of(&key)], change);
-        let (first, second) = (freeze(release(3)), freeze(release(4)));
+        let first = freeze(release(3));
+        let second = freeze(release(4));
+
         assert!(!may_write(0) && !may_write(9) && ownership.may_read(&key).is_some());
+
         // The first release could not be appended.
         drop(first);
         assert!(!may_write(0) && ownership.clone().may_write([&key].into_iter(), 0).is_some());
+
         ownership.apply_change(bucket_of(&key), release(4));
         drop(second);
         assert!(!may_write(0), "the release was applied");
+
         ownership.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
+
         // Outdated changes release nothing.
         let _late = (freeze(release(3)), freeze(OwnershipChange::Receive { token: token(9) }));
         assert!(may_write(5));
+
         let pending = freeze(release(7));
         assert!(!may_write(5));
         drop(pending);
@@ -566,8 +588,11 @@ mod tests {
         let ownership = BucketOwnership::default();
         ownership.apply_change(7, OwnershipChange::Release { map_version: 3, token: token(1) });
         ownership.apply_change(1023, OwnershipChange::Acquire { map_version: 5 });
-        let (pairs, replica) = (ownership.export(), BucketOwnership::default());
+
+        let pairs = ownership.export();
+        let replica = BucketOwnership::default();
         assert!(pairs.is_sorted());
+
         for (key, value) in &pairs {
             replica.import(key, value).unwrap();
             assert_eq!(replica.import(&key[..2], value), Err(OwnershipError::Malformed));
@@ -575,6 +600,7 @@ mod tests {
                 assert!(replica.import(key, &value[..len]).is_err());
             }
         }
+
         assert_eq!(replica.export(), pairs);
         assert_eq!(replica.drain_changed(), pairs);
         assert!(replica.drain_changed().is_empty());
@@ -584,19 +610,23 @@ mod tests {
     fn writes_after_a_bucket_release_have_no_effect_and_no_status() {
         use super::super::{ClientId, ClientSessions, Op, Write, WriteStatus, decide};
         use outrigger_wal::format::{Record, RecordFlag};
-        let (ownership, mut sessions, mut changes) =
-            (BucketOwnership::default(), ClientSessions::default(), Vec::new());
+
+        let ownership = BucketOwnership::default();
+        let mut sessions = ClientSessions::default();
+        let mut changes = Vec::new();
         let key = Bytes::from_static(b"key");
         let put = Op::Put { key: key.clone(), value: Bytes::new() };
         let write = Write { client: ClientId(1), sequence: 1, op: put };
         let change = OwnershipChange::Release { map_version: 3, token: token(1) };
         let release = Write::unnamed(Op::ChangeOwnership { bucket: bucket_of(&key), change });
+
         for (lsn, write) in [(10, release), (20, write)] {
             let body = write.encode().unwrap();
-            let (lsn, end) = (Lsn(lsn), Lsn(lsn + 10));
-            let record = Record { lsn, end, flag: RecordFlag::Record, body };
+            let record =
+                Record { lsn: Lsn(lsn), end: Lsn(lsn + 10), flag: RecordFlag::Record, body };
             decide(&mut sessions, &ownership, &[record], &mut changes).unwrap();
         }
+
         assert!(changes.is_empty());
         assert_eq!(sessions.status(ClientId(1), 1), WriteStatus::Unknown);
     }

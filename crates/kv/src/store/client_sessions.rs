@@ -70,6 +70,7 @@ impl ClientSessions {
                 WriteStatus::Unknown
             };
         }
+
         let name = WriteName { session: client.0, sequence };
         match self.sessions.find(name) {
             // It must not be settled as refused if it may have been applied.

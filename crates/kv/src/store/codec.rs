@@ -214,6 +214,7 @@ impl Write {
                 });
             }
         };
+
         let key_len = match u16::try_from(key.len()) {
             Ok(len) if key.len() <= MAX_KEY_BYTES => len,
             _ => return Err(WriteError::KeyTooLong { bytes: key.len() }),
@@ -245,6 +246,7 @@ impl Write {
         if body.len() < HEAD_BYTES {
             return Err(WriteError::TooShort);
         }
+
         let op = rest.get_u8();
         let client = ClientId(rest.get_u128_le());
         let sequence = rest.get_u64_le();
@@ -255,6 +257,7 @@ impl Write {
         if key_len > rest.len() {
             return Err(WriteError::TooShort);
         }
+
         let key = rest.split_to(key_len);
         let op = match (version, op) {
             (VERSION, PUT) => Op::Put { key, value: std::mem::take(&mut rest) },
@@ -266,6 +269,7 @@ impl Write {
             (VERSION, SETTLE) => return Err(WriteError::TrailingBytes { bytes: key_len }),
             (version, op) => return Err(WriteError::Unknown { version, op }),
         };
+
         if !rest.is_empty() {
             return Err(WriteError::TrailingBytes { bytes: rest.len() });
         }

@@ -50,10 +50,12 @@ pub(crate) fn decide(
             ))
         })
     };
+
     // Evaluated before the batch is recorded, so a name that occurs twice in it is no duplicate.
     let is_new = |sessions: &ClientSessions, write: &Write| {
         write.client != ClientId::NONE && sessions.is_new(write.client, write.sequence)
     };
+
     // Most records stand alone and need no vector.
     if let [record] = batch {
         let write = decode(record)?;
@@ -117,6 +119,7 @@ fn decide_all<W: AsRef<[Write]> + IntoIterator<Item = Write>>(
                 continue;
             }
         };
+
         if takes_effect {
             ownership.record_row_change(&key, record.lsn);
             changes.push(Change { lsn: record.lsn, key, value });

@@ -59,6 +59,7 @@ mod tests {
             sessions.record(client, 5, Lsn(at), Lsn(at + 1), true);
         }
         assert_eq!(sessions.status(time, 9), WriteStatus::Unknown);
+
         sessions.record(time, 9, Lsn(8), Lsn(9), false);
         assert_eq!([lsn, time].map(|mark| sessions.mark(mark)), [Some(5), Some(9)]);
         let has_ended =

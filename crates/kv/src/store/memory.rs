@@ -78,6 +78,7 @@ impl StateStore for MemoryStore {
         if let Some(error) = &inner.failed {
             return Err(error.clone());
         }
+
         let mut changes = Vec::new();
         for batch in run::batches(run, inner.live.applied)? {
             let state = &mut inner.live;
@@ -85,6 +86,7 @@ impl StateStore for MemoryStore {
                 inner.failed = Some(error.clone());
                 return Err(error);
             }
+
             for change in changes.drain(..) {
                 let key = row_key(&change.key);
                 match change.value {
@@ -93,10 +95,12 @@ impl StateStore for MemoryStore {
                     None => state.rows.remove(&key),
                 };
             }
+
             if let Some(last) = batch.last() {
                 state.applied = last.end;
             }
         }
+
         Ok(())
     }
 
@@ -153,10 +157,12 @@ impl StateStore for MemoryStore {
         if let Some(error) = &inner.failed {
             return Err(error.clone());
         }
+
         check_empty(inner.live.applied, inner.live.rows.is_empty())?;
         let mut state =
             State { sessions: ClientSessions::new(self.limits), applied: at, ..State::default() };
         let mut order = PairOrder::default();
+
         for pair in pairs {
             let (key, value) = pair?;
             match order.check_next(&key)? {
@@ -167,6 +173,7 @@ impl StateStore for MemoryStore {
                 PairKind::Ownership => state.ownership.import(&key, &value)?,
             }
         }
+
         self.ownership.assign_from(&state.ownership);
         inner.saved = state.clone();
         inner.live = state;

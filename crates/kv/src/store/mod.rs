@@ -88,6 +88,7 @@ impl PairOrder {
         if self.last.as_ref().is_some_and(|last| last >= key) {
             return Err(StoreError::PairOrder);
         }
+
         self.last = Some(key.clone());
         match key.first().copied() {
             Some(ROW_PREFIX) if key.len() <= MAX_KEY_BYTES + 1 => Ok(PairKind::Row),

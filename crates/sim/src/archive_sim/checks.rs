@@ -55,6 +55,7 @@ impl Checker {
                 _ => return Err(finding.into()),
             }
         }
+
         let inventory = Inventory::read(&self.archive)?;
         let before = std::mem::replace(&mut self.restorable, inventory.restorable());
         let horizon = Time(sim.now().0.saturating_sub(KEEP.as_micros().try_into()?));
@@ -69,25 +70,30 @@ impl Checker {
                 .into());
             }
         }
+
         for range in &self.restorable {
             sim.count("restores of a time");
             let time = Time(range.start().0 + sim.below(range.end().0 - range.start().0 + 1));
             self.restore(&inventory, shard, &Target::Time(time))?;
         }
+
         if !self.restorable.is_empty() {
             sim.count("restores of the latest state");
             self.restore(&inventory, shard, &Target::Latest)?;
         }
+
         for point in points {
             if !sim.chance(300) {
                 continue;
             }
+
             sim.count("restores of a point");
             let restored = self.restore(&inventory, shard, &Target::Name(point.name.clone()))?;
             if point.cut.positions.get(&0) != Some(&restored) {
                 return Err(format!("the restore point {} has moved", point.name).into());
             }
         }
+
         Ok(())
     }
 
@@ -102,11 +108,14 @@ impl Checker {
     }
 
     fn restore(&self, inventory: &Inventory, shard: &Shard, target: &Target) -> Checked<Position> {
-        let (plan, store) = (inventory.plan(target)?, MemoryStore::default());
+        let plan = inventory.plan(target)?;
+        let store = MemoryStore::default();
         let end = plan.shards[0].end;
         restore::into_store(&self.archive, &plan.shards[0], &store)?;
+
         let (committed, hash) =
             shard.history.get(&end).ok_or("the restored position was never committed")?;
+
         // With lost commits, the history is a tree, and the next entry may be on another branch.
         let next = if shard.accepts_losses { None } else { shard.history.range(end..).nth(1) };
         let problem = if *hash != Some(store.hash(&KeyRange::all())?.hash) {

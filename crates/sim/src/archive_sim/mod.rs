@@ -85,13 +85,18 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
         let client = Client { sim: Arc::clone(sim), bucket: Arc::clone(&bucket), is_faulty };
         Archive::new(Arc::new(client), None).without(disabled)
     };
-    let (archive, shard) = (open(true), Mutex::new(Shard::new(sim)));
+    let archive = open(true);
+    let shard = Mutex::new(Shard::new(sim));
     let mut options = ArchiveOptions::default();
-    (options.keep, options.object_bytes, options.snapshot_bytes, options.index_entries) =
-        (KEEP, 1000, 4000, 4);
+    options.keep = KEEP;
+    options.object_bytes = 1000;
+    options.snapshot_bytes = 4000;
+    options.index_entries = 4;
+
     let mut checker = Checker::new(open(false));
     let mut result = open(false).claim(CLUSTER, 0).map_err(|error| error.to_string());
     let points = Mutex::new(Vec::new());
+
     let mut tasks: Vec<Box<dyn FnMut() -> u64 + Send>> = vec![
         Box::new(|| {
             bucket.lock().step(sim);
@@ -106,17 +111,20 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
         }),
         Box::new(|| administer(sim, &archive, &shard, &points)),
     ];
+
     for slot in 0..REPLICAS {
         let shard = &shard;
         let new_uploader = || Uploader::new(archive.clone(), options.clone());
         let new_maintenance = || Maintenance::new(archive.clone(), options.clone());
         let mut uploader = new_uploader();
         let mut maintenance = new_maintenance();
+
         // Errors need no handling: the checks see whatever they have left.
         tasks.push(Box::new(move || {
             if sim.chance(20) {
                 uploader = new_uploader();
             }
+
             let replica = shard.lock().replica(slot);
             if matches!(uploader.round(&*replica, sim.chance(150)), Ok(true)) {
                 0
@@ -124,6 +132,7 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
                 5 * SECOND
             }
         }));
+
         tasks.push(Box::new(move || {
             if sim.chance(20) {
                 maintenance = new_maintenance();
@@ -133,6 +142,7 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
             sim.below(12 * SECOND)
         }));
     }
+
     sim.run(tasks, RUN_END);
     result?;
     checker.check_complete(&shard.lock())
@@ -162,5 +172,6 @@ fn administer(
             points.lock().push(point);
         }
     }
+
     sim.below(20 * SECOND)
 }

@@ -44,9 +44,11 @@ impl Bucket {
             sim.count("late requests");
             self.apply(sim, change);
         }
+
         if sim.chance(150) {
             self.listed = self.objects.keys().cloned().collect();
         }
+
         let until = FAULTS_END.min(now + sim.below(180 * SECOND));
         if now < until && sim.chance(2) {
             sim.count("outages");
@@ -74,6 +76,7 @@ impl Bucket {
                         if name.contains('/') {
                             sim.trace(&format!("wrote {name}"));
                         }
+
                         self.writes += 1;
                         let version =
                             Version { tag: Some(self.writes.to_string()), generation: None };
@@ -81,6 +84,7 @@ impl Bucket {
                         return true;
                     }
                 }
+
                 false
             }
         }
@@ -117,7 +121,8 @@ impl Client {
     }
 
     fn change(&self, change: Change) -> Result<bool, ArchiveError> {
-        let (sim, now) = (&*self.sim, self.sim.now().0);
+        let sim = &*self.sim;
+        let now = self.sim.now().0;
         let is_late = self.draws_fault();
         let is_doubled = self.draws_fault();
         let is_unanswered = self.draws_fault();
@@ -126,6 +131,7 @@ impl Client {
             sim.count("writes to a full bucket");
             return unavailable("the quota is exceeded");
         }
+
         if is_late {
             bucket.late.push((now + sim.below(60 * SECOND), change.clone()));
             // Either the client gives up, or its retry overtakes the late request.
@@ -133,10 +139,12 @@ impl Client {
                 return unavailable("timeout");
             }
         }
+
         if is_doubled {
             sim.count("doubled requests");
             bucket.apply(sim, change.clone());
         }
+
         if !bucket.apply(sim, change) {
             return Ok(false);
         }
@@ -175,6 +183,7 @@ impl Objects for Client {
             self.bucket.lock().objects.retain(|name, _| !names.contains(name));
             return Ok(());
         }
+
         for name in names {
             self.change(Change::Delete(name))?;
         }

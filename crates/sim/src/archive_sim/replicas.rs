@@ -173,7 +173,8 @@ impl Shard {
     }
 
     pub(super) fn step(&mut self, sim: &Arc<Scheduler>) {
-        let (other, is_calm) = (1 - self.primary, sim.now().0 >= FAULTS_END);
+        let other = 1 - self.primary;
+        let is_calm = sim.now().0 >= FAULTS_END;
         match self.deposed {
             Some(_) if is_calm || sim.chance(60) => {
                 if std::mem::take(&mut self.is_forked) {
@@ -195,6 +196,7 @@ impl Shard {
                 } else {
                     self.replicas[other].catch_up(&self.primary());
                 }
+
                 self.replicas[self.primary].log.lock().is_preferred = true;
                 self.deposed = Some(self.epoch);
                 self.promote(sim, other);
@@ -206,9 +208,11 @@ impl Shard {
             }
             None => {}
         }
+
         if !is_calm && sim.chance(700) {
             self.commit(sim, self.primary, self.epoch);
         }
+
         for replica in &self.replicas {
             replica.recycle();
         }
@@ -218,20 +222,22 @@ impl Shard {
         self.replicas[self.primary].log.lock().is_primary = false;
         self.replicas[slot].log.lock().is_primary = true;
         self.replicas[slot].log.lock().is_preferred = true;
-        (self.primary, self.epoch) =
-            (slot, Epoch { number: self.epoch.number + 1, nonce: sim.below(u64::MAX).into() });
+        self.primary = slot;
+        self.epoch = Epoch { number: self.epoch.number + 1, nonce: sim.below(u64::MAX).into() };
         self.commit(sim, slot, self.epoch);
     }
 
     /// Commits a row, or the first block of an epoch.
     fn commit(&mut self, sim: &Scheduler, slot: usize, epoch: Epoch) {
-        let (replica, now) = (&self.replicas[slot], sim.now());
+        let replica = &self.replicas[slot];
+        let now = sim.now();
         let last = replica
             .log
             .lock()
             .blocks
             .last()
             .map(|(epoch, block)| (*epoch, block.end(), block.hash_after()));
+
         let (previous, lsn, hash_before) = last.unwrap_or_default();
         let seal = Seal {
             log: LOG,
@@ -242,6 +248,7 @@ impl Shard {
             commit: lsn,
             sealed_micros: now.0,
         };
+
         let block = if previous == epoch {
             let op =
                 Op::Put { key: sim.below(40).to_string().into(), value: now.0.to_string().into() };
@@ -254,6 +261,7 @@ impl Shard {
                 &seal,
             )
         };
+
         let position = Position::new(epoch, block.end());
         replica.push(epoch, block);
         let hash = replica.store.hash(&KeyRange::all()).ok().map(|state| state.hash);

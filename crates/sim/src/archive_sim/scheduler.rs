@@ -65,7 +65,8 @@ impl Scheduler {
     /// Lets other tasks run for this many microseconds.
     pub(super) fn wait(&self, micros: u64) {
         let mut state = self.state.lock();
-        let (until, task) = (state.now + micros, state.running);
+        let until = state.now + micros;
+        let task = state.running;
         state.waiting.insert((until, task));
         self.pass_turn(&mut state);
         self.wait_for_turn(&mut state, task);
@@ -73,7 +74,8 @@ impl Scheduler {
 
     fn pass_turn(&self, state: &mut State) {
         if let Some((time, task)) = state.waiting.pop_first() {
-            (state.now, state.running) = (time.max(state.now + 1), task);
+            state.now = time.max(state.now + 1);
+            state.running = task;
             self.turns[task].notify_one();
         }
     }

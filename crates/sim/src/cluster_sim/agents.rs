@@ -84,22 +84,28 @@ impl ClusterSim {
         if self.control.hosts[host].agent.is_some() || !self.control.hosts[host].is_up {
             return;
         }
+
         self.trace(|| format!("the agent of h{host} starts"));
         let mut state = match AgentState::decode(&self.control.hosts[host].agent_state) {
             Ok(state) => state,
             Err(error) => return self.record_violation(format!("the state of h{host}: {error}")),
         };
         state.coordinator_epoch = state.coordinator_epoch.max(self.instances_epoch(host));
+
         let running = self.nodes_on(host).into_iter().filter(|node| self.is_up(*node));
         let running: Vec<_> =
             running.map(|node| (dbid(node), self.control.instances[node].pid)).collect();
-        let (started, mut actions) = (&mut self.control.hosts[host], Vec::new());
+        let started = &mut self.control.hosts[host];
+        let mut actions = Vec::new();
+
         started.life += 1;
+
         // An agent whose voter file is lost does not vote.
         let file = VoterFile::open(Box::new(started.voter_slots.clone()), self.plan.rules);
         started.voter = file.ok().map(|file| Voter::new(file, self.now));
         started.is_catching_up = true;
         started.agent.insert(Agent::new(state)).start(&running, &mut actions);
+
         let micros = self.network.delay();
         self.after_if_agent_runs(micros, host, move |world| world.catch_up_voter(host));
         self.after_if_agent_runs(1_000_000, host, move |world| world.tick_agent(host));
@@ -126,10 +132,13 @@ impl ClusterSim {
         if killed.agent.take().is_none() {
             return;
         }
-        (killed.voter, killed.is_paused) = (None, false);
+
+        killed.voter = None;
+        killed.is_paused = false;
         killed.inbox.clear();
         killed.pending_requests.clear();
         killed.life += 1;
+
         if killed.is_up {
             self.stats.killed_agents += 1;
             let micros = self.faults.range(10_000..1_500_000);
@@ -202,6 +211,7 @@ impl ClusterSim {
                     Ok(bytes) => self.control.hosts[host].agent_state = bytes,
                     Err(error) => self.record_violation(error),
                 }
+
                 if self.happens(self.control.plan.faults.kill_agent_saving) {
                     self.kill_agent(host);
                 }
@@ -261,6 +271,7 @@ impl ClusterSim {
         if self.can_reach_agent(self.nodes[client.coordinator.node].host, host) {
             return self.handle_agent_request(host, Some(client), request);
         }
+
         let micros = self.network.rng.range(10_000..40_000);
         self.after(micros, move |world| world.deliver_agent_request(host, client, request));
     }
@@ -271,12 +282,14 @@ impl ClusterSim {
         client: Option<AgentClient>,
         mut request: AgentRequest,
     ) {
-        let (op, obeys_lower) = (self.control.new_id(), self.control.has_bug(Bug::ObeyLower));
+        let op = self.control.new_id();
+        let obeys_lower = self.control.has_bug(Bug::ObeyLower);
         let receiver = &mut self.control.hosts[host];
         let Some(agent) = &receiver.agent else { return };
         if receiver.is_paused {
             return receiver.inbox.push_back((client, request));
         }
+
         let mut pending = PendingRequest { client, coordinator_epoch: 0 };
         if let AgentRequest::SetDesiredStates { coordinator_epoch, .. } = &mut request {
             pending.coordinator_epoch = *coordinator_epoch;
@@ -284,6 +297,7 @@ impl ClusterSim {
                 *coordinator_epoch = agent.state().coordinator_epoch.max(*coordinator_epoch);
             }
         }
+
         receiver.pending_requests.insert(op, pending);
         match self.answer_for_voter(host, &request) {
             Some(response) => self.send_agent_response(host, op, response),
@@ -294,7 +308,9 @@ impl ClusterSim {
     fn send_agent_response(&mut self, host: usize, op: u64, response: AgentResponse) {
         let sender = &mut self.control.hosts[host];
         let Some(pending) = sender.pending_requests.remove(&op) else { return };
-        let (epoch, obeyed) = (pending.coordinator_epoch, sender.highest_obeyed_epoch);
+        let epoch = pending.coordinator_epoch;
+        let obeyed = sender.highest_obeyed_epoch;
+
         match &response {
             AgentResponse::Accepted { .. } if (1..obeyed).contains(&epoch) => {
                 self.record_violation(format!(
@@ -311,6 +327,7 @@ impl ClusterSim {
             }
             _ => {}
         }
+
         if let Some(client) = pending.client {
             let micros = self.network.delay();
             self.deliver_agent_response(micros, host, client, response);
@@ -334,6 +351,7 @@ impl ClusterSim {
             if runtime.agents.get(&host).is_none_or(|connection| connection.client != client) {
                 return;
             }
+
             if let AgentResponse::Status { generation, .. } = response {
                 world.send_to_agent(
                     node,
@@ -341,6 +359,7 @@ impl ClusterSim {
                     AgentRequest::Watch { known_generation: generation },
                 );
             }
+
             let input = coordinator::Input::AgentResponse { host: host_name(host), response };
             world.deliver_to_coordinator(node, input);
         });
@@ -351,8 +370,10 @@ impl ClusterSim {
         let own_host = self.nodes[node].host;
         let passes = self.can_reach_agent(own_host, host) && self.can_reach(host, own_host);
         let Host { ref agent, life: agent_life, .. } = self.control.hosts[host];
-        let (agent_runs, coordinator) = (agent.is_some(), self.process_id(node));
+        let agent_runs = agent.is_some();
+        let coordinator = self.process_id(node);
         let client = AgentClient { coordinator, id: self.control.new_id(), agent_life };
+
         let Some(runtime) = &mut self.control.instances[node].runtime else { return };
         let connected = match runtime.agents.get_mut(&host) {
             Some(connection) => {
@@ -371,6 +392,7 @@ impl ClusterSim {
             }
             None => return,
         };
+
         let input = coordinator::Input::AgentConnection { host: host_name(host), connected };
         self.step_coordinator(node, input);
         if connected {

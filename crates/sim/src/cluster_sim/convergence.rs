@@ -15,12 +15,14 @@ impl ClusterSim {
         let [(coordinator, epoch)] = serving[..] else {
             return Some(format!("{} coordinators serve", serving.len()));
         };
+
         for node in (CATALOG_NODES.end..self.nodes.len()).filter(|node| self.is_in_sync(*node)) {
             let known = self.core(node).map_or(0, |core| core.control().coordinator_epoch);
             if known != epoch {
                 return Some(format!("n{node} knows coordinator epoch {known}, not {epoch}"));
             }
         }
+
         let state =
             self.control.instances[coordinator].runtime.as_ref()?.coordinator.cluster_state();
         if !state.run_state.is_running() {
@@ -32,6 +34,7 @@ impl ClusterSim {
         if let Some(operation) = state.operations.first() {
             return Some(format!("{operation:?} has no outcome"));
         }
+
         let votes = state.vote_count();
         if votes.voting < votes.voters {
             return Some(votes.to_string());
@@ -39,22 +42,27 @@ impl ClusterSim {
         if let Some(caveat) = state.caveats.first() {
             return Some(caveat.text.clone());
         }
+
         for instance in &state.instances {
-            let (dbid, row) = (instance.dbid, &instance.row);
+            let dbid = instance.dbid;
+            let row = &instance.row;
             if !matches!(instance.process, Some(ProcessState::Running { .. })) {
                 return Some(format!("dbid {dbid} has the process state {:?}", instance.process));
             }
             if row.shard.0 >= 0 && instance.health_text != "up" {
                 return Some(format!("dbid {dbid} has the health {}", instance.health_text));
             }
+
             let node = self.node_of(row.instance)?;
             let Some(agent) = &self.control.hosts[self.nodes[node].host].agent else {
                 return Some(format!("no agent runs on {}", row.host));
             };
+
             let known = agent.state().coordinator_epoch;
             if known != epoch {
                 return Some(format!("{} knows coordinator epoch {known}, not {epoch}", row.host));
             }
+
             let order = agent.state().specs.get(&dbid)?;
             if !order.desired_state.should_run() || (row.shard.0 >= 0 && order.run != row.run) {
                 return Some(format!(
@@ -62,10 +70,12 @@ impl ClusterSim {
                     order.run, order.desired_state
                 ));
             }
+
             if !self.is_up(node) {
                 return Some(format!("dbid {dbid} has no running process"));
             }
         }
+
         None
     }
 }

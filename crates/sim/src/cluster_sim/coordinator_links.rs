@@ -53,21 +53,25 @@ impl ClusterSim {
 
     /// Periodically connects an instance to the next coordinator, or closes a silent connection.
     pub(super) fn update_coordinator_link(&mut self, node: usize) {
-        let (now, micros) = (self.now, self.rng.range(20_000..60_000));
+        let now = self.now;
+        let micros = self.rng.range(20_000..60_000);
         let process = self.process_id(node);
         self.after_if_alive(micros, process, move |world| world.update_coordinator_link(node));
+
         if self.is_paused(node) {
             return;
         }
         let Some(connection) = &mut self.link_of(node).connection else {
             return self.dial_coordinator(node);
         };
+
         let Connection { link, is_open, last_sent, last_received, .. } = *connection;
         let has_timed_out = if is_open {
             now.since(last_received) > MAX_SILENCE_MICROS
         } else {
             now.since(last_sent) > HANDSHAKE_TIMEOUT_MICROS
         };
+
         if has_timed_out {
             self.close_coordinator_link(node, link);
         } else if is_open && now.since(last_sent) > KEEPALIVE_MICROS {
@@ -83,20 +87,26 @@ impl ClusterSim {
         if self.core(coordinator).is_none() || !self.can_connect(node, coordinator) {
             return;
         }
+
         let held_version = control.config.as_ref().map(|config| config.version).unwrap_or_default();
+
         // The accepted version survives a restart, so that a coordinator with an older catalog
         // learns about it.
         if !self.control.has_bug(Bug::ForgetVersion) {
-            let (version, coordinator_epoch) = (control.version, control.coordinator_epoch);
+            let version = control.version;
+            let coordinator_epoch = control.coordinator_epoch;
             self.link_of(node).learn(version, coordinator_epoch);
         }
+
         let link = LinkId(FIRST_CONTROL_LINK.0 + self.control.new_id());
         self.connect(node, link, coordinator, link);
         let Identity { cluster, shard, instance, log, .. } = self.nodes[node].identity;
         let CoordinatorLink { version, coordinator_epoch, .. } = *self.link_of(node);
         let version = version.min(held_version);
-        let (session, epoch) = (SessionId(self.rng.next_u64()), Epoch::NONE);
+        let session = SessionId(self.rng.next_u64());
+        let epoch = Epoch::NONE;
         let envelope = Envelope { cluster, shard, epoch, coordinator_epoch, version, session };
+
         let hello = Message::Hello {
             role: Role::Instance,
             from: instance,
@@ -106,7 +116,9 @@ impl ClusterSim {
             history: History::default(),
         };
         self.send(node, link, envelope, hello.clone(), &[]);
-        let (last_sent, last_received) = (self.now, self.now);
+
+        let last_sent = self.now;
+        let last_received = self.now;
         self.link_of(node).connection =
             Some(Connection { link, envelope, hello, is_open: false, last_sent, last_received });
     }
@@ -150,6 +162,7 @@ impl ClusterSim {
         let Some(Connection { link, envelope, is_open: true, .. }) = known.connection else {
             return;
         };
+
         let coordinator_epoch = match message {
             Message::Report { .. } => known.durable_coordinator_epoch,
             _ => known.coordinator_epoch,
@@ -164,16 +177,19 @@ impl ClusterSim {
     }
 
     pub(super) fn on_coordinator_message(&mut self, node: usize, link: LinkId, packet: Packet) {
-        let (now, Packet { envelope, message, .. }) = (self.now, packet);
+        let now = self.now;
+        let Packet { envelope, message, .. } = packet;
         let Some(connection) = &mut self.link_of(node).connection else { return };
         if connection.link != link || connection.envelope.session != envelope.session {
             return;
         }
+
         connection.last_received = now;
         let request = |to, max_pause_millis| {
             let Envelope { epoch, version, coordinator_epoch, .. } = envelope;
             SwitchoverRequest { to, max_pause_millis, epoch, version, coordinator_epoch }
         };
+
         match message {
             Message::Welcome { .. } => self.on_welcome(node, link, &envelope, &message),
             Message::Request { op, service, body } => {
@@ -210,7 +226,8 @@ impl ClusterSim {
     fn deliver_and_repeat(&mut self, node: usize, request: Input) {
         if self.happens(300) {
             self.stats.late_orders += 1;
-            let (micros, late) = (self.faults.range(1_000..4_000_000), request.clone());
+            let micros = self.faults.range(1_000..4_000_000);
+            let late = request.clone();
             self.after(micros, move |world| world.deliver(node, late));
         }
         self.deliver(node, request);
@@ -225,6 +242,7 @@ impl ClusterSim {
         {
             return self.close_coordinator_link(node, link);
         }
+
         connection.is_open = true;
         self.forward_to_coordinator(node, Action::ReadConfig);
         if let Some((epoch, report)) = self.link_of(node).truncation_report.clone() {
@@ -236,6 +254,7 @@ impl ClusterSim {
         let known = self.link_of(node);
         known.learn(config.version, coordinator_epoch);
         known.truncation_report.take_if(|(epoch, _)| epoch.number < config.epoch.number);
+
         let is_late = self.shard_of(node).config.epoch.number > config.epoch.number;
         if is_late && config.primary == instance(node) {
             self.stats.late_promotions += 1;

@@ -60,10 +60,15 @@ type Waiting = VecDeque<RuntimeInput>;
 
 impl ClusterSim {
     pub(super) fn create_runtime(&mut self, node: usize) {
-        let (seed, salt, own) = (self.rng.u128(), self.rng.u128(), &self.nodes[node]);
+        let seed = self.rng.u128();
+        let salt = self.rng.u128();
+        let own = &self.nodes[node];
         let Some(catalog) = own.store.catalog().cloned() else { return };
-        let (now, rules) = (own.clock.node_now(self.now), self.plan.rules);
+
+        let now = own.clock.node_now(self.now);
+        let rules = self.plan.rules;
         let Identity { cluster, instance, log, segment_bytes, .. } = own.identity;
+
         // Like its process, it knows the addresses of the voters from its order, but not their ids.
         let agent = AgentState::decode(&self.control.hosts[own.host].agent_state);
         let order = agent.ok().and_then(|mut agent| agent.specs.remove(&dbid(node)));
@@ -72,6 +77,7 @@ impl ClusterSim {
         let takeover_millis = self.control.plan.takeover_millis;
         let watch_millis = if takeover_millis.is_some() { 100 } else { 1_000 };
         let options = QuorumOptions { takeover_millis, watch_millis, ..QuorumOptions::default() };
+
         let identity = CoordinatorIdentity { cluster, instance, log, segment_bytes };
         let coordinator =
             Coordinator::new(identity, catalog, seed, CoordinatorOptions::default(), now);
@@ -93,9 +99,11 @@ impl ClusterSim {
         if self.is_paused(node) {
             return;
         }
+
         if self.control.plan.takeover_millis.is_some() {
             self.report_primary_silence(node);
         }
+
         let other = 1 - node;
         let answers =
             !self.is_paused(other) && self.can_reach(self.nodes[other].host, self.nodes[node].host);
@@ -109,6 +117,7 @@ impl ClusterSim {
             applied: commit,
         };
         self.step_coordinator(node, progress);
+
         for host in 0..self.host_count {
             self.update_agent_connection(node, host);
         }
@@ -129,6 +138,7 @@ impl ClusterSim {
             }
             _ => None,
         };
+
         if let Some(input) = quorum_input(node, request) {
             self.step_coordinator(node, input);
         }
@@ -192,12 +202,16 @@ impl ClusterSim {
                 }
             }
         }
+
         self.schedule_coordinator(node);
     }
 
     fn schedule_coordinator(&mut self, node: usize) {
-        let (now, clock, process) = (self.now, &self.nodes[node].clock, self.process_id(node));
+        let now = self.now;
+        let clock = &self.nodes[node].clock;
+        let process = self.process_id(node);
         let Some(runtime) = &mut self.control.instances[node].runtime else { return };
+
         let due = [runtime.quorum.deadline(), runtime.coordinator.deadline()];
         let due = due.into_iter().flatten().min().and_then(|due| clock.global_at(due, now));
         if let Some(due) = due.map(|due| due.max(now.plus(500)))
@@ -227,12 +241,14 @@ impl ClusterSim {
                 if voters.is_changing() {
                     self.stats.voter_changes += 1;
                 }
+
                 let value = RegisterValue { config: config.clone(), voters };
                 waiting.push_back(coordinator::Input::Voters(value).into());
                 let mut known = config.clone();
                 if self.control.has_bug(Bug::ForgetForce) && !runtime.was_forced {
                     known.accepted_loss = None;
                 }
+
                 waiting.push_back(coordinator::Input::CatalogConfig { config: known }.into());
                 let coordinator_epoch = config.epoch.number;
                 if config_order(&self.shards[0].config) < config_order(&config) {
@@ -267,6 +283,7 @@ impl ClusterSim {
         waiting: &mut Waiting,
     ) {
         use coordinator::Action;
+
         match action {
             Action::Append { ticket, record } => {
                 let epoch = ticket.epoch;
@@ -274,6 +291,7 @@ impl ClusterSim {
                 if owner != node {
                     self.record_violation(format!("n{node} and n{owner} append in epoch {epoch}"));
                 }
+
                 let Some(core) = self.core(node) else { return };
                 match core.appender().append_batch(&[&record[..]]) {
                     Ok(_) => self.deliver(node, Input::Tick),
@@ -323,6 +341,7 @@ impl ClusterSim {
 
     fn send_order(&mut self, node: usize, name: &str, request: AgentRequest) {
         let Some(host) = (0..self.host_count).find(|host| host_name(*host) == name) else { return };
+
         // No request outlives a start of its agent in reality. This one would revive a lost voter.
         let may_be_late = !matches!(request, AgentRequest::CreateVoter { .. });
         if may_be_late && self.happens(self.control.plan.faults.late_order) {
@@ -364,30 +383,37 @@ impl ClusterSim {
 
     /// Examines the newly applied records of a catalog for configurations of shards.
     pub(super) fn record_shard_configs(&mut self, node: usize) {
-        let (store, shadow) = (&self.nodes[node].store, &self.nodes[node].shadow);
+        let store = &self.nodes[node].store;
+        let shadow = &self.nodes[node].shadow;
         let is_new = !shadow.holds_lost_commits && store.applied() > self.control.catalog_end;
+
         // A coordinator that was replaced without a majority goes on until it learns of that.
         let is_rival = shadow.holds_lost_commits && self.coordinator_epoch(node).is_some();
         if !is_new && !is_rival {
             return;
         }
         let Some(catalog) = store.catalog().cloned() else { return };
+
         if is_new {
             self.control.catalog_end = store.applied();
         }
+
         // The last records of a forced coordinator may be older than this check. They must not
         // count as recorded again.
         let is_tail = is_new && std::mem::take(&mut self.control.is_log_tail_unread);
         let coordinator_epoch = self.shards[0].config.epoch.number;
+
         for number in DATA_SHARDS {
             let shard = &self.shards[number];
             let config =
                 catalog.read(|state| state.shards.get(&shard.id)?.register.config().cloned());
             let Some(config) = config else { continue };
+
             let is_known = shard.history.iter().any(|recorded| recorded.config == config);
             if is_known && !is_new {
                 continue;
             }
+
             if config_order(&shard.config) < config_order(&config) {
                 self.record_config(number, coordinator_epoch, config);
             } else if is_tail {
@@ -405,6 +431,7 @@ impl ClusterSim {
         let knows_lost = |node: &usize| {
             self.core(*node).and_then(|core| core.config()).is_some_and(|known| **known == *lost)
         };
+
         match self.shards[shard].nodes.clone().find(knows_lost) {
             Some(node) => self.record_violation(format!(
                 "n{node} knows a configuration whose number was assigned again"

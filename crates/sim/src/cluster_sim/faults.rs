@@ -27,19 +27,23 @@ impl ClusterSim {
             let node = if self.faults.chance(400) { 1 } else { 0 };
             self.kill(node);
         }
+
         if self.happens(faults.both_replicas) {
             let node = self.random_data_node();
             for node in self.shard_of(node).nodes.clone() {
                 self.kill(node);
             }
         }
+
         if self.happens(faults.long_pause) {
             let kind = if self.faults.chance(700) { Pause::Process } else { Pause::Machine };
             let node = self.random_node();
             self.pause(node, kind, LONG_PAUSE_MICROS);
         }
+
         if self.happens(faults.freeze) {
-            let (node, micros) = (self.random_data_node(), self.faults.range(20_000..4_000_000));
+            let node = self.random_data_node();
+            let micros = self.faults.range(20_000..4_000_000);
             let micros = if self.faults.chance(100) { LONG_PAUSE_MICROS } else { micros };
             if self.pause(node, Pause::Process, micros) {
                 self.stats.frozen_processes += 1;
@@ -47,16 +51,20 @@ impl ClusterSim {
                 frozen.frozen_liveness = Some(frozen.liveness_counter(self.now));
             }
         }
+
         if self.happens(faults.disk_hang) {
             self.stats.hanging_disks += 1;
-            let (node, micros) = (self.random_node(), self.faults.range(200_000..4_000_000));
+            let node = self.random_node();
+            let micros = self.faults.range(200_000..4_000_000);
             self.slow_down_disk(node, HANGING_SYNC_MICROS / 2..HANGING_SYNC_MICROS, micros);
             self.slow_down_voter(self.nodes[node].host, micros, micros);
             self.control.instances[node].disk_hangs_since = Some(self.now);
             self.after(micros, move |world| world.control.instances[node].disk_hangs_since = None);
         }
+
         if self.happens(faults.duplicate_process) {
-            let (node, incarnation) = (self.random_data_node(), self.faults.next_u64());
+            let node = self.random_data_node();
+            let incarnation = self.faults.next_u64();
             let original = &mut self.control.instances[node];
             original.duplicate_incarnation = match original.duplicate_incarnation {
                 None => Some(incarnation),
@@ -73,32 +81,41 @@ impl ClusterSim {
             let host = self.random_host();
             self.kill_agent(host);
         }
+
         if self.happens(faults.pause_agent) {
-            let (host, micros) = (self.random_host(), self.faults.range(50_000..3_000_000));
+            let host = self.random_host();
+            let micros = self.faults.range(50_000..3_000_000);
             if let Host { agent: Some(_), is_paused, .. } = &mut self.control.hosts[host] {
                 *is_paused = true;
                 self.stats.paused_agents += 1;
                 self.after_if_agent_runs(micros, host, move |world| world.resume_agent(host));
             }
         }
+
         // Two lost voters at a time may be a majority.
         if self.happens(faults.lose_voter_file) && self.are_votes_settled() {
             let host = self.random_host();
             self.lose_voter_file(host);
         }
+
         if self.happens(faults.isolate) {
             self.stats.partitions += 1;
-            let (host, micros) = (self.random_host(), self.faults.range(100_000..6_000_000));
+            let host = self.random_host();
+            let micros = self.faults.range(100_000..6_000_000);
             match self.faults.below(20) {
                 0..4 => self.block_outgoing(host, micros),
                 4..7 => self.block_incoming(host, micros),
                 _ => self.isolate(host, micros),
             }
         }
+
         if self.happens(faults.close_channel) {
             self.stats.closed_channels += 1;
-            let (host, micros) = (self.random_host(), self.faults.range(500_000..8_000_000));
-            let (closed, until) = (&mut self.control.hosts[host], self.now.plus(micros));
+            let host = self.random_host();
+            let micros = self.faults.range(500_000..8_000_000);
+            let closed = &mut self.control.hosts[host];
+            let until = self.now.plus(micros);
+
             match self.faults.below(10) {
                 0..4 => closed.datagrams_closed_until = until,
                 4..7 => closed.agent_port_closed_until = until,
@@ -108,9 +125,11 @@ impl ClusterSim {
                 }
             }
         }
+
         if self.happens(faults.flap) {
             self.stats.flaps += 1;
-            let ((host, other), times) = (self.random_host_pair(), self.faults.range(5..30));
+            let (host, other) = self.random_host_pair();
+            let times = self.faults.range(5..30);
             self.flap(host, other, times);
         }
     }
@@ -174,8 +193,11 @@ impl ClusterSim {
     /// tell the standby that its catalog is old.
     pub(super) fn advance_forced_scenario(&mut self) {
         let Some(began) = self.control.plan.forced_at else { return };
-        let (elapsed, has_witnesses) = (self.now.since(began), self.plan.seed % 2 == 1);
-        let (coordinator_host, standby_host) = (0, 1);
+        let elapsed = self.now.since(began);
+        let has_witnesses = self.plan.seed % 2 == 1;
+        let coordinator_host = 0;
+        let standby_host = 1;
+
         match self.control.forced_scenario {
             ForcedScenario::Waiting if elapsed > 0 => {
                 self.isolate(standby_host, 5_000_000);
@@ -185,6 +207,7 @@ impl ClusterSim {
                         .clone()
                         .all(|node| self.nodes[node].host != standby_host)
                 };
+
                 let shard =
                     DATA_SHARDS.into_iter().find(avoids_standby).unwrap_or(DATA_SHARDS.start);
                 self.control.forced_scenario = ForcedScenario::StandbyIsolated(shard);
@@ -224,12 +247,14 @@ impl ClusterSim {
     pub(super) fn heal_hosts(&mut self) {
         for node in 0..self.nodes.len() {
             let healed = &mut self.control.instances[node];
-            (healed.disk_hangs_since, healed.duplicate_incarnation) = (None, None);
+            healed.disk_hangs_since = None;
+            healed.duplicate_incarnation = None;
             // An administrator would stop both processes and restart the right one.
             if std::mem::take(&mut healed.had_duplicate) {
                 self.kill(node);
             }
         }
+
         for host in 0..self.host_count {
             let healed = &mut self.control.hosts[host];
             healed.datagrams_closed_until = Micros(0);

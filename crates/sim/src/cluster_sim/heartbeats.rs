@@ -29,12 +29,15 @@ impl ClusterSim {
 
     fn deliver_heartbeat_request(&mut self, from: ProcessId, request: HeartbeatRequest) {
         let Some(node) = self.node_of(request.to) else { return };
-        let (from_host, host) = (self.nodes[from.node].host, self.nodes[node].host);
-        let (target, receiver) = (&self.control.hosts[host], &self.control.instances[node]);
+        let from_host = self.nodes[from.node].host;
+        let host = self.nodes[node].host;
+        let target = &self.control.hosts[host];
+        let receiver = &self.control.instances[node];
         let passes = self.now < target.only_datagrams_until || self.can_reach(from_host, host);
         if !passes || self.now < target.datagrams_closed_until {
             return;
         }
+
         if receiver.frozen_liveness.is_some() || receiver.opening_since.is_some() {
             self.send_heartbeat(node, from, &request);
         } else if self.core(node).is_some() {
@@ -51,8 +54,10 @@ impl ClusterSim {
 
     /// Returns the heartbeat of a process that has opened its log or is reading it.
     pub(super) fn heartbeat(&self, node: usize, request: &HeartbeatRequest) -> Heartbeat {
-        let (own, core) = (&self.control.instances[node], self.core(node));
-        let (identity, clock) = (self.nodes[node].identity, &self.nodes[node].clock);
+        let own = &self.control.instances[node];
+        let core = self.core(node);
+        let identity = self.nodes[node].identity;
+        let clock = &self.nodes[node].clock;
         let heard_at = core.and_then(|core| core.primary_heard_at());
         let flapping = core.and_then(|core| core.flapping());
         Heartbeat {
@@ -97,10 +102,13 @@ impl ClusterSim {
             self.stats.duplicate_answers += 1;
             heartbeat.incarnation = duplicate;
         }
-        let (host, to_host) = (self.nodes[node].host, self.nodes[to.node].host);
+
+        let host = self.nodes[node].host;
+        let to_host = self.nodes[to.node].host;
         if !self.can_reach(host, to_host) {
             return;
         }
+
         for micros in self.network.datagram_arrivals() {
             self.after_if_alive(micros, to, move |world| {
                 if world.can_reach(host, to_host) {

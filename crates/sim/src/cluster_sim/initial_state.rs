@@ -23,7 +23,8 @@ impl ClusterSim {
     /// Creates a cluster whose processes have not started. The catalog's replicas are on the first
     /// two hosts, and those of each shard on two adjacent hosts.
     pub(super) fn new(plan: ClusterPlan) -> Self {
-        let (hosts, world_plan) = (plan.hosts, Plan { rules: plan.rules(), ..plan.world.clone() });
+        let hosts = plan.hosts;
+        let world_plan = Plan { rules: plan.rules(), ..plan.world.clone() };
         let cluster = Cluster {
             plan,
             hosts: (0..hosts).map(|_| Host::new()).collect(),
@@ -38,6 +39,7 @@ impl ClusterSim {
             dead_host: None,
             last_id: 0,
         };
+
         let mut world = Self::empty(world_plan, hosts, cluster);
         world.add_shard(CATALOG, CATALOG_NODES);
         let first_host = world.rng.index(hosts);
@@ -48,13 +50,16 @@ impl ClusterSim {
                 .add_shard(ShardId(id), (0..nodes).map(|slot| (first_host + shard + slot) % hosts));
             world.add_clients(shard);
         }
+
         for node in &mut world.nodes[CATALOG_NODES.end..] {
             node.store = key_value_store();
         }
+
         for (number, node) in world.nodes.iter().enumerate() {
             let address = format!("{}:{}", host_name(node.host), 101 + number);
             world.control.instances.push(Instance::new(address, CATALOG_NODES.contains(&number)));
         }
+
         if let Err(error) = world.create_catalog() {
             world.record_violation(format!("cannot create the cluster: {error}"));
         }
@@ -62,16 +67,19 @@ impl ClusterSim {
     }
 
     fn create_catalog(&mut self) -> Result<(), Box<dyn std::error::Error>> {
-        let (rules, voter_count) = (self.plan.rules, self.control.plan.voters);
+        let rules = self.plan.rules;
+        let voter_count = self.control.plan.voters;
         for node in CATALOG_NODES {
             self.nodes[node].store = Store::for_catalog(rules)?;
         }
+
         let addresses = |node: usize| vec![self.control.instances[node].address.clone()];
         let config = first_config(CATALOG_NODES.len(), addresses);
         let voters: Vec<_> = (0..voter_count).map(|host| vec![agent_address(host)]).collect();
         let first =
             RegisterValue { config: config.clone(), voters: VoterList::new(voters.clone()) };
         let coordinators: Vec<_> = CATALOG_NODES.flat_map(addresses).collect();
+
         for (number, host) in self.control.hosts.iter_mut().enumerate() {
             let spec = |node: usize| InstanceSpec {
                 shard: CATALOG,
@@ -89,6 +97,7 @@ impl ClusterSim {
                 settings: Vec::new(),
                 program: Vec::new(),
             };
+
             let nodes = CATALOG_NODES.filter(|node| self.nodes[*node].host == number);
             let state = AgentState {
                 cluster: CLUSTER,
@@ -97,11 +106,13 @@ impl ClusterSim {
                 ..AgentState::default()
             };
             host.agent_state = state.encode()?;
+
             if number < voter_count {
                 let vote = Acceptor::create(CLUSTER, VoterId(number as u64), first.clone())?;
                 VoterFile::create(Box::new(host.voter_slots.clone()), vote, rules)?;
             }
         }
+
         self.create_first_shard(config.epoch.number, config);
         Ok(())
     }

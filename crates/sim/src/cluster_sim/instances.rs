@@ -81,13 +81,17 @@ impl ClusterSim {
         if self.dead.contains(&node) {
             return fail("it stays dead");
         }
+
         self.trace(|| format!("n{node} is started: {:?} run {}", order.desired_state, order.run));
         if self.is_up(node) {
             self.record_violation(format!("a second process of n{node} is started"));
         }
+
         let pid = u32::try_from(self.control.new_id()).unwrap_or(u32::MAX);
         let started = &mut self.control.instances[node];
-        (started.incarnation, started.pid) = (self.rng.next_u64(), pid);
+        started.incarnation = self.rng.next_u64();
+        started.pid = pid;
+
         if matches!(order.desired_state, DesiredState::Rebuild(_)) {
             if !self.start_rebuild(node, order.run) {
                 let text = "no primary grants a base backup".to_owned();
@@ -96,16 +100,20 @@ impl ClusterSim {
             }
             return Input::RebuildProgress { dbid: dbid(node), done_bytes: 0, total_bytes: 0 };
         }
+
         if !started.is_created {
             started.is_created = true;
             // The coordinator draws the log ids of data shards and sends them with its orders.
             let identity = &mut self.nodes[node].identity;
-            (identity.log, identity.segment_bytes) = (order.log, order.segment_bytes);
+            identity.log = order.log;
+            identity.segment_bytes = order.segment_bytes;
             self.replace_disk(node, self.is_in_sync(node));
         }
+
         if self.control.instances[node].is_partly_rebuilt {
             return fail("it is only partly rebuilt");
         }
+
         self.control.instances[node].opening_since = Some(self.now);
         let micros = if self.happens(100) { 200_000..1_500_000 } else { 3_000..80_000 };
         let micros = self.rng.range(micros);
@@ -116,8 +124,10 @@ impl ClusterSim {
     /// Lets a new process reach the end of its first task after a while, unless it exits before.
     fn run_process(&mut self, node: usize, micros: u64, finish: fn(&mut Self, usize)) {
         let started = &mut self.control.instances[node];
-        (started.duplicate_incarnation, started.had_duplicate) = (None, false);
+        started.duplicate_incarnation = None;
+        started.had_duplicate = false;
         self.nodes[node].state = NodeState::Up;
+
         let process = self.process_id(node);
         self.after(micros, move |world| {
             if world.process_id(node) == process {
@@ -147,17 +157,22 @@ impl ClusterSim {
         if self.control.instances[node].executed_rebuilds.insert(run, agent) == Some(agent) {
             self.record_violation(format!("the order {run} to rebuild n{node} is executed twice"));
         }
+
         let mut cores = self.shard_of(node).nodes.clone().filter_map(|other| self.core(other));
         if !cores.any(|core| core.grant_backup(instance(node)).is_ok()) {
             self.stats.refused_rebuilds += 1;
             return false;
         }
+
         if self.is_in_sync(node) && !self.control.has_lost_catalog_records {
             self.record_violation(format!("n{node} is rebuilt although it is in sync"));
         }
+
         self.stats.rebuilds += 1;
         let rebuilt = &mut self.control.instances[node];
-        (rebuilt.is_rebuilding, rebuilt.is_partly_rebuilt) = (true, true);
+        rebuilt.is_rebuilding = true;
+        rebuilt.is_partly_rebuilt = true;
+
         let micros = self.rng.range(20_000..600_000);
         self.run_process(node, micros, Self::finish_rebuild);
         if self.happens(self.control.plan.faults.kill_rebuild) {
@@ -174,10 +189,12 @@ impl ClusterSim {
             Ok(store) => self.nodes[node].store = store,
             Err(error) => return self.record_violation(error),
         }
+
         self.nodes[node].shadow = Shadow::default();
         self.replace_disk(node, false);
         let rebuilt = &mut self.control.instances[node];
-        (rebuilt.is_rebuilding, rebuilt.is_partly_rebuilt) = (false, false);
+        rebuilt.is_rebuilding = false;
+        rebuilt.is_partly_rebuilt = false;
         self.exit(node, Exit::Completed);
     }
 
@@ -196,8 +213,12 @@ impl ClusterSim {
         if std::mem::take(&mut exited.is_rebuilding) {
             self.stats.rebuild_crashes += 1;
         }
-        (exited.opening_since, exited.frozen_liveness, exited.runtime) = (None, None, None);
+
+        exited.opening_since = None;
+        exited.frozen_liveness = None;
+        exited.runtime = None;
         exited.coordinator_link = CoordinatorLink::default();
+
         if exit != Exit::PowerCut {
             let micros = self.rng.range(100..3_000);
             self.after(micros, move |world| world.notify_agent(node, exit));
@@ -214,6 +235,7 @@ impl ClusterSim {
         if self.is_up(node) {
             return;
         }
+
         if self.control.has_bug(Bug::RunAgain)
             && exit == Exit::Killed
             && let Some(order) = agent.state().specs.get(&dbid(node)).cloned()

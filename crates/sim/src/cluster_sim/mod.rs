@@ -52,6 +52,7 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
         let micros = world.rng.range(0..50_000);
         world.after(micros, move |world| world.start_agent(host));
     }
+
     world.after(300_000, ClusterSim::run_operator);
     world.run_with_faults(2_000_000);
     world.survive_dead_host();
@@ -60,6 +61,7 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
     if world.control.plan.has_restored_standby && Cluster::must_converge(&world) {
         world.survive_restored_standby();
     }
+
     if !Cluster::must_converge(&world) {
         // The safety properties still hold, and a forced activation may finish only now.
         world.run_millis(8_000);

@@ -48,9 +48,11 @@ impl ClusterSim {
     /// only the operation can complete it.
     pub(super) fn change_layout(&mut self, has_row: impl Fn(usize) -> bool) {
         let shard = &self.shards[LAST_SHARD];
-        let (mut pair, primary) = (shard.nodes.start..SPARE_NODE, self.primary(LAST_SHARD));
+        let mut pair = shard.nodes.start..SPARE_NODE;
+        let primary = self.primary(LAST_SHARD);
         let new = instance(SPARE_NODE);
         let was_added = shard.history.iter().any(|recorded| recorded.config.replica(new).is_some());
+
         if !pair.clone().any(&has_row) {
             let rows = pair.map(|node| (dbid(node), self.instance_row(node))).collect();
             self.stats.expansions += 1;

@@ -73,11 +73,13 @@ impl ClusterSim {
             }
             return;
         };
+
         self.control.operator.no_coordinator_since = None;
         let Some(catalog) = self.nodes[node].store.catalog().cloned() else { return };
         let run_state = catalog.read(|state| state.run_state.clone());
         let hosts = self.cluster_spec().hosts;
         let has_names = catalog.read(|state| state.hosts.values().eq(&hosts));
+
         match run_state {
             ClusterRunState::Creating => {
                 let request = Request::CreateCluster(self.cluster_spec());
@@ -97,11 +99,13 @@ impl ClusterSim {
                 });
             }
         }
+
         for standby in CATALOG_NODES {
             if !self.is_up(standby) && (self.healed || self.faults.chance(250)) {
                 self.start_catalog_node(standby);
             }
         }
+
         let due = self.now.since(self.control.operator.last_recovery) > 1_500_000;
         if (self.healed && due) || self.faults.chance(150) {
             self.control.operator.last_recovery = self.now;
@@ -112,6 +116,7 @@ impl ClusterSim {
             };
             self.submit_task(Task::Recover(mode));
         }
+
         if !self.healed {
             self.send_random_requests();
         }
@@ -123,6 +128,7 @@ impl ClusterSim {
         if self.faults.chance(faults.admin_requests * 3) && self.control.plan.forced_at.is_none() {
             self.submit_random_task();
         }
+
         if self.faults.chance(faults.admin_requests) {
             let shard = ShardId(i32::from(self.faults.chance(500)));
             let request = Request::Promote { shard, loss: LossPolicy::None };
@@ -132,10 +138,12 @@ impl ClusterSim {
                 self.send_admin_request(&request, RequestKind::Promote);
             }
         }
+
         if self.faults.chance(faults.admin_requests / 2) {
             let request = self.invalid_request();
             self.send_admin_request(&request, RequestKind::Invalid);
         }
+
         if self.faults.chance(faults.move_vote) {
             let host = host_name(self.random_host());
             // With fewer than three voters, an activation would need force.
@@ -145,6 +153,7 @@ impl ClusterSim {
                 self.send_admin_request(&Request::SetVote { host, votes }, RequestKind::Other);
             }
         }
+
         if self.faults.chance(faults.activate_standby) {
             self.activate_random();
         }
@@ -162,6 +171,7 @@ impl ClusterSim {
         let name = format!("h{host}-{}", self.control.new_id());
         self.trace(|| format!("h{host} is now at {name}"));
         self.stats.renamed_hosts += 1;
+
         for node in self.nodes_on(host) {
             let address = &mut self.control.instances[node].address;
             address.replace_range(..address.find(':').unwrap_or(0), &name);
@@ -234,11 +244,13 @@ impl ClusterSim {
             storage: None,
             program: Vec::new(),
         });
+
         let nodes = if self.control.plan.expands {
             self.shards[LAST_SHARD].nodes.start
         } else {
             SPARE_NODE
         };
+
         let rows = (0..nodes).map(|node| (dbid(node), self.instance_row(node)));
         let rejoin = self.control.plan.auto_rejoin_millis;
         let settings = rejoin.map(|millis| ("auto_rejoin".to_owned(), millis));
@@ -258,10 +270,12 @@ impl ClusterSim {
                 self.start_catalog_node(node);
             }
         }
+
         if self.control.plan.takeover_millis.is_some() && !self.dead.is_empty() {
             // An activation would hide a takeover that never finishes.
             return;
         }
+
         if (self.healed && absent_micros >= 8_000_000) || self.happens(350) {
             self.activate_random();
         }
@@ -316,15 +330,18 @@ impl ClusterSim {
         if !election.is_forced() {
             return;
         }
+
         self.stats.forced_activations += 1;
         if let Some(runtime) = &mut self.control.instances[node].runtime {
             runtime.was_forced = true;
         }
+
         if self.happens(500) {
             // The coordinator can crash before it has recorded anything.
             let micros = self.faults.range(0..20_000);
             self.kill_later(node, micros);
         }
+
         // A log of equal length can have another history, from a coordinator that was forced
         // earlier.
         let shadow = &self.nodes[node].shadow;
@@ -332,6 +349,7 @@ impl ClusterSim {
         if is_complete && !self.control.has_lost_catalog_records {
             return;
         }
+
         let end = shadow.durable;
         self.trace(|| format!("n{node} has the catalog up to {end}; the rest is lost"));
         self.stats.lost_catalogs += 1;
@@ -360,6 +378,7 @@ impl ClusterSim {
         let link = LinkId((1 << 30) + self.control.new_id());
         let session = Session { coordinator, link, id: SessionId(self.rng.next_u64()) };
         self.control.operator.session = Some(session);
+
         let hello = Message::Hello {
             role: Role::Operator,
             from: InstanceId::default(),
@@ -400,6 +419,7 @@ impl ClusterSim {
             }
         };
         self.trace(|| format!("the operator receives {answer:?}"));
+
         match (kind, answer) {
             (RequestKind::Invalid, Answer::Denied(_)) => self.stats.invalid_requests += 1,
             (RequestKind::Invalid, answer) => {

@@ -11,11 +11,13 @@ impl ClusterSim {
     /// or the standby, and demands commits again.
     pub(super) fn survive_dead_host(&mut self) {
         let is_created = self.shards[DATA_SHARDS].iter().all(|shard| shard.commits > 0);
+
         // After a forced activation, a shard waits for the reports of all its replicas (S8).
         let was_forced = self.shards[0].config.accepted_loss.is_some();
         if !is_created || was_forced || self.control.plan.is_unattended {
             return;
         }
+
         let coordinator = match self.primary(0) {
             Some(coordinator) if self.faults.chance(600) => Some(coordinator),
             _ => None,
@@ -24,10 +26,12 @@ impl ClusterSim {
         let host = coordinator.map_or(other, |node| self.nodes[node].host);
         self.control.dead_host = Some(host);
         self.dead.extend(self.nodes_on(host));
+
         if self.can_have_coordinator() {
             self.stats.dead_hosts += 1;
             self.cut_host_power(host, 0);
             self.heal();
+
             // A slow vote matters most when no operator repeats a takeover that it delays.
             let has_takeover = self.control.plan.takeover_millis.is_some();
             if self.faults.chance(if has_takeover { 800 } else { 400 }) {
@@ -35,6 +39,7 @@ impl ClusterSim {
                 let micros = self.faults.range(100_000..2_500_000);
                 self.slow_down_voter(slow, micros, 5_000_000);
             }
+
             self.demand_progress();
             if let Some(mirror) = self.pick_node(Self::is_in_sync_mirror) {
                 self.dead.insert(mirror);
@@ -42,6 +47,7 @@ impl ClusterSim {
                 self.demand_progress();
             }
         }
+
         self.control.dead_host = None;
         self.dead.clear();
     }
@@ -56,7 +62,8 @@ impl ClusterSim {
     /// Returns whether every value that may count has a majority of live voters, and a live replica
     /// of the catalog in sync.
     pub(super) fn can_have_coordinator(&self) -> bool {
-        let (rules, recorded) = (self.plan.rules, config_order(&self.shards[0].config));
+        let rules = self.plan.rules;
+        let recorded = config_order(&self.shards[0].config);
         let hosts = (0..self.host_count).filter(|host| Some(*host) != self.control.dead_host);
         let files = hosts.filter_map(|host| {
             VoterFile::open(Box::new(self.control.hosts[host].voter_slots.clone()), rules).ok()

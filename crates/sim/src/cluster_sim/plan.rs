@@ -175,26 +175,34 @@ impl ClusterPlan {
             forced_at: None,
             bug: None,
         };
+
         // The scenarios have no periodic faults, which would end them early.
         if rng.chance(70) {
-            (plan.faults.force_activation, plan.faults.admin_requests) = (1_000, 30);
-            (plan.auto_rejoin_millis, plan.takeover_millis) = (None, None);
-            (plan.voters, plan.has_restored_standby) = (hosts, false);
+            plan.faults.force_activation = 1_000;
+            plan.faults.admin_requests = 30;
+            plan.auto_rejoin_millis = None;
+            plan.takeover_millis = None;
+            plan.voters = hosts;
+            plan.has_restored_standby = false;
             plan.forced_at = Some(Micros(rng.range(3_000_000..5_000_000)));
             plan.world.fault_micros = 24_000_000;
             plan.world.faults.crash_open = 0;
         } else if rng.chance(40) {
             // Nobody helps the cluster back after its reboots.
-            (plan.world.faults.power_all, plan.world.faults.power) = (15, 10);
+            plan.world.faults.power_all = 15;
+            plan.world.faults.power = 10;
             plan.auto_rejoin_millis = Some(100);
             plan.is_unattended = true;
         } else if seed % 25 == 7 {
-            (plan.hosts, plan.voters, plan.takeover_millis) = (3, 3, Some(300));
+            plan.hosts = 3;
+            plan.voters = 3;
+            plan.takeover_millis = Some(300);
             plan.world.fault_micros = 16_000_000;
             plan.has_restored_voter = true;
         } else {
             plan.draw_periodic_faults(rng);
         }
+
         plan
     }
 
@@ -212,6 +220,7 @@ impl ClusterPlan {
             disk_slow: rng.rate(350, 4..30),
             ..self.world.faults
         };
+
         self.faults = ClusterFaults {
             kill_catalog: rng.rate(550, 5..40),
             both_replicas: rng.rate(300, 3..15),
@@ -235,7 +244,9 @@ impl ClusterPlan {
             kill_operation: rng.rate(500, 50..400),
             ..self.faults
         };
-        (self.expands, self.moves_mirror) = (rng.chance(150), rng.chance(300));
+
+        self.expands = rng.chance(150);
+        self.moves_mirror = rng.chance(300);
     }
 
     /// Returns the enforced safety rules.
@@ -265,6 +276,7 @@ fn draw_world(seed: u64, rng: &mut Rng) -> Plan {
     world.faults.crash_open = rng.rate(350, 20..200);
     world.faults.crash_truncate = rng.rate(500, 200..800);
     world.faults.kill_segment_change = rng.rate(300, 10..100);
+
     let network = &mut world.network;
     network.slow_per_mille = rng.rate(500, 5..60);
     network.late_per_mille = rng.rate(500, 50..500);

@@ -37,9 +37,12 @@ impl ClusterSim {
         if self.control.plan.has_restored_voter {
             return self.advance_restored_voter();
         }
+
         if self.happens(self.control.plan.faults.snapshot) {
-            let (host, node) = (self.random_host(), self.random_data_node());
+            let host = self.random_host();
+            let node = self.random_data_node();
             self.take_agent_snapshot(host);
+
             // Only one replica is rolled back in a run, so that the other one has the commits.
             if self.control.snapshots.replica.is_none() && self.stats.rollbacks == 0 {
                 self.control.snapshots.replica = self.take_snapshot(node);
@@ -48,6 +51,7 @@ impl ClusterSim {
                 self.restore_agent();
             }
         }
+
         self.restore_replica();
     }
 
@@ -74,6 +78,7 @@ impl ClusterSim {
             }
             return;
         };
+
         let epoch = self.shards[0].config.epoch.number;
         let is_known = self.instances_epoch(2) == epoch && epoch > snapshot.vote.promised().number;
         if is_known && self.serving_coordinator() == Some(1) && !self.control.hosts[0].is_up {
@@ -88,7 +93,8 @@ impl ClusterSim {
         // An older snapshot would start its instances twice, which only a real disk's lock refuses.
         let orders = source.agent.as_ref().map_or(0, |agent| agent.state().specs.len());
         if self.control.snapshots.agent.is_none() && orders == self.nodes_on(host).len() {
-            let (state, vote) = (source.agent_state.clone(), self.vote_of(host).cloned());
+            let state = source.agent_state.clone();
+            let vote = self.vote_of(host).cloned();
             self.control.snapshots.agent = vote.map(|vote| AgentSnapshot { host, state, vote });
         }
     }
@@ -99,6 +105,7 @@ impl ClusterSim {
             return false;
         };
         let Some(current) = self.vote_of(*host) else { return false };
+
         let is_current = |other: &Acceptor| {
             other.promised() == current.promised() && other.accepted() == current.accepted()
         };
@@ -109,17 +116,22 @@ impl ClusterSim {
         let Some(AgentSnapshot { host, state, vote }) = self.control.snapshots.agent.take() else {
             return;
         };
+
         self.trace(|| format!("the agent of h{host} is restored from a snapshot"));
         self.stats.restored_agents += 1;
         self.kill_agent(host);
+
         let slots = MemorySlots::default();
         if let Err(error) = VoterFile::create(Box::new(slots.clone()), vote, self.plan.rules) {
             return self.record_violation(error);
         }
+
         let known_epoch = self.instances_epoch(host);
         let restored = &mut self.control.hosts[host];
-        (restored.agent_state, restored.voter_slots) = (state, slots);
+        restored.agent_state = state;
+        restored.voter_slots = slots;
         restored.highest_obeyed_epoch = known_epoch;
+
         // No fault may hide the other voters in between.
         let rate = std::mem::take(&mut self.control.plan.faults.kill_agent_saving);
         self.start_agent(host);
@@ -134,6 +146,7 @@ impl ClusterSim {
         let Some(coordinator) = self.serving_coordinator() else { return };
         let standby = 1 - coordinator;
         let Some(snapshot) = self.take_snapshot(standby) else { return };
+
         // The catalog records the progress of the shards, and the voters learn its commit LSN.
         self.start_clients();
         self.run_millis(4_000);
@@ -156,7 +169,10 @@ impl ClusterSim {
         let Some(DiskSnapshot { node, shadow, .. }) = &self.control.snapshots.replica else {
             return;
         };
-        let (node, shard, faults) = (*node, self.shard_of(*node), self.control.plan.faults);
+
+        let node = *node;
+        let shard = self.shard_of(node);
+        let faults = self.control.plan.faults;
         let catalogs = self.nodes[CATALOG_NODES].iter().filter_map(|node| node.store.catalog());
         let is_below_floor = catalogs
             .filter_map(|catalog| {
@@ -165,15 +181,18 @@ impl ClusterSim {
                 })
             })
             .any(|floor| floor.epoch == shadow.epoch && floor.lsn > shadow.durable);
+
         // An accepted loss gives up the commits or the floors that this relies on.
         let may_lose = faults.accept_loss > 0 || faults.force_activation > 0;
         if may_lose || !is_below_floor || shard.config.in_sync_set().count() < 2 {
             return;
         }
         let Some(snapshot) = self.control.snapshots.replica.take() else { return };
+
         if self.faults.chance(500) {
             self.cut_all_power();
         }
+
         self.roll_back(snapshot);
         self.control.instances[node].disk_hangs_since = None;
         self.stats.restored_replicas += 1;

@@ -53,8 +53,8 @@ impl ClusterSim {
             }
             AgentRequest::CreateVoter { body } => {
                 if voter.is_none() {
-                    let (slots, vote) =
-                        (Box::new(voter_slots.clone()), Acceptor::decode(body).ok()?);
+                    let slots = Box::new(voter_slots.clone());
+                    let vote = Acceptor::decode(body).ok()?;
                     let file = VoterFile::create(slots, vote, self.plan.rules);
                     *voter = file.ok().map(|file| Voter::new(file, self.now));
                     self.stats.new_voters += 1;
@@ -88,6 +88,7 @@ impl ClusterSim {
                 && self.can_reach(*other, host)
                 && !self.control.hosts[*other].is_paused
         };
+
         let others =
             own.other_voters().filter_map(|addresses| self.host_at(addresses)).filter(answers);
         others.filter_map(|other| self.vote_of(other).cloned()).collect()

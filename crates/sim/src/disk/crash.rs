@@ -21,11 +21,14 @@ impl DiskState {
     pub(super) fn power_cut(&mut self) -> CrashReport {
         let mut report = self.crash_process();
         let (kept, lost) = self.names.power_cut(self.options.ordered_names, &mut self.rng);
-        (report.names_kept, report.names_lost) = (kept, lost);
+        report.names_kept = kept;
+        report.names_lost = lost;
         self.remove_unnamed_files();
+
         for file in self.files.values_mut() {
             file.power_cut(&mut self.rng, &mut report);
         }
+
         for n in [report.pages_kept, report.pages_lost, report.pages_torn, kept, lost] {
             self.trace.add(n);
         }
@@ -52,9 +55,11 @@ impl DiskState {
             }
             drop(self.execute(pending));
         }
+
         self.start_generation();
         (report.names_kept, report.names_lost) = self.names.power_cut_to(names);
         self.remove_unnamed_files();
+
         for file in self.files.values_mut() {
             file.power_cut_to(names, pages, &mut report);
         }
@@ -65,9 +70,11 @@ impl DiskState {
         let mut in_flight = std::mem::take(&mut self.in_flight);
         let report = CrashReport { in_flight: in_flight.len() as u64, ..CrashReport::default() };
         self.rng.shuffle(&mut in_flight);
+
         for pending in in_flight {
             self.apply_interrupted(pending);
         }
+
         self.start_generation();
         report
     }

@@ -75,6 +75,7 @@ impl SimFile {
         let shown = self.read(at, len)?;
         let mut found = SparseBytes::default();
         found.write(0, &shown);
+
         for page in pages(at, shown.len() as u64) {
             if !self.dirty.contains_key(&page) {
                 let start = (page * PAGE_BYTES).max(at);
@@ -102,6 +103,7 @@ impl SimFile {
         for page in pages(at, len) {
             self.dirty.insert(page, stamp);
         }
+
         for sector in at / SECTOR_BYTES..at.saturating_add(len).div_ceil(SECTOR_BYTES) {
             if self.unreadable.is_empty() {
                 break;
@@ -117,12 +119,14 @@ impl SimFile {
             .filter(|page| self.dirty.contains_key(page) && !covers(at, end, *page))
             .collect();
         self.write(at, bytes, stamp);
+
         for page in pages(at, bytes.len() as u64) {
             self.write_sectors(page, sectors_within(at, end, page));
             if !before.contains(&page) {
                 self.dirty.remove(&page);
             }
         }
+
         self.before_empty = None;
         if self.platter.len() < end {
             self.platter.set_len(end);
@@ -152,6 +156,7 @@ impl SimFile {
             }
             self.platter.set_page(page, contents);
         }
+
         if self.platter.len() < snapshot.len {
             self.platter.set_len(snapshot.len);
         }
@@ -197,6 +202,7 @@ impl SimFile {
         let len = self.cache.len();
         self.cache = self.platter.clone();
         self.cache.set_len(len);
+
         for (page, contents) in dirty {
             self.cache.set_page(page, contents);
         }
@@ -211,6 +217,7 @@ impl SimFile {
             }
             _ => self.keep_some_dirty_pages(rng, report),
         }
+
         self.dirty.clear();
         self.cache = self.platter.clone();
     }
@@ -232,6 +239,7 @@ impl SimFile {
         if has_unsynced_size && !keeps_size {
             report.names_lost += 1;
         }
+
         let old = self.before_empty.take();
         let dirty = std::mem::take(&mut self.dirty);
         if keeps_size {
@@ -241,11 +249,13 @@ impl SimFile {
             self.cache = old.clone();
             self.platter = old;
         }
+
         let end = self.platter.len();
         for page in dirty.into_keys().filter(|page| page.saturating_mul(PAGE_BYTES) < end) {
             if is_same_page(self.cache.page(page), self.platter.page(page)) {
                 continue;
             }
+
             let sectors = pages(report.pages_kept + report.pages_lost + report.pages_torn);
             match sectors {
                 0 => report.pages_lost += 1,
@@ -254,6 +264,7 @@ impl SimFile {
             }
             self.write_sectors(page, sectors);
         }
+
         self.cache = self.platter.clone();
     }
 
@@ -269,7 +280,9 @@ impl SimFile {
             }
             self.write_sectors(page, sectors);
         }
-        let (durable, seen) = (self.platter.len(), self.cache.len());
+
+        let durable = self.platter.len();
+        let seen = self.cache.len();
         let len = match rng.below(4) {
             0 => durable,
             1 => rng.range(durable..seen) / SECTOR_BYTES * SECTOR_BYTES,
@@ -283,6 +296,7 @@ impl SimFile {
         if at >= self.cache.len() {
             return false;
         }
+
         for side in [&mut self.cache, &mut self.platter] {
             let there = side.read(at, 1).first().copied();
             if let Some(byte) = there {
@@ -299,6 +313,7 @@ impl SimFile {
         if at >= self.cache.len() {
             return false;
         }
+
         self.dirty.remove(&page);
         self.cache.set_page(page, None);
         self.platter.set_page(page, None);
@@ -312,6 +327,7 @@ impl SimFile {
         if to >= self.cache.len() || !self.lose_page(at) {
             return false;
         }
+
         self.dirty.remove(&(to / PAGE_BYTES));
         self.cache.set_page(to / PAGE_BYTES, written.clone());
         self.platter.set_page(to / PAGE_BYTES, written);

@@ -278,6 +278,7 @@ impl Disk for SimDisk {
             state.answer_closed(done);
             return;
         }
+
         if state.options.immediate || (wait.is_some() && state.completed.is_empty()) {
             state.complete_all();
         }

@@ -82,6 +82,7 @@ impl Names {
         let first = rng.below(total + 1);
         let per_mille = u32::try_from(rng.range(100..1000)).unwrap_or(500);
         let by_order = ordered || rng.chance(500);
+
         let mut kept = 0;
         for (index, change) in (0_u64..).zip(&changes) {
             let survives = if by_order { index < first } else { rng.chance(per_mille) };
@@ -90,6 +91,7 @@ impl Names {
                 kept += 1;
             }
         }
+
         self.seen = self.durable.clone();
         (kept, total - kept)
     }
@@ -104,6 +106,7 @@ impl Names {
             apply(&mut self.durable, &change.op);
             kept += 1;
         }
+
         self.seen = self.durable.clone();
         (kept, total - kept)
     }
@@ -113,6 +116,7 @@ impl Names {
         self.pending.retain(|change| match change.op {
             NameOp::Set(other, _) | NameOp::Remove(other) => other != name,
         });
+
         for map in [&mut self.seen, &mut self.durable] {
             match inode {
                 Some(inode) => map.insert(name, inode),
@@ -187,6 +191,7 @@ mod tests {
                     _ => names.set(name, rng.below(3), stamp),
                 }
             }
+
             names.power_cut(false, &mut rng);
             let inodes: Vec<Inode> = names.seen().map(|(_, inode)| inode).collect();
             assert_eq!(inodes.len(), inodes.iter().collect::<BTreeSet<_>>().len());
@@ -206,6 +211,7 @@ mod tests {
             assert_eq!(names.find(OLD), Some(1));
             lost |= names.find(NEW).is_none() && names.find(FileId::Control(0)).is_none();
         }
+
         assert!(lost);
     }
 

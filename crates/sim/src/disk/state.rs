@@ -91,11 +91,13 @@ impl DiskState {
         if self.crashed {
             return false;
         }
+
         self.trace.add_submitted(self.now, op, &io);
         let crashes = self.crash_at.is_some_and(|at| self.operations >= at);
         if !crashes {
             self.operations += 1;
         }
+
         let pending = PendingOp {
             due: self.now.plus(self.latency(&io)),
             stamp: self.next_stamp(),
@@ -127,6 +129,7 @@ impl DiskState {
         if self.crashed {
             return;
         }
+
         let now = self.now;
         let mut due: Vec<PendingOp> =
             self.in_flight.extract_if(.., |pending| pending.due <= now).collect();
@@ -214,6 +217,7 @@ impl DiskState {
             }
             DiskOp::Create(_) | DiskOp::Rename(..) | DiskOp::Remove(_) => &latency.name_micros,
         };
+
         let micros = self.rng.range(range.clone());
         if self.rng.chance(latency.slow_per_mille) {
             return micros.saturating_add(self.rng.range(latency.slow_micros.clone()));
@@ -246,6 +250,7 @@ impl DiskState {
                 let per_mille = self.options.writeback_per_mille;
                 let mut rng = self.rng.clone();
                 let target = self.find_mut(file)?;
+
                 if dsync {
                     target.write_durably(at, &bytes, stamp);
                 } else {
@@ -286,6 +291,7 @@ impl DiskState {
             }
             DiskOp::List(dir) => return Ok(self.list(dir)),
         }
+
         Ok(DiskOutput::Done)
     }
 
@@ -298,12 +304,14 @@ impl DiskState {
                 let part = self.rng.below(bytes.len() as u64 + 1);
                 let begun = bytes.slice(..usize::try_from(part).unwrap_or(0));
                 self.check_space(file, "write", at, part)?;
+
                 let mut rng = self.rng.clone();
                 let target = self.find_mut(file)?;
                 target.write(at, &begun, stamp);
                 if dsync {
                     target.fail_sync(pages(at, part), &mut rng);
                 }
+
                 self.rng = rng;
                 Err(io_error(file.name(), "write"))
             }
@@ -375,6 +383,7 @@ impl DiskState {
         if self.options.capacity_bytes.is_some_and(|capacity| self.used_bytes() >= capacity) {
             return Err(DiskError::NoSpace { file: name.name(), operation: "create" });
         }
+
         let inode = self.add_file(SimFile::default());
         self.names.set(name, inode, stamp);
         Ok(())
@@ -385,6 +394,7 @@ impl DiskState {
             let cause = format!("{to} is in another directory");
             return Err(DiskError::Failed { file: from.name(), operation: "rename", cause });
         }
+
         let inode = self.names.find(from).ok_or_else(|| not_found(from))?;
         if from != to {
             self.names.set(to, inode, stamp);
@@ -429,6 +439,7 @@ impl DiskState {
         let Some(capacity) = self.options.capacity_bytes else {
             return Ok(());
         };
+
         let growth = page_up(end).saturating_sub(page_up(file.cache().len()));
         if growth > 0 && growth > capacity.saturating_sub(self.used_bytes()) {
             return Err(DiskError::NoSpace { file: name.name(), operation });

@@ -76,6 +76,7 @@ impl Survival {
             Self::Beginning(end) => page < end,
             Self::End(start) => page >= start,
         };
+
         if rng.chance(TORN_PER_MILLE) {
             random_sectors(rng)
         } else if survives {

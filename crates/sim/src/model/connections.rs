@@ -75,12 +75,14 @@ impl World {
             Ok(bytes) => bytes.hash(&mut hasher),
             Err(error) => self.record_violation(error.to_string()),
         }
+
         let body: Bytes = match body {
             [] => Bytes::new(),
             [part] => part.clone(),
             parts => parts.concat().into(),
         };
         body.hash(&mut hasher);
+
         let fingerprint = hasher.finish();
         let packet = Arc::new(Packet { envelope, message, body, fingerprint });
         let conn = &mut self.conns[connection];
@@ -89,6 +91,7 @@ impl World {
             self.on_undelivered(node, to, &packet);
             return;
         }
+
         // A repeated commit LSN adds no information, so it adds no state either.
         if matches!(packet.message, Message::Commit { .. })
             && let Some(Item::Frame(last)) = conn.in_flight[side].back()
@@ -115,7 +118,8 @@ impl World {
     pub(super) fn close_side(&mut self, connection: usize, side: usize) {
         let conn = &mut self.conns[connection];
         conn.ends[side].is_open = false;
-        let (from, to) = (conn.ends[1 - side].node, conn.ends[side].node);
+        let from = conn.ends[1 - side].node;
+        let to = conn.ends[side].node;
         let lost = std::mem::take(&mut conn.in_flight[1 - side]);
         let other_is_open = conn.ends[1 - side].is_open;
         if other_is_open && !conn.is_cut {
@@ -124,6 +128,7 @@ impl World {
         if !other_is_open {
             self.conns.remove(connection);
         }
+
         for item in lost {
             if let Item::Frame(packet) = item {
                 self.on_undelivered(from, to, &packet);
@@ -137,9 +142,11 @@ impl World {
         for (side, lose) in lose.into_iter().enumerate() {
             let conn = &mut self.conns[connection];
             conn.is_cut = true;
-            let (from, to) = (conn.ends[side].node, conn.ends[1 - side].node);
+            let from = conn.ends[side].node;
+            let to = conn.ends[1 - side].node;
             let lost =
                 if lose { std::mem::take(&mut conn.in_flight[side]) } else { VecDeque::new() };
+
             conn.in_flight[side].push_back(Item::Closed);
             for item in lost {
                 if let Item::Frame(packet) = item {

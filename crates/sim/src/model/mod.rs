@@ -99,10 +99,12 @@ pub fn explore(
         }
         world.settle();
     }
+
     if start == StartState::AtFloor {
         world.crash(2, true, true);
         world.settle();
     }
+
     world.begin_exploration(links_down, &bounds);
     let began = Instant::now();
     let checker = FailoverModel { bounds, initial: world }
@@ -112,11 +114,13 @@ pub fn explore(
         .target_state_count(steps)
         .spawn_bfs()
         .join();
+
     let violation = checker.discovery(PROPERTY).map(|path| {
         let text = path.last_state().violation.clone().unwrap_or_default();
         let steps = path.into_vec().into_iter();
         (text, steps.map(|(world, step)| format!("{step:?} <- {world:?}")).collect())
     });
+
     Exploration {
         unique_states: checker.unique_state_count(),
         steps: checker.state_count(),

@@ -111,6 +111,7 @@ impl Node {
             log: LOG,
             segment_bytes: SEGMENT_BYTES,
         };
+
         let control = ControlFile { identity, in_sync: true, ..ControlFile::default() }.encode(1);
         Self {
             core: None,
@@ -137,6 +138,7 @@ impl Node {
         let recovered = recovered.map_err(|error| error.to_string())?.ok_or("no log")?;
         self.durable.blocks.retain(|block| block.end() <= recovered.end);
         self.starts += 1;
+
         let control = (generation, control);
         let core = ReplicaCore::new(recovered, control, Lsn::ZERO, 0, rules, core_options(), NOW);
         self.core = Some(core);
@@ -155,6 +157,7 @@ impl Node {
             truncate_hash: hash,
             ..core.control().recover_options(core.checkpointed())
         };
+
         let mut disk = self.disk(Some(&options))?;
         let recovered = recover(&mut disk, &options);
         let recovered = recovered.and_then(|found| {
@@ -171,6 +174,7 @@ impl Node {
         let mut disk = MemoryDisk::new();
         let options = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT_BYTES };
         create(&mut disk, &options).map_err(|error| error.to_string())?;
+
         let mut blocking = disk.blocking();
         let mut write = |file, at, part: &Bytes| {
             let io = DiskOp::Write { file, at, parts: vec![part.clone()], dsync: true };
@@ -179,6 +183,7 @@ impl Node {
         for block in &self.durable.blocks {
             write(FileId::Segment(0), block.lsn().0, block.stored())?;
         }
+
         if truncating.is_none() {
             for slot in [FileId::Control(0), FileId::Control(1)] {
                 blocking
@@ -199,6 +204,7 @@ impl Node {
                 _ => {}
             }
         }
+
         self.core = None;
         self.dialling = Default::default();
     }
@@ -226,12 +232,14 @@ impl Node {
                 padded = false;
                 continue;
             }
+
             let block =
                 Block::open(part.clone(), lsn, LOG).map_err(|error| format!("{error:?}"))?;
             lsn = block.end();
             padded = block.padding_bytes() > 0;
             blocks.push(block);
         }
+
         Ok(blocks)
     }
 
@@ -248,6 +256,7 @@ impl Node {
             bytes.extend_from_slice(block.stored());
             bytes.resize(end, 0);
         }
+
         bytes.truncate(len);
         bytes.freeze()
     }
@@ -273,6 +282,7 @@ impl Node {
             dial.take_if(|link| self.core.as_ref().is_none_or(|core| core.link_kind(*link) != 1));
             dial.is_some().hash(&mut hasher);
         }
+
         for pending in &self.pending {
             match pending {
                 Pending::Blocks(_, blocks) => {
@@ -284,10 +294,12 @@ impl Node {
                 }
             }
         }
+
         match &self.core {
             Some(core) => core.fingerprint(&mut hasher),
             None => self.durable.blocks.last().map(|block| block.hash_after().0).hash(&mut hasher),
         }
+
         self.durable.control_fingerprint.hash(&mut hasher);
         self.fingerprint = hasher.finish();
     }

@@ -140,16 +140,19 @@ impl World {
         if self.violation.is_some() {
             return;
         }
+
         self.all_steps(bounds, steps);
         let Some(max_delays) = bounds.delays else { return };
         let mut has_progress = false;
         let mut channels = 0;
         let mut selected = Vec::with_capacity(steps.len());
+
         for step in steps.drain(..) {
             let Some(channel) = self.channel_of(&step) else {
                 selected.push(step);
                 continue;
             };
+
             if self.delayed & channel == 0 {
                 channels |= channel;
                 if !has_progress {
@@ -158,6 +161,7 @@ impl World {
                 }
             }
         }
+
         for channel in (0..u16::BITS).map(|index| 1 << index) {
             if self.delayed & channel != 0 {
                 selected.push(Step::EndDelay(channel));
@@ -172,7 +176,8 @@ impl World {
         let used = self.used;
         for (index, conn) in self.conns.iter().enumerate() {
             for side in 0..2 {
-                let (from, to) = (conn.ends[side].node, conn.ends[1 - side].node);
+                let from = conn.ends[side].node;
+                let to = conn.ends[1 - side].node;
                 match conn.in_flight[side].front() {
                     Some(Item::Closed) => steps.push(Step::Deliver(index, side)),
                     Some(Item::Frame(_)) if self.passes(from, to) => {
@@ -186,6 +191,7 @@ impl World {
                     _ => {}
                 }
             }
+
             let stuck = !self.passes(0, 1) || !self.passes(1, 0);
             if !conn.is_cut
                 && conn.ends.iter().all(|end| end.is_open)
@@ -199,9 +205,11 @@ impl World {
                 }
             }
         }
+
         if self.stale_message.is_some() && used.stale_messages < bounds.stale_messages {
             steps.push(Step::DeliverStale);
         }
+
         for index in 0..self.config_requests.len() {
             if self.config().version.0 < bounds.versions
                 && self.passes(self.config_requests[index].0, COORDINATOR)
@@ -209,19 +217,23 @@ impl World {
                 steps.push(Step::Decide(index));
             }
         }
+
         for (index, report) in self.reports.iter().enumerate() {
             if node_of(report.instance).is_some_and(|node| self.passes(node, COORDINATOR)) {
                 steps.push(Step::Report(index));
             }
         }
+
         for (index, (sender, _)) in self.step_downs.iter().enumerate() {
             if self.config().version.0 < bounds.versions && self.passes(*sender, COORDINATOR) {
                 steps.push(Step::RecordSwitchover(index));
             }
         }
+
         if used.coordinators < bounds.coordinators {
             steps.push(Step::ReplaceCoordinator);
         }
+
         for node in 0..self.nodes.len() {
             self.node_steps(node, bounds, steps);
         }
@@ -235,6 +247,7 @@ impl World {
         if primary != Some(node) && used.failovers < bounds.failovers && version < bounds.versions {
             steps.push(Step::Promote(node));
         }
+
         let Some(core) = self.core(node) else {
             steps.push(Step::Start(node));
             if used.rollbacks < bounds.rollbacks && self.may_roll_back(node) {
@@ -242,9 +255,11 @@ impl World {
             }
             return;
         };
+
         if !self.nodes[node].pending.is_empty() {
             steps.push(Step::CompleteDiskOp(node));
         }
+
         for to in (0..self.nodes.len()).filter(|to| self.nodes[node].dialling[*to].is_some()) {
             if self.core(to).is_some() && self.passes(node, to) && self.passes(to, node) {
                 steps.push(Step::Connect(node, to));
@@ -253,6 +268,7 @@ impl World {
                 steps.push(Step::Unreachable(node, to));
             }
         }
+
         if self.passes(COORDINATOR, node) {
             let control = core.control();
             if control.version < config.version
@@ -261,16 +277,19 @@ impl World {
             {
                 steps.push(Step::SendConfig(node));
             }
+
             if used.stale_configs < bounds.stale_configs {
                 let past = self.config_store.history.len() - 1;
                 steps.extend(
                     (past.saturating_sub(3)..past).map(|index| Step::SendStaleConfig(node, index)),
                 );
             }
+
             if used.switchovers < bounds.switchovers {
                 steps.push(Step::RequestSwitchover(node));
             }
         }
+
         if used.crashes < bounds.crashes {
             let (blocks, slot) = self.nodes[node].unsynced();
             for keep_blocks in [true, false] {
@@ -281,16 +300,19 @@ impl World {
                 }
             }
         }
+
         steps.push(Step::Timer(node, Timer::Grace));
         steps.push(Step::Timer(node, Timer::RetryConfig));
         if bounds.switchovers > 0 {
             steps.push(Step::Timer(node, Timer::Switchover));
         }
+
         if used.reports < bounds.reports
             && self.config_store.register.durable_floor(instance(node)).lsn != core.log().durable()
         {
             steps.push(Step::Timer(node, Timer::Report));
         }
+
         if used.writes < bounds.writes && core.role() == Role::Primary {
             steps.push(Step::Write(node));
         }
@@ -344,8 +366,8 @@ impl World {
                 return store.register.report(&report).is_ok();
             }
             Step::SendConfig(node) => {
-                let (coordinator_epoch, config) =
-                    (self.config_store.coordinator_epoch, self.config().clone());
+                let coordinator_epoch = self.config_store.coordinator_epoch;
+                let config = self.config().clone();
                 self.step(node, Input::Config { config, coordinator_epoch });
             }
             Step::SendStaleConfig(node, index) => {
@@ -363,6 +385,7 @@ impl World {
                 let Ok(new) = self.config_store.register.promotion(instance(node), nonce) else {
                     return false;
                 };
+
                 self.swap(seen, &new, Initiator::Coordinator);
                 return self.config().version != seen;
             }
@@ -378,6 +401,7 @@ impl World {
                 if !core.expire_timer(timer) {
                     return false;
                 }
+
                 if timer == Timer::Report {
                     self.used.reports += 1;
                 }
@@ -409,6 +433,7 @@ impl World {
                 self.node(node).durable = snapshot[node].clone();
             }
         }
+
         true
     }
 
@@ -418,6 +443,7 @@ impl World {
         if !self.passes(stale.from, stale.to) {
             return false;
         }
+
         let newest = self
             .conns
             .iter()
@@ -426,6 +452,7 @@ impl World {
             .flat_map(|conn| conn.ends)
             .find(|end| end.node == stale.to && end.is_open);
         let Some(end) = newest else { return false };
+
         self.coverage.stale_messages.fetch_add(1, Ordering::Relaxed);
         self.deliver_packet(end, &stale.packet);
         true
@@ -448,6 +475,7 @@ impl World {
         self.used.switchovers += 1;
         let config = self.config();
         let Some(primary) = node_of(config.primary) else { return false };
+
         let request = SwitchoverRequest {
             to: instance(self.next_node(primary)),
             max_pause_millis: 1_000,
@@ -463,15 +491,20 @@ impl World {
         let (_, epoch) = self.step_downs.remove(index);
         let config = self.config();
         let seen = config.version;
-        let Some(primary) = node_of(config.primary).filter(|_| config.epoch == epoch) else {
+        if config.epoch != epoch {
+            return false;
+        }
+        let Some(primary) = node_of(config.primary) else {
             return false;
         };
+
         let nonce = 0xD0_0000 + u128::from(seen.0);
         let Ok(new) =
             self.config_store.register.switchover(instance(self.next_node(primary)), nonce)
         else {
             return false;
         };
+
         self.swap(seen, &new, Initiator::Coordinator);
         self.coverage.switchovers.fetch_add(1, Ordering::Relaxed);
         true
@@ -493,6 +526,7 @@ impl World {
             self.record_violation(format!("n{node} cannot start: {text}"));
             return;
         }
+
         let commit =
             self.core(node).map_or(Lsn::ZERO, outrigger_replica::core::ReplicaCore::commit);
         let committed_end = self.committed.last().map_or(Lsn::ZERO, |(end, _)| *end);

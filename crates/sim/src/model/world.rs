@@ -137,6 +137,7 @@ impl fmt::Debug for World {
                 None => write!(f, "n{at} down at {}; ", node.durable_end())?,
             }
         }
+
         let config = self.config();
         let in_sync: Vec<_> =
             (0..self.nodes.len()).filter(|at| config.is_in_sync(instance(*at))).collect();
@@ -149,6 +150,7 @@ impl fmt::Debug for World {
             self.conns.len(),
             self.used
         )?;
+
         if let Some(text) = &self.violation {
             write!(f, " VIOLATED: {text}")?;
         }
@@ -181,6 +183,7 @@ impl World {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         });
+
         let config = ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch::NONE,
@@ -189,6 +192,7 @@ impl World {
             min_in_sync: MinInSync::new(Copies::MajorityUnlessPair),
             accepted_loss: None,
         };
+
         let mut register = Register::default();
         let created = register.create(config.clone());
         let config_store =
@@ -254,6 +258,7 @@ impl World {
             let free = matches!(event, Input::Connected(_)).then(|| self.free_session());
             let starts = self.nodes[node].starts;
             let Some(core) = self.node(node).core.as_mut() else { return };
+
             match free {
                 Some(free) => core.set_random_state(SESSIONS, free),
                 None => {
@@ -261,12 +266,15 @@ impl World {
                     core.set_random_state(seed, core.control().version.0 * 64);
                 }
             }
+
             core.step(NOW, event, &mut actions);
             core.forget_closed_links();
             self.check_core(node, before);
+
             for action in actions.drain(..) {
                 self.perform(node, action, &mut events);
             }
+
             // A replica dials again at once, because the network decides what happens first.
             if events.is_empty()
                 && let Some(core) = self.node(node).core.as_mut()
@@ -289,11 +297,13 @@ impl World {
                 core.sessions(&mut known);
             }
         }
+
         for item in self.conns.iter().flat_map(|conn| conn.in_flight.iter().flatten()) {
             if let Item::Frame(packet) = item {
                 known.push(packet.envelope.session);
             }
         }
+
         known.extend(self.stale_message.iter().map(|stale| stale.packet.envelope.session));
         let session = |drawn| {
             SessionId(u64::try_from(ReplicaCore::random_after(SESSIONS, drawn) >> 64).unwrap_or(1))
@@ -369,6 +379,7 @@ impl World {
                 } else {
                     &self.coverage.restart_epochs
                 });
+
                 if self.ended_epochs.contains(&epoch) {
                     self.record_violation(format!(
                         "n{node} serves in epoch {epoch} after a step-down"
@@ -443,6 +454,7 @@ impl World {
                 if lost.is_some() {
                     self.record_violation(format!("n{node} truncates committed log at {at}"));
                 }
+
                 match self.node(node).truncate_log(at, hash) {
                     Ok(result) => events.push_back(Input::LogTruncated(Box::new(result))),
                     Err(text) => self.record_violation(text),
@@ -455,17 +467,22 @@ impl World {
     /// Checks a replica after its step.
     fn check_core(&mut self, node: usize, before: Lsn) {
         let Some(core) = self.core(node) else { return };
-        let (commit, serving, is_primary) =
-            (core.commit(), core.serving_epoch(), core.role() == Role::Primary);
-        let (epoch, commits_in) = (core.epoch(), core.committing_epoch());
+        let commit = core.commit();
+        let serving = core.serving_epoch();
+        let is_primary = core.role() == Role::Primary;
+        let epoch = core.epoch();
+        let commits_in = core.committing_epoch();
+
         if commit < before {
             self.record_violation(format!(
                 "n{node} moves its commit LSN from {before} back to {commit}"
             ));
         }
+
         if let Some(epoch) = serving.filter(|epoch| self.ended_epochs.contains(epoch)) {
             self.record_violation(format!("n{node} serves in epoch {epoch} after a step-down"));
         }
+
         let committing =
             self.nodes.iter().filter_map(|other| other.core.as_ref()?.committing_epoch());
         if let Some(own) = commits_in
@@ -473,6 +490,7 @@ impl World {
         {
             self.record_violation("two replicas commit as primary in one epoch");
         }
+
         if commit > before {
             self.check_commit(node, commit, is_primary.then_some(epoch));
         }
@@ -489,12 +507,14 @@ impl World {
             }
             return;
         }
+
         let Some(epoch) = primary_epoch else {
             self.record_violation(format!(
                 "n{node} takes {commit} as committed, but no primary has committed it"
             ));
             return;
         };
+
         if self.nodes[node].hash_at(committed_end) != Some(committed_hash) {
             self.record_violation(format!(
                 "n{node} commits {commit} in epoch {}, but lacks acknowledged records up to {}",
@@ -502,6 +522,7 @@ impl World {
             ));
             return;
         }
+
         let hash = self.nodes[node].hash_at(commit);
         let holds =
             |other: &&Arc<Node>| other.durable_end() >= commit && other.hash_at(commit) == hash;
@@ -509,6 +530,7 @@ impl World {
         if copies + usize::from(self.used.rollbacks) < self.config().required_copies() {
             self.record_violation(format!("n{node} commits {commit} on {copies} disks"));
         }
+
         count(&self.coverage.commits);
         let blocks = &self.nodes[node].durable.blocks;
         let new_commits =
@@ -529,11 +551,13 @@ impl World {
             }
             self.nodes[at].fingerprint.hash(&mut hasher);
         }
+
         for conn in &self.conns {
             for end in &conn.ends {
                 let knows = self.core(end.node).map(|core| core.link_kind(end.link));
                 (end.node, end.is_open, knows.filter(|_| end.is_open)).hash(&mut hasher);
             }
+
             for direction in &conn.in_flight {
                 for item in direction {
                     match item {
@@ -545,9 +569,11 @@ impl World {
             }
             conn.is_cut.hash(&mut hasher);
         }
+
         self.conns.len().hash(&mut hasher);
         (self.config(), self.config_store.coordinator_epoch).hash(&mut hasher);
         self.config_store.register.durable_floors().hash(&mut hasher);
+
         // The order of the requests does not matter.
         let mut swaps = 0u64;
         for (from, swap) in &self.config_requests {
@@ -555,12 +581,14 @@ impl World {
             (from, &swap.1).hash(&mut item_hasher);
             swaps = swaps.wrapping_add(item_hasher.finish());
         }
+
         let mut reports = 0u64;
         for report in &self.reports {
             let mut item_hasher = DefaultHasher::new();
             report.hash(&mut item_hasher);
             reports = reports.wrapping_add(item_hasher.finish());
         }
+
         (swaps, reports, &self.step_downs).hash(&mut hasher);
         self.stale_message
             .as_ref()
@@ -584,11 +612,13 @@ impl World {
         if config_store.register.compare_and_swap(expected, new, proposer, rules).is_err() {
             return;
         }
+
         let config = config_store.register.config().cloned();
         if let Some(config) = config
             && config_store.history.last().is_some_and(|(_, last)| last.version < config.version)
         {
-            let (version, epoch) = (config.version, config.epoch);
+            let version = config.version;
+            let epoch = config.epoch;
             config_store.history.push((config_store.coordinator_epoch, config));
             // Proposals for an older version can no longer win.
             self.config_requests.retain(|(_, swap)| swap.0 == version);

@@ -17,6 +17,7 @@ impl ShardSim {
         if self.is_blocked(node, self.outside_host()) || self.control.is_down {
             return;
         }
+
         let store = &mut self.control.store;
         match *request {
             Action::SwapConfig { expected, ref new } => {
@@ -46,9 +47,11 @@ impl ShardSim {
         while self.plan.faults.coordinator == 0 && self.control.store.is_busy() {
             self.decide();
         }
+
         if self.control.store.is_busy() && !self.control.is_deciding {
             self.control.is_deciding = true;
-            let (micros, epoch) = (self.network.rng.range(200..30_000), self.control.store.epoch);
+            let micros = self.network.rng.range(200..30_000);
+            let epoch = self.control.store.epoch;
             self.after(micros, move |world| {
                 if epoch == world.control.store.epoch && !world.control.is_down {
                     world.control.is_deciding = false;
@@ -56,6 +59,7 @@ impl ShardSim {
                     world.await_decision();
                 }
             });
+
             // Most crashes at other times would find no waiting record to lose.
             if self.happens(50) {
                 self.kill_coordinator();
@@ -88,7 +92,8 @@ impl ShardSim {
 
     fn send_recorded_config(&mut self, node: usize) {
         if !self.control.is_down {
-            let (coordinator_epoch, config) = (self.control.store.epoch, self.config().clone());
+            let coordinator_epoch = self.control.store.epoch;
+            let config = self.config().clone();
             self.send_config(node, RecordedConfig { coordinator_epoch, config });
         }
     }
@@ -118,8 +123,11 @@ impl ShardSim {
     pub fn restart_coordinator(&mut self) {
         self.stats.coordinator_restarts += 1;
         let control = &mut self.control;
-        (control.is_down, control.is_deciding) = (false, false);
-        (control.pending_switchover, control.pending_step_down) = (None, None);
+        control.is_down = false;
+        control.is_deciding = false;
+        control.pending_switchover = None;
+        control.pending_step_down = None;
+
         let restarted = control.store.restart(self.faults.index(3));
         self.trace(|| format!("the coordinator starts in epoch {}", self.control.store.epoch));
         match restarted {
@@ -137,9 +145,11 @@ impl ShardSim {
     /// Lets a deposed coordinator send a configuration that only it has recorded. It reaches only
     /// replicas that know the successor, because a real one sends only committed configurations.
     fn send_deposed_config(&mut self) {
-        let (node, lost) = (self.random_node(), &self.control.store.lost_configs);
+        let node = self.random_node();
+        let lost = &self.control.store.lost_configs;
         let recent = &lost[lost.len().saturating_sub(2)..];
         let Some(deposed) = self.faults.pick(recent).cloned() else { return };
+
         let micros = self.faults.range(0..20_000);
         self.after(micros, move |world| {
             let known = world.core(node).map(|core| core.control().coordinator_epoch);

@@ -60,6 +60,7 @@ impl ControlPlane for ScriptedCoordinator {
         if world.plan.faults.coordinator > 0 {
             world.inject_coordinator_faults();
         }
+
         if world.happens(world.plan.faults.rollback) {
             let node = world.random_node();
             world.snapshot_disk(node);
@@ -71,6 +72,7 @@ impl ControlPlane for ScriptedCoordinator {
         let retained_end = world.shards[0].checker.retained_end();
         let has_lost_commits =
             shadow.holds_lost_commits && retained_end.is_some_and(|end| shadow.commit > end);
+
         // The replica may lack blocks that are corrupt on the primary.
         let is_primary_corrupt = world
             .primary(0)
@@ -91,7 +93,8 @@ impl ControlPlane for ScriptedCoordinator {
 impl ShardSim {
     /// Creates a new shard, and records its first configuration in this empty register.
     pub(crate) fn with_register(plan: Plan, register: impl DurableRegister + 'static) -> Self {
-        let (replicas, networks) = (plan.replicas, 0..plan.networks);
+        let replicas = plan.replicas;
+        let networks = 0..plan.networks;
         let config = first_config(replicas, |node| {
             networks.clone().map(|network| format!("node-{node}.{network}:1")).collect()
         });
@@ -105,6 +108,7 @@ impl ShardSim {
             last_served: Micros(0),
             snapshots: BTreeMap::new(),
         };
+
         let mut world = Self::empty(plan, replicas + 1, control);
         let created = world.control.store.create_shard();
         world.record_verdict(created);
@@ -147,13 +151,16 @@ impl ShardSim {
     /// replica has reported as durable since. Without that knowledge no rule can prevent a loss.
     fn maybe_roll_back(&mut self, node: usize) {
         let Some(snapshot) = self.control.snapshots.get(&node) else { return };
+
         // Reports that no record contains are lost when the coordinator restarts.
         let register = match self.plan.faults.coordinator {
             0 => self.control.store.register_with_reports(),
             _ => self.control.store.recorded_register(),
         };
-        let (floor, shadow) = (register.durable_floor(instance(node)), &self.nodes[node].shadow);
+        let floor = register.durable_floor(instance(node));
+        let shadow = &self.nodes[node].shadow;
         let is_known = floor.epoch >= shadow.epoch && floor.lsn >= shadow.durable;
+
         if is_known
             && snapshot.shadow.durable < shadow.durable
             && !self.healed

@@ -14,19 +14,23 @@ impl ShardSim {
         if self.happens(faults.stale_config) {
             self.send_old_config();
         }
+
         if self.happens(faults.switchover)
             && let Some(request) = self.request_random_switchover(self.control.store.epoch)
         {
             self.control.pending_switchover = Some(request);
         }
+
         if self.happens(faults.forced_step_down) {
             self.request_random_step_down();
         }
+
         if self.happens(faults.exclude)
             && let Some(node) = self.pick_node(|world, node| !world.is_in_sync(node))
         {
             self.set_excluded(node, !self.config().is_excluded(instance(node)));
         }
+
         if self.happens(faults.promote_alive) {
             self.promote_while_alive();
         }
@@ -41,16 +45,20 @@ impl ShardSim {
                 self.set_excluded(node, false);
             }
         }
-        let (Some(primary), host) = (self.primary(0), self.outside_host()) else { return };
+
+        let Some(primary) = self.primary(0) else { return };
+        let host = self.outside_host();
         if self.network.is_stalled(primary, self.now)
             && self.happens(self.plan.faults.promote_stalled)
         {
             self.promote_random();
         }
+
         let is_reachable = !self.is_blocked(primary, host) && !self.is_blocked(host, primary);
         if is_reachable && self.is_serving(primary) {
             self.control.last_served = self.now;
         }
+
         let timeout = if self.healed { 4_000_000 } else { 700_000 };
         if self.now.since(self.control.last_served) > timeout && !self.happens(300) {
             self.promote_random();
@@ -60,7 +68,8 @@ impl ShardSim {
     /// Replaces a healthy primary. Sometimes neither the coordinator nor the successor can tell it
     /// so, and it competes for a third replica.
     fn promote_while_alive(&mut self) {
-        let (old, new) = (self.primary(0), self.promote_random());
+        let old = self.primary(0);
+        let new = self.promote_random();
         if let Some((old, new)) = old.zip(new)
             && self.faults.chance(200)
         {
@@ -126,7 +135,9 @@ impl ShardSim {
         if let Some(request) = self.control.pending_step_down.take_if(is_answered) {
             // The end of the log is unknown while the node is down, because a truncation may be
             // pending.
-            if let Some(node) = self.node_of(request.to).filter(|node| self.is_up(*node)) {
+            if let Some(node) = self.node_of(request.to)
+                && self.is_up(node)
+            {
                 self.accept_loss(node);
             }
         } else if let Some(request) = self.control.pending_switchover.take_if(is_answered) {
@@ -142,10 +153,12 @@ impl ShardSim {
         if self.control.is_down {
             return;
         }
+
         self.trace(|| format!("n{node} excluded: {excluded}"));
         if excluded {
             self.stats.exclusions += 1;
         }
+
         self.control.store.set_excluded(instance(node), excluded);
         self.await_decision();
     }
@@ -160,6 +173,7 @@ impl ShardSim {
         let end = truncation.map_or(durable, |truncation| durable.min(truncation.to));
         self.trace(|| format!("n{node} is promoted at {end}; the rest is accepted as lost"));
         self.control.last_served = self.now;
+
         let proposed = self.control.store.accept_loss(instance(node), self.rng.u128(), end);
         self.record_verdict(proposed);
         self.await_decision();

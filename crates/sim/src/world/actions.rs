@@ -21,6 +21,7 @@ impl<C: ControlPlane> World<C> {
                 if !resolves {
                     self.stats.unresolved_dials += 1;
                 }
+
                 let round_trip = self.network.delay() + self.network.delay();
                 self.after_if_alive(round_trip, self.process_id(node), move |world| {
                     let is_open = resolves && world.accept(node, link, to);
@@ -55,16 +56,19 @@ impl<C: ControlPlane> World<C> {
     }
 
     fn submit(&mut self, node: usize, op: OpId, io: DiskOp) {
-        let (activity, submitter) = (disk_activity(&io), &mut self.nodes[node]);
+        let activity = disk_activity(&io);
+        let submitter = &mut self.nodes[node];
         if let DiskOp::Write { file: FileId::Segment(_), parts, .. } = &io {
             let log = submitter.identity.log;
             for header in parts.iter().filter_map(|part| BlockHeader::decode(part, log).ok()) {
                 submitter.shadow.add_boundary(header.lsn, header.hash_before);
             }
         }
+
         if let (Some(activity), Some(process)) = (activity, &mut submitter.process) {
             process.disk_activity.insert(op, activity);
         }
+
         submitter.disk.submit(op, io);
         let per_mille = self.plan.faults.kill_segment_change;
         if per_mille > 0 && activity == Some(DiskActivity::SegmentFiles) && self.happens(per_mille)
@@ -86,23 +90,31 @@ impl<C: ControlPlane> World<C> {
     }
 
     fn apply_blocks(&mut self, node: usize, blocks: &[Block]) {
-        let (Some(core), Some(last)) = (self.core(node), blocks.last()) else { return };
-        let (id, commit, end) = (self.process_id(node), core.commit(), last.end());
+        let Some(core) = self.core(node) else { return };
+        let Some(last) = blocks.last() else { return };
+        let id = self.process_id(node);
+        let commit = core.commit();
+        let end = last.end();
         let is_checked = !self.nodes[node].shadow.holds_lost_commits;
+
         if is_checked {
             for block in blocks {
-                let (end, hash) = (block.end(), block.hash_after());
+                let end = block.end();
+                let hash = block.hash_after();
                 self.check(node, |checker, _| checker.check_apply(node, end, hash, commit));
             }
         }
+
         match self.nodes[node].store.receive(blocks) {
             Ok(_) if !is_checked => {}
             Ok(records) => self.check(node, |checker, _| checker.record_applied(node, &records)),
             Err(error) => self.record_violation(format!("node {node}: {error}")),
         }
+
         let micros = self.rng.range(50..2_000);
         self.after_if_alive(micros, id, move |world| world.finish_applying(node, end));
         let Some(process) = &mut self.nodes[node].process else { return };
+
         if !process.is_checkpointing {
             process.is_checkpointing = true;
             let micros = self.rng.range(10_000..1_500_000);
@@ -121,6 +133,7 @@ impl<C: ControlPlane> World<C> {
             Ok(effects) => self.check(node, |checker, _| checker.record_effects(node, &effects)),
             Err(error) => return self.record_violation(format!("node {node}: {error}")),
         }
+
         C::on_applied(self, node);
         self.deliver(node, Input::Applied(to));
         if is_checked
@@ -149,6 +162,7 @@ impl<C: ControlPlane> World<C> {
             checker.check_truncation(node, at, shadow.commit, applied)
         });
         self.plan_disk_crash(node, self.plan.faults.crash_truncate);
+
         let Some(truncated) = self.nodes[node].truncate_log(at, hash) else { return };
         self.record_verdict(truncated.verdict.map_err(|error| format!("node {node}: {error}")));
         if self.has_disk_crashed(node) {
@@ -158,9 +172,11 @@ impl<C: ControlPlane> World<C> {
             self.nodes[node].shadow.truncate(at);
             return self.exit(node, Exit::Killed);
         }
+
         let input = Input::LogTruncated(Box::new(truncated.log));
         let micros = self.rng.range(100..30_000);
         self.after_if_alive(micros, self.process_id(node), move |world| world.deliver(node, input));
+
         for (op, result) in truncated.completions {
             self.deliver(node, Input::Io(op, result));
         }
@@ -173,7 +189,8 @@ impl<C: ControlPlane> World<C> {
                 self.stats.step_downs += 1;
                 self.note_step_down(node, epoch);
                 let Some(to) = self.node_of(to) else { return };
-                let (old, new) = (&self.nodes[node].shadow, &self.nodes[to].shadow);
+                let old = &self.nodes[node].shadow;
+                let new = &self.nodes[to].shadow;
                 let verdict = self.shard_of(node).checker.check_switchover(epoch, at, old, new);
                 self.record_verdict(verdict);
             }

@@ -98,6 +98,7 @@ impl Client {
         self.last_write.sequence += 1;
         let write_id = self.last_write;
         let key = Bytes::copy_from_slice(&self.rng.below(ROWS).to_be_bytes());
+
         // Each value is unique to one write.
         let mut value = [write_id.client.to_le_bytes(), write_id.sequence.to_le_bytes()].concat();
         let filler = self.rng.next_u64().to_le_bytes().repeat(bytes.div_ceil(8));
@@ -142,24 +143,29 @@ impl<C: ControlPlane> World<C> {
         if self.are_clients_stopped {
             return;
         }
+
         let micros = self.clients[number].rng.range(self.plan.think_micros.clone());
         self.after(micros, move |world| world.run_client(number));
         let client = &mut self.clients[number];
+
         // Now and then a client does not wait for its writes, so that a primary that was cut off
         // and replaced still gets some. The store remembers only 64 records of a client.
         if client.in_flight >= 24 || (client.in_flight >= 7 && !client.rng.chance(50)) {
             return;
         }
+
         let target = client.target;
         let in_doubt = if client.rng.chance(400) { client.in_doubt.pop_front() } else { None };
         let request = match in_doubt {
             None => Some(client.next_request()),
             Some(in_doubt) => self.resolve_in_doubt(number, in_doubt),
         };
+
         if let Some(request) = request
             && let Err(request) = self.append_request(number, target, request)
         {
-            let (nodes, client) = (self.shard_of(target).nodes.clone(), &mut self.clients[number]);
+            let nodes = self.shard_of(target).nodes.clone();
+            let client = &mut self.clients[number];
             if request.is_resend {
                 client.in_doubt.push_back(request);
             }
@@ -176,6 +182,7 @@ impl<C: ControlPlane> World<C> {
                 return None;
             }
         }
+
         let is_settle = self.clients[client].rng.chance(200);
         Some(Request { is_resend: true, is_settle, ..in_doubt })
     }
@@ -190,24 +197,31 @@ impl<C: ControlPlane> World<C> {
         if self.is_paused(node) {
             return Err(request);
         }
+
         let recorded = self.shard_of(node).config.epoch;
         let Some(process) = &mut self.nodes[node].process else {
             return Err(request);
         };
+
         let bodies = request.bodies();
         let batch: Vec<&[u8]> = bodies.iter().map(Bytes::as_ref).collect();
         let Ok(appended) = process.core.appender().append_batch(&batch) else {
             return Err(request);
         };
-        let (start, end, epoch) = (appended.start, appended.end, process.core.epoch());
+
+        let start = appended.start;
+        let end = appended.end;
+        let epoch = process.core.epoch();
         if request.is_settle {
             self.stats.settled += 1;
         } else if request.is_resend {
             self.stats.resent += 1;
         }
+
         if recorded.number > epoch.number {
             self.stats.stale_appends += 1;
         }
+
         let digest = bodies.first().map_or(0, |body| xxh3_64(body));
         process.writes.push_back(PendingWrite { client, start, end, epoch, digest, request });
         self.clients[client].in_flight += 1;
@@ -241,12 +255,15 @@ impl<C: ControlPlane> World<C> {
             && let Some(PendingWrite { client, end, epoch, request, .. }) = committed.pop_front()
         {
             self.clients[client].in_flight -= 1;
+
             // The write was committed before its primary stepped down, and then accepted as lost.
             if loss.is_some_and(|loss| epoch.number < loss.epoch && end > loss.end) {
                 continue;
             }
+
             let status = self.check_write_status(node, &request);
             let took_effect = status == WriteStatus::Applied;
+
             // A write that was sent only once must have taken effect. For every other one the
             // status must be known by now.
             if status == WriteStatus::Unknown || (!request.is_resend && !took_effect) {
@@ -258,6 +275,7 @@ impl<C: ControlPlane> World<C> {
                     request.is_settle
                 ));
             }
+
             if request.is_resend && self.clients[client].rng.chance(100) {
                 self.clients[client].in_doubt.push_back(request);
             }

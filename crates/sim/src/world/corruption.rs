@@ -21,12 +21,14 @@ impl<C: ControlPlane> World<C> {
         if self.stats.corrupted_blocks > 0 {
             return;
         }
+
         let blocks = durable_blocks(&self.nodes[node]);
         let Some((mut corrupt, stored)) = self.faults.pick(&blocks).copied() else { return };
         if self.plan.repairs && self.faults.chance(600) {
             let next = blocks.iter().map(|(next, _)| *next).find(|next| next.start == corrupt.end);
             return self.lose_or_misplace_write(node, &mut corrupt, next);
         }
+
         let at = corrupt.start.0 + self.faults.below(stored);
         let bit = u8::try_from(self.faults.below(8)).unwrap_or(0);
         let file = FileId::Segment(at / SEGMENT_BYTES);
@@ -44,7 +46,8 @@ impl<C: ControlPlane> World<C> {
         corrupt: &mut CorruptBlock,
         next: Option<CorruptBlock>,
     ) {
-        let (at, disk) = (corrupt.start.0, &self.nodes[node].disk);
+        let at = corrupt.start.0;
+        let disk = &self.nodes[node].disk;
         let file = FileId::Segment(at / SEGMENT_BYTES);
         let next = next.filter(|next| next.start.0 / SEGMENT_BYTES == at / SEGMENT_BYTES);
         let done = match next {
@@ -55,6 +58,7 @@ impl<C: ControlPlane> World<C> {
             }
             _ => disk.lose_write(file, at % SEGMENT_BYTES),
         };
+
         self.trace(|| format!("the device of n{node} lost or misdirected a write: {corrupt:?}"));
         if done {
             self.on_corrupted(node, *corrupt);
@@ -102,6 +106,7 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
         Some(control.truncation.map_or(durable_floor, |pending| pending.to.min(durable_floor)))
     };
     let (Some(first), Some(second)) = (slot(0), slot(1)) else { return Vec::new() };
+
     let durable_floor = first.min(second);
     let mut blocks = Vec::new();
     for file in node.disk.files() {
@@ -110,6 +115,7 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
         if start >= durable_floor.0 {
             continue;
         }
+
         let bytes = node.disk.file_bytes(file).unwrap_or_default();
         let mut at = start;
         while let Some(page) = usize::try_from(at - start).ok().and_then(|from| bytes.get(from..)) {
@@ -117,6 +123,7 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
             if header.lsn != Lsn(at) || header.end() > durable_floor {
                 break;
             }
+
             blocks.push((
                 CorruptBlock { start: header.lsn, end: header.end() },
                 u64::from(header.stored_len),
@@ -124,5 +131,6 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
             at = header.end().0;
         }
     }
+
     blocks
 }

@@ -17,6 +17,7 @@ impl<C: ControlPlane> World<C> {
         if self.healed {
             return;
         }
+
         let tick = self.plan.tick_micros;
         let micros = self.faults.range(tick / 2..tick * 3 / 2);
         self.after(micros, Self::inject_faults);
@@ -73,6 +74,7 @@ impl<C: ControlPlane> World<C> {
             let node = self.random_data_node();
             self.kill(node);
         }
+
         if self.happens(faults.power) {
             // Usually a host with disk operations in flight, because only those can be torn.
             let busy = self.pick_node(|world, node| world.nodes[node].disk.next_due().is_some());
@@ -81,19 +83,24 @@ impl<C: ControlPlane> World<C> {
                 if self.faults.chance(200) { self.random_host() } else { self.nodes[node].host };
             C::cut_power(self, host);
         }
+
         if self.happens(faults.power_all) {
             self.cut_all_power();
         }
+
         if self.happens(faults.pause) {
             let kind = if self.faults.chance(600) { Pause::Process } else { Pause::Machine };
-            let (node, micros) = (self.random_node(), self.duration(5_000, 50));
+            let node = self.random_node();
+            let micros = self.duration(5_000, 50);
             self.pause(node, kind, micros);
         }
+
         if self.happens(faults.clock) {
             self.stats.clock_faults += 1;
             let node = self.random_node();
             let drift_ppm = i32::try_from(self.faults.range(0..400_000)).unwrap_or(0) - 200_000;
             self.nodes[node].clock.set_drift(self.now, drift_ppm);
+
             if self.faults.chance(500) {
                 let micros = self.faults.range(0..2_000_000).cast_signed() - 1_000_000;
                 self.nodes[node].clock.jump(self.now, micros);
@@ -112,22 +119,27 @@ impl<C: ControlPlane> World<C> {
         let faults = self.plan.faults;
         if self.happens(faults.partition) {
             self.stats.partitions += 1;
-            let ((from, to), micros) = (self.random_host_pair(), self.duration(20_000, 60));
+            let (from, to) = self.random_host_pair();
+            let micros = self.duration(20_000, 60);
             self.block_for(from, to, micros);
             if self.faults.chance(500) {
                 self.block_for(to, from, micros);
             }
         }
+
         if self.happens(faults.split) {
             self.stats.partitions += 1;
-            let (sides, micros) = (self.faults.next_u64(), self.duration(20_000, 60));
+            let sides = self.faults.next_u64();
+            let micros = self.duration(20_000, 60);
             let side_of = |host: usize| (sides >> host) & 1;
+
             for from in 0..self.host_count {
                 for to in (0..self.host_count).filter(|to| side_of(*to) != side_of(from)) {
                     self.block_for(from, to, micros);
                 }
             }
         }
+
         if self.happens(faults.cut)
             && let Some(&connection) = self.faults.pick(&self.network.open_connections())
         {
@@ -136,13 +148,15 @@ impl<C: ControlPlane> World<C> {
             let notice_micros = if self.faults.chance(700) { 0..3_000 } else { 0..1_500_000 };
             self.cut(connection, notice_micros);
         }
+
         if self.happens(faults.stall) {
             let connections = self.network.open_connections();
             for direction in connections.into_iter().flat_map(|forward| [forward, reverse(forward)])
             {
                 if self.faults.chance(500) {
                     self.stats.stalls += 1;
-                    let (nodes, micros) = (self.network.nodes(direction), self.duration(5_000, 18));
+                    let nodes = self.network.nodes(direction);
+                    let micros = self.duration(5_000, 18);
                     self.trace(|| format!("the direction {nodes:?} stalls for {micros} us"));
                     self.network.stall(direction, self.now.plus(micros));
                 }
@@ -160,7 +174,8 @@ impl<C: ControlPlane> World<C> {
     fn inject_disk_faults(&mut self) {
         let faults = self.plan.faults;
         if self.happens(faults.disk_error) {
-            let (rate, micros) = (self.faults.rate(1_000, 1..40), self.duration(50_000, 50));
+            let rate = self.faults.rate(1_000, 1..40);
+            let micros = self.duration(50_000, 50);
             let rates = FaultRates {
                 read_per_mille: if self.faults.chance(500) { 0 } else { rate },
                 write_per_mille: rate,
@@ -169,26 +184,32 @@ impl<C: ControlPlane> World<C> {
             };
             self.fail_random_disk(rates, micros);
         }
+
         if self.happens(faults.write_error) {
             let rate = self.faults.rate(1_000, 1..20);
             let rates =
                 FaultRates { write_per_mille: rate, sync_per_mille: rate, ..FaultRates::default() };
             self.fail_random_disk(rates, 500_000);
         }
+
         if self.happens(faults.disk_full) {
-            let (node, micros) = (self.random_node(), self.duration(50_000, 100));
+            let node = self.random_node();
+            let micros = self.duration(50_000, 100);
             let disk = &self.nodes[node].disk;
             disk.set_capacity(Some(disk.used_bytes() + self.faults.range(0..3 << 20)));
             self.end_disk_fault(node, micros, |disk| disk.set_capacity(None));
         }
+
         if self.happens(faults.disk_slow) {
-            let (node, micros) = (self.random_node(), self.duration(200_000, 60));
+            let node = self.random_node();
+            let micros = self.duration(200_000, 60);
             let longest = self.faults.range(1_000..60_000);
             self.slow_down_disk(node, 100..longest, micros);
             // A vote takes four syncs, and one slow disk in four is far slower than the others.
             let factor = if self.faults.chance(250) { 40 } else { 4 };
             self.slow_down_voter(self.nodes[node].host, longest * factor, micros);
         }
+
         if self.happens(faults.bit_flip) {
             let node = self.random_node();
             self.corrupt_block(node);
@@ -225,7 +246,8 @@ impl<C: ControlPlane> World<C> {
             Some(_) => source.store.after_crash().ok()?,
             None => return None,
         };
-        let (disk, shadow) = (source.disk.duplicate(self.faults.next_u64()), source.shadow.clone());
+        let disk = source.disk.duplicate(self.faults.next_u64());
+        let shadow = source.shadow.clone();
         let report = disk.power_cut();
         heal_disk(&disk);
         self.mix_into_hash(node, report.in_flight);
@@ -238,11 +260,15 @@ impl<C: ControlPlane> World<C> {
         self.kill(node);
         self.trace(|| format!("n{node} is restored from a disk snapshot"));
         self.stats.rollbacks += 1;
+
         let node = &mut self.nodes[node];
         shadow.rolled_back_from = node.shadow.durable;
+
         // The old disk also contains what was accepted as lost since the snapshot.
         shadow.holds_lost_commits |= node.shadow.holds_lost_commits;
-        (node.disk, node.store, node.shadow) = (disk, store, shadow);
+        node.disk = disk;
+        node.store = store;
+        node.shadow = shadow;
     }
 
     /// Ends all faults, and brings back the nodes that are not to stay dead.
@@ -250,6 +276,7 @@ impl<C: ControlPlane> World<C> {
         self.healed = true;
         self.trace(|| "all faults end".to_owned());
         self.network.blocked.clear();
+
         let conditions = &mut self.network.conditions;
         *conditions = NetworkConditions {
             slow_per_mille: 0,
@@ -258,9 +285,11 @@ impl<C: ControlPlane> World<C> {
             datagram_micros: 200..conditions.datagram_micros.end.min(2_000),
             ..conditions.clone()
         };
+
         for disk in &mut self.vote_disks {
             disk.slow_until = Micros(0);
         }
+
         for node in 0..self.nodes.len() {
             heal_disk(&self.nodes[node].disk);
             self.nodes[node].clock.set_drift(self.now, 0);

@@ -28,7 +28,8 @@ impl<C: ControlPlane> World<C> {
 
     /// Sends a random node an old configuration, usually a recent one.
     pub(crate) fn send_old_config(&mut self) {
-        let (node, history) = (self.random_node(), &self.shards[0].history);
+        let node = self.random_node();
+        let history = &self.shards[0].history;
         let oldest = if self.faults.chance(700) { history.len().saturating_sub(4) } else { 0 };
         let Some(old) = self.faults.pick(&history[oldest..]).cloned() else { return };
         self.trace(|| format!("sending the old configuration {} to n{node}", old.config.version.0));
@@ -42,7 +43,8 @@ impl<C: ControlPlane> World<C> {
         max_pause_millis: u64,
         coordinator_epoch: u64,
     ) -> SwitchoverRequest {
-        let (epoch, version) = (self.shards[0].config.epoch, self.shards[0].config.version);
+        let epoch = self.shards[0].config.epoch;
+        let version = self.shards[0].config.version;
         SwitchoverRequest { to: instance(to), max_pause_millis, epoch, version, coordinator_epoch }
     }
 
@@ -68,11 +70,14 @@ impl<C: ControlPlane> World<C> {
         &mut self,
         coordinator_epoch: u64,
     ) -> Option<SwitchoverRequest> {
-        let (to, primary) = (self.pick_node(Self::is_in_sync_mirror)?, self.primary(0)?);
+        let to = self.pick_node(Self::is_in_sync_mirror)?;
+        let primary = self.primary(0)?;
         let max_pause_millis = self.faults.range(20..800);
         let request = self.switchover_request(to, max_pause_millis, coordinator_epoch);
         let node = if self.faults.chance(500) { to } else { primary };
+
         self.stats.switchovers_requested += 1;
+
         // Some repetitions arrive during the switchover, the last one possibly long after it.
         self.send_request(node, &Input::Switchover(request), &[max_pause_millis * 1000; 3]);
         let node = if self.faults.chance(300) { primary } else { node };

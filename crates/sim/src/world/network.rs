@@ -48,11 +48,13 @@ impl Packet {
         if !rng.chance(per_mille) {
             return Ok(Self { envelope, message, body: joined });
         }
+
         let head = encode(&envelope, &message).map_err(|error| error.to_string())?;
         let stream = [head, joined].concat();
         let mut decoder = FrameDecoder::new(Limits::open(1 << 20));
         let mut buffer = BytesMut::new();
         let mut rest = stream.as_slice();
+
         loop {
             let frame = decoder.decode(&mut buffer).map_err(|error| error.to_string())?;
             if let Some(Frame { envelope: decoded_envelope, message: decoded, body }) = frame {
@@ -61,9 +63,11 @@ impl Packet {
                 }
                 return Ok(Self { envelope, message, body });
             }
+
             if rest.is_empty() {
                 return Err(format!("{message:?} cannot be decoded from its encoding"));
             }
+
             let len = usize::try_from(rng.range(1..70_000)).unwrap_or(1).min(rest.len());
             let (piece, others) = rest.split_at(len);
             buffer.extend_from_slice(piece);
@@ -192,6 +196,7 @@ impl Network {
         if !self.rng.chance(self.conditions.loss_per_mille) {
             delays.push(self.datagram_delay());
         }
+
         let duplicates = self.conditions.duplicate_per_mille;
         if duplicates > 0 && self.rng.chance(duplicates) {
             delays.push(self.rng.range(self.conditions.duplicate_micros.clone()));
@@ -314,11 +319,13 @@ impl<C: ControlPlane> World<C> {
         if self.is_scripted() && matches!(packet.message, Message::Ack { .. }) {
             self.network.last_acks.insert(self.network.nodes(direction), packet.clone());
         }
+
         let arrival = self.now.plus(self.network.delay());
         let sending = &mut self.network.directions[direction];
         if sending.is_cut {
             return self.keep_stale(direction, packet);
         }
+
         sending.in_flight.push_back(packet);
         let arrival = arrival.max(sending.last_arrival);
         self.schedule_arrival(direction, arrival);
@@ -342,6 +349,7 @@ impl<C: ControlPlane> World<C> {
             return self.schedule_arrival(direction, stalled_until);
         }
         let Some(packet) = self.network.directions[direction].in_flight.pop_front() else { return };
+
         let receiver = self.network.receiver(direction);
         if receiver.closed || !self.is_alive(receiver.process) {
             self.keep_stale(direction, packet);
@@ -352,7 +360,8 @@ impl<C: ControlPlane> World<C> {
 
     /// Hands a packet to the owner of a link, or with `None` tells it that the link has closed.
     pub(crate) fn receive(&mut self, end: Endpoint, packet: Option<Packet>) {
-        let (node, link) = (end.process.node, end.link);
+        let node = end.process.node;
+        let link = end.link;
         match packet {
             _ if end.is_control_link() => {
                 self.run_in(node, move |world| C::receive(world, node, link, packet));
@@ -381,6 +390,7 @@ impl<C: ControlPlane> World<C> {
         if !self.network.mark_cut(connection) {
             return;
         }
+
         for direction in [connection, reverse(connection)] {
             let Network { directions, rng, .. } = &mut self.network;
             let Direction { in_flight, last_arrival, stalled_until, .. } =
@@ -389,11 +399,15 @@ impl<C: ControlPlane> World<C> {
             let drained_at = if is_stalled { self.now } else { self.now.max(*last_arrival) };
             let arriving = if is_stalled { 0 } else { rng.index(in_flight.len() + 1) };
             let lost = in_flight.split_off(arriving);
-            let verdict = lost.front().map_or(Ok(()), |torn| check_partial_frame(torn, rng));
-            self.record_verdict(verdict);
+            if let Some(torn) = lost.front() {
+                let verdict = check_partial_frame(torn, rng);
+                self.record_verdict(verdict);
+            }
+
             for packet in lost {
                 self.keep_stale(direction, packet);
             }
+
             let notice = self.network.rng.range(notice_micros.clone());
             self.announce_close(direction, drained_at.plus(notice));
         }
@@ -406,6 +420,7 @@ impl<C: ControlPlane> World<C> {
         for packet in std::mem::take(&mut self.network.directions[reverse(direction)].in_flight) {
             self.keep_stale(reverse(direction), packet);
         }
+
         if self.network.mark_cut(direction) {
             let drained_at = self.network.directions[direction].last_arrival.max(self.now);
             let delay = self.network.delay();

@@ -166,6 +166,7 @@ impl Node {
         let Identity { shard, log, segment_bytes, .. } = self.identity;
         create(disk, &CreateOptions { log, shard, segment_bytes })
             .map_err(|error| error.to_string())?;
+
         let control = ControlFile { identity: self.identity, in_sync, ..ControlFile::default() };
         control.create(&mut disk.blocking()).map_err(|error| error.to_string())?;
         self.disk.set_immediate(false);
@@ -183,10 +184,13 @@ impl Node {
         self.disk.set_immediate(true);
         let opened = self.read_and_recover(plan.rules);
         self.disk.set_immediate(false);
+
         let ((generation, control), recovered) = opened?;
         self.check_recovered(&control, &recovered).map_err(OpenError::Violation)?;
-        let (applied, persisted) = (self.store.checkpoint(), control.commit.lsn);
-        let (now, has_torn_tail) = (self.clock.node_now(now), recovered.torn_tail.is_some());
+        let applied = self.store.checkpoint();
+        let persisted = control.commit.lsn;
+        let now = self.clock.node_now(now);
+        let has_torn_tail = recovered.torn_tail.is_some();
         let options = plan.core.clone();
         let control = (generation, control);
         let core = ReplicaCore::new(recovered, control, applied, seed, plan.rules, options, now);
@@ -210,6 +214,7 @@ impl Node {
                 other if may_refuse => OpenError::Corrupt(other.to_string()),
                 other => OpenError::Violation(other.to_string()),
             })?;
+
         match recover_log(&mut self.disk, &mut control, self.store.checkpoint(), rules, None) {
             Ok(Some(recovered)) => Ok(((generation, control), recovered)),
             Ok(None) => Err(OpenError::Violation("the directory contains no log".to_owned())),
@@ -229,12 +234,14 @@ impl Node {
                 control.accepted_epoch()
             ));
         }
+
         if control.stepped_down_epoch.number < shadow.stepped_down_epoch {
             return Err(format!(
                 "the replica stepped down in epoch {}, but its control file has {} after a restart",
                 shadow.stepped_down_epoch, control.stepped_down_epoch
             ));
         }
+
         let durable = control.durable;
         let durable_floor =
             durable.valid_up_to(&control.epochs).min(durable.valid_up_to(&recovered.epochs));
@@ -253,12 +260,14 @@ impl Node {
             truncate_hash: hash,
             ..core.control().recover_options(core.checkpointed())
         };
+
         self.disk.set_immediate(true);
         let mut exclusive = ExclusiveDisk { disk: &mut self.disk, other_completions: Vec::new() };
         let log = recover(&mut exclusive, &options).and_then(|found| {
             found.ok_or_else(|| Error::NoLog { directory: "the simulated disk".to_owned() })
         });
         let completions = exclusive.other_completions;
+
         self.disk.set_immediate(false);
         let verdict = match &log {
             Ok(recovered) => {

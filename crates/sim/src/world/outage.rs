@@ -30,17 +30,21 @@ impl<C: ControlPlane> World<C> {
         {
             self.stats.primaries_lost += 1;
         }
+
         let other = self.random_node();
         if self.dead.is_empty() || self.faults.chance(300) {
             self.kill_for_good(other, has_quorum);
         }
+
         self.heal();
         if self.faults.chance(300) {
-            let (node, sync_micros) = (self.random_node(), 100..self.faults.range(1_000..60_000));
+            let node = self.random_node();
+            let sync_micros = 100..self.faults.range(1_000..60_000);
             self.nodes[node].disk.set_latency(Latency { sync_micros, ..Latency::default() });
             let save_micros = self.faults.range(100_000..2_500_000);
             self.slow_down_voter(node, save_micros, 2 * PROGRESS_MICROS);
         }
+
         self.demand_progress();
         if let Some(mirror) = self.pick_node(Self::is_in_sync_mirror)
             && self.kill_for_good(mirror, has_quorum)
@@ -60,6 +64,7 @@ impl<C: ControlPlane> World<C> {
             self.dead.remove(&node);
             return false;
         }
+
         self.trace(|| format!("n{node} stays dead"));
         if self.faults.chance(700) {
             self.kill(node);
@@ -72,6 +77,7 @@ impl<C: ControlPlane> World<C> {
     /// Runs until every shard has failed over and then committed a write, as far as it must.
     pub(crate) fn demand_progress(&mut self) {
         let deadline = self.now.plus(PROGRESS_MICROS);
+
         // By shard: the number of its commits when its failover was seen to be finished.
         let mut commits_before = vec![None; self.shards.len()];
         while self.violation.is_none() {
@@ -93,6 +99,7 @@ impl<C: ControlPlane> World<C> {
                     stuck = Some((self.shards[shard].id, reason));
                 }
             }
+
             let Some((shard, reason)) = stuck else { return };
             if self.now >= deadline {
                 let dead = &self.dead;
@@ -126,6 +133,7 @@ impl<C: ControlPlane> World<C> {
                 && node.shadow.rolled_back_from == Lsn::ZERO
                 && !self.dead.contains(&number)
         };
+
         let live = config
             .replicas
             .iter()

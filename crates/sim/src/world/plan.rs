@@ -181,6 +181,7 @@ impl Plan {
             rollback: rng.rate(150, 5..30),
             ..Faults::default()
         };
+
         let network = &mut plan.network;
         network.loss_per_mille = rng.rate(500, 5..100);
         network.duplicate_per_mille = network.loss_per_mille;
@@ -189,8 +190,10 @@ impl Plan {
         if rng.chance(300) {
             network.datagram_micros = 500..rng.range(5_000..400_000);
         }
+
         network.duplicate_micros = network.datagram_micros.clone();
         plan.quick_restart_per_mille = 200 + rng.rate(700, 0..800);
+
         // In separate runs, because other faults that end an epoch or exclude a replica would hide
         // their effect.
         if rng.chance(80) {
@@ -199,6 +202,7 @@ impl Plan {
             plan.use_rejoins_only(rng);
             return plan;
         }
+
         plan.faults.crash_open = rng.rate(300, 20..200);
         plan.faults.crash_truncate = plan.faults.crash_open;
         plan.faults.control_bit_flip = rng.rate(400, 100..700);
@@ -207,14 +211,17 @@ impl Plan {
         plan.faults.exclude = rng.rate(300, 5..60);
         plan.faults.forced_step_down = rng.rate(750, 20..160);
         plan.repairs = rng.chance(700);
+
         if plan.repairs && rng.chance(550) {
             // A repair needs a corrupt block.
             plan.faults.bit_flip = plan.faults.bit_flip.max(25);
         }
+
         if rng.chance(500) {
             // With one block per write, one sync makes many writes durable.
             plan.core.log.max_write_bytes = u64::from(plan.core.log.target_block_bytes);
         }
+
         plan.networks = 1 + rng.index(2);
         if plan.replicas == 3 && rng.chance(500) {
             plan.min_in_sync = MinInSync::new(Copies::Majority);
@@ -244,7 +251,9 @@ impl Plan {
     /// Replaces all faults by those that make mirrors leave and rejoin the in-sync set constantly,
     /// so that promotions often hit a replica that has just joined.
     fn use_rejoins_only(&mut self, rng: &mut Rng) {
-        (self.replicas, self.clients, self.think_micros) = (3, 2, 500..40_000);
+        self.replicas = 3;
+        self.clients = 2;
+        self.think_micros = 500..40_000;
         self.network.datagram_micros = 500..rng.range(10_000..40_000);
         self.network.loss_per_mille = 0;
         self.faults = Faults {

@@ -73,11 +73,14 @@ impl<C: ControlPlane> World<C> {
             self.exit(node, Exit::Killed);
             return Ok(());
         }
+
         let (core, has_torn_tail) =
             opened.inspect_err(|error| self.trace(|| format!("n{node} cannot start: {error}")))?;
-        let (end, commit) = (core.log().end(), core.commit());
+        let end = core.log().end();
+        let commit = core.commit();
         self.trace(|| format!("n{node} starts: end {end}, commit {commit}"));
         self.mix_into_hash(node, end.0);
+
         let is_alone = self
             .shard_of(node)
             .nodes
@@ -89,6 +92,7 @@ impl<C: ControlPlane> World<C> {
         if has_torn_tail {
             self.stats.torn_tails += 1;
         }
+
         let started = &mut self.nodes[node];
         started.shadow.commit = commit;
         started.process = Some(Process::new(core));
@@ -123,17 +127,23 @@ impl<C: ControlPlane> World<C> {
     /// Steps a replica core, checks its claims, and executes its actions.
     fn step(&mut self, node: usize, input: Input) {
         self.trace(|| format!("n{node} <- {}", format_input(&input)));
-        let (id, now) = (self.process_id(node), self.nodes[node].clock.node_now(self.now));
+        let id = self.process_id(node);
+        let now = self.nodes[node].clock.node_now(self.now);
         let Some(Process { core, .. }) = &mut self.nodes[node].process else { return };
-        let (known_epoch, version) = (core.control().coordinator_epoch, core.control().version);
+
+        let known_epoch = core.control().coordinator_epoch;
+        let version = core.control().version;
         let is_from_deposed = matches!(
             input, Input::Config { coordinator_epoch, .. } if coordinator_epoch < known_epoch
         );
         let mut actions = Vec::new();
         core.step(now, input, &mut actions);
-        let (accepted, durable) = (core.control().version, core.log().durable());
+
+        let accepted = core.control().version;
+        let durable = core.log().durable();
         let state = core.commit().0 ^ durable.0.rotate_left(20);
         self.mix_into_hash(node, state ^ (actions.len() as u64).rotate_left(50));
+
         if is_from_deposed && accepted != version {
             self.record_violation(format!(
                 "node {node} knows coordinator epoch {known_epoch}, but accepts configuration {} \
@@ -141,13 +151,16 @@ impl<C: ControlPlane> World<C> {
                 accepted.0
             ));
         }
+
         self.update_shadow(node);
+
         // The checker must know a new primary before it examines the commits of the same step.
         for action in &actions {
             if let Action::Event(CoreEvent::BecamePrimary { epoch, from }) = action {
                 self.check_new_primary(node, *epoch, *from);
             }
         }
+
         self.check_commit(node);
         for action in actions {
             if !self.is_alive(id) {
@@ -155,6 +168,7 @@ impl<C: ControlPlane> World<C> {
             }
             self.perform(node, action);
         }
+
         self.acknowledge_committed(node);
         self.schedule_wakeups(node);
     }
@@ -175,6 +189,7 @@ impl<C: ControlPlane> World<C> {
             // A primary that was promoted after the loss holds only retained commits.
             self.nodes[node].shadow.holds_lost_commits = false;
         }
+
         if has_longer_log {
             self.stats.longer_logs += 1;
         }
@@ -183,9 +198,11 @@ impl<C: ControlPlane> World<C> {
 
     fn check_commit(&mut self, node: usize) {
         let Some(core) = self.core(node) else { return };
-        let (commit, serving) = (core.commit(), core.serving_epoch());
+        let commit = core.commit();
+        let serving = core.serving_epoch();
         let primary_epoch = (core.role() == Role::Primary).then(|| core.epoch());
         let floor = core.config().map_or(1, |config| config.required_copies());
+
         self.check(node, |checker, _| checker.check_serving_epoch(node, serving));
         let shadow = &mut self.nodes[node].shadow;
         let before = std::mem::replace(&mut shadow.commit, commit);
@@ -201,6 +218,7 @@ impl<C: ControlPlane> World<C> {
                 .clone()
                 .filter(|replica| self.is_in_sync(*replica))
                 .collect();
+
             let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();
             let checker = &mut self.shards[self.nodes[node].shard].checker;
             let verdict = checker.check_copies(node, commit, &shadows, floor);
@@ -212,7 +230,9 @@ impl<C: ControlPlane> World<C> {
 
     /// Schedules the next deadline of a replica core and of its disk.
     fn schedule_wakeups(&mut self, node: usize) {
-        let (id, now, waking) = (self.process_id(node), self.now, &mut self.nodes[node]);
+        let id = self.process_id(node);
+        let now = self.now;
+        let waking = &mut self.nodes[node];
         let Some(process) = &mut waking.process else { return };
         let deadline = process.core.deadline().and_then(|at| waking.clock.global_at(at, now));
 
@@ -258,6 +278,7 @@ impl<C: ControlPlane> World<C> {
             process.disk_at = None;
             process.disk_activity.retain(|op, _| completions.iter().all(|(done, _)| done != op));
         }
+
         for (op, result) in completions {
             self.deliver(node, Input::Io(op, result));
         }
@@ -269,6 +290,7 @@ impl<C: ControlPlane> World<C> {
         if self.is_paused(node) || self.core(node).is_none() {
             return false;
         }
+
         self.trace(|| format!("n{node} is paused for {micros} us"));
         self.stats.pauses += 1;
         self.nodes[node].clock.pause(self.now, kind);
@@ -281,14 +303,17 @@ impl<C: ControlPlane> World<C> {
         if !self.is_paused(node) {
             return;
         }
+
         self.trace(|| format!("n{node} resumes"));
         self.nodes[node].clock.resume(self.now);
         if let Some(process) = &mut self.nodes[node].process {
             process.deadline_at = None;
         }
+
         for event in self.deferred.remove(&node).unwrap_or_default() {
             self.run_in(node, event);
         }
+
         self.deliver(node, Input::Tick);
         C::on_resumed(self, node);
     }
@@ -339,6 +364,7 @@ impl<C: ControlPlane> World<C> {
         self.fail_all_writes(node);
         self.collect_counters(node);
         self.deferred.remove(&node);
+
         let exited = &mut self.nodes[node];
         if let Some(process) = exited.process.take() {
             let interrupts =
@@ -350,6 +376,7 @@ impl<C: ControlPlane> World<C> {
                 self.stats.checkpoint_crashes += 1;
             }
         }
+
         exited.life += 1;
         if exited.clock.is_paused() {
             exited.clock.resume(self.now);
@@ -357,13 +384,16 @@ impl<C: ControlPlane> World<C> {
         if exited.state == NodeState::Up {
             exited.state = NodeState::Down;
         }
+
         match exited.store.after_crash() {
             Ok(store) => exited.store = store,
             Err(error) => self.record_violation(format!("node {node}: {error}")),
         }
+
         for connection in self.network.connections_of(node) {
             self.cut(connection, notice_micros.clone());
         }
+
         C::on_exit(self, node, exit);
         if self.happens(self.plan.faults.control_bit_flip) {
             let slot = u8::from(self.faults.chance(500));

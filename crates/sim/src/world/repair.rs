@@ -43,20 +43,24 @@ impl<C: ControlPlane> World<C> {
         if self.nodes[node].state != NodeState::Corrupt {
             return false;
         }
+
         for from in self.shard_of(node).nodes.clone() {
             let runs = from != node && self.nodes[from].process.is_some();
             if !runs || !self.can_connect(node, from) {
                 continue;
             }
+
             if self.faults.chance(500) {
                 let after = self.faults.range(0..40);
                 self.nodes[node].disk.crash_after(after);
             }
+
             let mut repaired = self.copy_corrupt_ranges(node, from);
             if self.nodes[node].disk.is_crashed() {
                 self.nodes[node].disk.power_cut();
                 repaired = self.copy_corrupt_ranges(node, from);
             }
+
             self.nodes[node].disk.crash_after(u64::MAX / 2);
             match repaired {
                 Ok(ranges) if ranges > 0 => {
@@ -72,6 +76,7 @@ impl<C: ControlPlane> World<C> {
                 Err(error) => self.trace(|| format!("n{from} cannot repair n{node}: {error}")),
             }
         }
+
         false
     }
 
@@ -91,8 +96,10 @@ impl<C: ControlPlane> World<C> {
                 }
                 job.install(&mut disk)?;
             }
+
             Ok(ranges.len())
         };
+
         let repaired = repair();
         disk.set_immediate(false);
         self.nodes[node].disk = disk;

@@ -113,6 +113,7 @@ impl RowStore for LibraryRows {
                     SessionLimits::default(),
                 );
             }
+
             if takes_effect && let Some((key, value)) = write.row {
                 puts.push(Record { body: PairStore::record(key, value), ..*record });
             }

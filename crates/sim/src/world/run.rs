@@ -59,6 +59,7 @@ impl<C: ControlPlane> World<C> {
         for node in 0..self.nodes.len() {
             self.collect_counters(node);
         }
+
         let disks = self.nodes.iter().map(|node| node.disk.trace_hash().to_le_bytes());
         let trace_hash = disks.fold(self.hash, |hash, disk| xxh3_64_with_seed(&disk, hash));
         Outcome {
@@ -78,6 +79,7 @@ impl<C: ControlPlane> World<C> {
         if time > until || self.violation.is_some() {
             return false;
         }
+
         let event = next.remove();
         self.now = self.now.max(time);
         self.stats.events += 1;
@@ -120,18 +122,21 @@ impl<C: ControlPlane> World<C> {
             if !C::must_converge(self) {
                 return;
             }
+
             let has_written = |shard: usize| {
                 !self.holds_rows(shard) || self.shards[shard].commits > before[shard] + 2
             };
             if self.now.since(began) >= 1_000_000 && (0..self.shards.len()).all(has_written) {
                 self.are_clients_stopped = true;
             }
+
             let is_idle =
                 self.are_clients_stopped && self.clients.iter().all(|client| client.in_flight == 0);
             let is_late = self.now.since(began) >= C::CONVERGE_MICROS;
             if !is_idle && !is_late {
                 continue;
             }
+
             let reason = (0..self.shards.len())
                 .find_map(|shard| self.unconverged_reason(shard))
                 .or_else(|| C::unconverged_reason(self));
@@ -152,8 +157,12 @@ impl<C: ControlPlane> World<C> {
         let Some(primary) = primary else {
             return Some(format!("the primary of shard {} is not serving", shard.id));
         };
-        let (log, store) = (self.core(primary)?.log(), &self.nodes[primary].store);
-        let (end, version) = (log.end(), shard.config.version);
+
+        let log = self.core(primary)?.log();
+        let store = &self.nodes[primary].store;
+        let end = log.end();
+        let version = shard.config.version;
+
         for node in shard.nodes.clone().filter(|node| !C::may_lag(self, *node)) {
             let Some(core) = self.core(node) else { return Some(format!("n{node} is down")) };
             if !self.is_in_sync(node) {
@@ -165,7 +174,9 @@ impl<C: ControlPlane> World<C> {
             if (core.log().end(), core.log().hash()) != (end, log.hash()) {
                 return Some(format!("the log of n{node} ends at {}, not {end}", core.log().end()));
             }
-            let (commit, applied) = (core.commit(), self.nodes[node].store.applied());
+
+            let commit = core.commit();
+            let applied = self.nodes[node].store.applied();
             if commit != end || applied != end {
                 return Some(format!("n{node} committed {commit}, applied {applied} of {end}"));
             }
@@ -173,6 +184,7 @@ impl<C: ControlPlane> World<C> {
                 return Some(format!("the store of n{node} differs"));
             }
         }
+
         let mut acked = shard.checker.acked().iter();
         if let Some((at, _)) = acked.find(|(at, digest)| store.records.get(at) != Some(digest)) {
             return Some(format!("n{primary} lacks the write acknowledged at {at}"));

@@ -51,6 +51,7 @@ pub(crate) fn first_config(
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     });
+
     ShardConfig {
         version: ConfigVersion(1),
         epoch: Epoch::NONE,
@@ -76,7 +77,9 @@ impl<C: ControlPlane> World<C> {
             let disk_seed = self.rng.fork("disk").next_u64() ^ (node as u64 + 1);
             self.nodes.push(Node::new(identity, self.shards.len(), host, disk_seed));
         }
-        let (version, primary) = (ConfigVersion(0), InstanceId::default());
+
+        let version = ConfigVersion(0);
+        let primary = InstanceId::default();
         self.shards.push(Shard {
             id,
             nodes: first..self.nodes.len(),
@@ -146,6 +149,7 @@ impl<C: ControlPlane> World<C> {
         });
         self.mix_into_hash(shard, config.version.0);
         self.stats.configs += 1;
+
         let before = std::mem::replace(&mut self.shards[shard].config, config.clone());
         // No replica joins or leaves by the first configuration.
         let compared = if before.replicas.is_empty() { &[][..] } else { &config.replicas };
@@ -154,6 +158,7 @@ impl<C: ControlPlane> World<C> {
             if !replica.in_sync && was_in_sync {
                 self.stats.in_sync_exits += 1;
             }
+
             if let Some(node) = self.node_of(replica.instance)
                 && replica.in_sync
                 && !was_in_sync
@@ -165,6 +170,7 @@ impl<C: ControlPlane> World<C> {
                 self.nodes[node].shadow.holds_lost_commits &= is_forced;
             }
         }
+
         // Whether a forced activation loses records of the catalog is decided where it happens.
         if let Some(loss) = config.accepted_loss
             && config.accepted_loss != before.accepted_loss

@@ -53,6 +53,7 @@ impl<C: ControlPlane> World<C> {
                 self.schedule_stale(direction, micros)
             };
         }
+
         // A second `Hello` would start another connection.
         if stale.delivery != StaleDelivery::Never
             && !matches!(packet.message, Message::Hello { .. })
@@ -95,7 +96,8 @@ impl<C: ControlPlane> World<C> {
 
     fn deliver_stale(&mut self, direction: usize) {
         let stale = &mut self.network.directions[direction].stale;
-        let (packet, on_newest) = (stale.packets.pop_front(), stale.on_newest_connection);
+        let packet = stale.packets.pop_front();
+        let on_newest = stale.on_newest_connection;
         let delivery = if stale.packets.is_empty() {
             StaleDelivery::Drained
         } else {
@@ -103,7 +105,9 @@ impl<C: ControlPlane> World<C> {
             self.schedule_stale(direction, micros)
         };
         self.network.directions[direction].stale.delivery = delivery;
-        let (own, (from, to)) = (self.network.receiver(direction), self.network.nodes(direction));
+
+        let own = self.network.receiver(direction);
+        let (from, to) = self.network.nodes(direction);
         let end = if on_newest { self.network.newest_connection(from, to) } else { Some(own) };
         if let (Some(end), Some(packet)) = (end, packet)
             && self.is_alive(end.process)

@@ -102,7 +102,8 @@ impl Store {
     }
 
     fn new(state: State) -> Self {
-        let (received_end, records) = (state.as_store().applied(), BTreeMap::new());
+        let received_end = state.as_store().applied();
+        let records = BTreeMap::new();
         Self { state, received_end, unapplied: Vec::new(), records, user_state: None }
     }
 
@@ -138,6 +139,7 @@ impl Store {
                     self.received_end
                 ));
             }
+
             self.received_end = block.end();
             let records = block.records().map_err(|error| error.to_string())?;
             for record in records {
@@ -149,6 +151,7 @@ impl Store {
                 self.unapplied.push(record);
             }
         }
+
         Ok(new)
     }
 
@@ -157,6 +160,7 @@ impl Store {
         let due = self.unapplied.partition_point(|record| record.lsn < to);
         let run: Vec<Record> = self.unapplied.drain(..due).collect();
         self.records.extend(run.iter().map(|record| (record.lsn, xxh3_64(&record.body))));
+
         let mut effects = Vec::new();
         match &mut self.state {
             State::Rows(rows) => {
@@ -174,6 +178,7 @@ impl Store {
                 catalog.apply(&run).map_err(|error| error.to_string())?;
             }
         }
+
         self.state.as_store().advance(to);
         if let Some(UserStates { current, .. }) = &mut self.user_state {
             for write in effects.iter().filter(|write| write.effect.is_some()) {
@@ -189,6 +194,7 @@ impl Store {
         if let Some(UserStates { current, checkpointed }) = &mut self.user_state {
             *checkpointed = current.duplicate();
         }
+
         let written = match &mut self.state {
             State::Rows(rows) => rows.write_checkpoint(),
             #[cfg(feature = "simulators")]

@@ -10,6 +10,7 @@ impl<C: ControlPlane> World<C> {
         if self.nodes[node].state != NodeState::Down || self.dead.contains(&node) {
             return;
         }
+
         match self.open_log(node) {
             Ok(()) => {}
             Err(OpenError::Disk(_)) => self.schedule_restart(node),

@@ -56,6 +56,7 @@ pub(crate) fn format_config(config: &ShardConfig) -> String {
             )
         })
         .collect();
+
     format!(
         "v{} e{} primary n{} [{}]",
         config.version.0,

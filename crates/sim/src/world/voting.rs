@@ -78,7 +78,8 @@ impl<C: ControlPlane> World<C> {
     /// Lets each save of a host's voter take `save_micros`, for the next `duration_micros`.
     pub(crate) fn slow_down_voter(&mut self, host: usize, save_micros: u64, duration_micros: u64) {
         let disk = &mut self.vote_disks[host];
-        (disk.slow_save_micros, disk.slow_until) = (save_micros, self.now.plus(duration_micros));
+        disk.slow_save_micros = save_micros;
+        disk.slow_until = self.now.plus(duration_micros);
     }
 }
 
@@ -102,7 +103,8 @@ impl<C: Voters> World<C> {
 
     pub(crate) fn send_to_voter(&mut self, node: usize, host: usize, request: &VoterRequest) {
         for micros in self.network.datagram_arrivals() {
-            let (from, timeout) = (self.process_id(node), micros + VOTE_TIMEOUT_MICROS);
+            let from = self.process_id(node);
+            let timeout = micros + VOTE_TIMEOUT_MICROS;
             let sent = SentRequest {
                 from,
                 host,
@@ -115,9 +117,11 @@ impl<C: Voters> World<C> {
 
     fn vote(&mut self, sent: SentRequest) {
         let SentRequest { from, host, timeout, ref request } = sent;
-        let (now, from_host) = (self.now, self.nodes[from.node].host);
+        let now = self.now;
+        let from_host = self.nodes[from.node].host;
         let unreachable = Input::Unreachable(request.voter);
         let saving_until = self.vote_disks[host].saving_until;
+
         match C::availability(self, from_host, host) {
             Availability::Unreachable => {
                 let micros = self.network.rng.range(300_000..VOTE_TIMEOUT_MICROS);
@@ -130,15 +134,17 @@ impl<C: Voters> World<C> {
             }
             Availability::Ready => {}
         }
-        let (disk, Some(voter)) = (&mut self.vote_disks[host], self.control.voter(host)) else {
-            return;
-        };
+
+        let Some(voter) = self.control.voter(host) else { return };
+        let disk = &mut self.vote_disks[host];
+
         let handled = voter.handle(now, request, || {
             let healthy_micros = self.rng.range(HEALTHY_SAVE_MICROS);
             let micros = if now < disk.slow_until { disk.slow_save_micros } else { healthy_micros };
             disk.saving_until = now.plus(micros);
             disk.saving_until
         });
+
         let finished = disk.saving_until.max(now);
         let mut reply = match handled {
             Ok(reply) => reply,
@@ -148,10 +154,12 @@ impl<C: Voters> World<C> {
         if !matches!(request.request, PaxosRequest::Read | PaxosRequest::Watch { .. }) {
             self.trace(|| format!("h{host} votes: {:?} -> {:?}", request.request, reply.reply));
         }
+
         let is_late = timeout < finished && !(C::HAS_OWN_VOTER && host == from_host);
         if is_late || self.is_blocked(host, from_host) {
             return self.send_to_quorum(timeout.since(now), from, unreachable);
         }
+
         for micros in self.network.datagram_arrivals() {
             self.send_to_quorum(finished.since(now) + micros, from, Input::Reply(reply.clone()));
         }

@@ -26,11 +26,13 @@ fn a_migration_survives_any_fault_at_any_step() {
     let mut steps = 0;
     let mut world = World::new(2, 24);
     world.begin_moves(12);
+
     while !world.is_finished() {
         world.step_migration();
         world.settle_shards();
         steps += 1;
     }
+
     assert!(steps > 20, "{steps}");
     for fault in [
         Fault::NewCoordinator,
@@ -47,11 +49,14 @@ fn a_migration_survives_any_fault_at_any_step() {
                 world.step_migration();
                 world.settle_shards();
             }
+
             world.inject(fault);
+
             // A second fault, early in the next attempt.
             for _ in 0..at % 7 {
                 world.step_migration();
             }
+
             world.inject(fault);
             world.run_to_completion(STEPS);
             world.check();
@@ -61,7 +66,11 @@ fn a_migration_survives_any_fault_at_any_step() {
 
 #[test]
 fn concurrent_writes_get_correct_outcomes_during_a_migration() {
-    let (mut committed, mut settled, mut redirected, mut faults) = (0, 0, 0, 0);
+    let mut committed = 0;
+    let mut settled = 0;
+    let mut redirected = 0;
+    let mut faults = 0;
+
     for seed in 0..400 {
         let mut world = World::new(1_000 + seed, 16);
         // Move back and forth, so that shards own buckets again that they owned before.
@@ -69,6 +78,7 @@ fn concurrent_writes_get_correct_outcomes_during_a_migration() {
             world.begin_moves(10);
             world.run_random_steps(1_500);
         }
+
         world.run_to_completion(STEPS);
         world.check();
         committed += world.committed;
@@ -76,6 +86,7 @@ fn concurrent_writes_get_correct_outcomes_during_a_migration() {
         redirected += world.redirected;
         faults += world.faults;
     }
+
     // Make sure that the races happened.
     assert!(
         committed > 10_000 && settled > 500 && redirected > 100 && faults > 1_000,
@@ -90,6 +101,7 @@ fn a_migration_waits_until_its_target_is_in_sync() {
     world.ready = false;
     assert_eq!(world.next_action(), None);
     assert!(world.migration_deadline().is_some(), "it checks again by itself");
+
     world.ready = true;
     world.pass(1_000_000);
     assert!(matches!(world.next_action(), Some(MigrationAction::Send(..))));

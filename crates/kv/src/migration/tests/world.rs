@@ -135,6 +135,7 @@ impl Shard {
             let flag = if at == last { RecordFlag::Record } else { RecordFlag::BatchContinues };
             Record { lsn, end: self.end, flag, body: write.encode().unwrap() }
         });
+
         let records = records.collect();
         let waits = waits(self.end);
         self.log.push_back((records, waits));
@@ -152,6 +153,7 @@ impl World {
             end: Lsn(100),
             log: VecDeque::new(),
         });
+
         let map = Buckets::even(&[ShardId(0), ShardId(1)]).unwrap();
         let mut world = Self {
             rng: fastrand::Rng::with_seed(seed),
@@ -176,6 +178,7 @@ impl World {
             redirected: 0,
             faults: 0,
         };
+
         for number in 0..rows {
             let key = Bytes::from(format!("row {number}"));
             let id = ClientId(number as u128 + 1);
@@ -184,9 +187,11 @@ impl World {
             world.begin_write(&key, false);
             world.send(&key, false);
         }
+
         while let Some(wire) = world.writes_in_flight.pop() {
             world.arrive(wire);
         }
+
         world.settle_shards();
         world
     }
@@ -200,11 +205,13 @@ impl World {
         if !self.is_finished() {
             return;
         }
+
         let keys: Vec<_> = self.clients.keys().cloned().collect();
         let mut seen = BTreeSet::new();
         let mut moves = Vec::new();
         for key in keys.into_iter().take(most) {
-            let (bucket, from) = (bucket_of(&key), self.map.shard_of(&key));
+            let bucket = bucket_of(&key);
+            let from = self.map.shard_of(&key);
             if seen.insert(bucket) {
                 let to = ShardId((from.0 + 1 + i32::try_from(self.random(2)).unwrap()) % 3);
                 moves.push(BucketMove { bucket, from, to });
@@ -217,9 +224,11 @@ impl World {
         let mut map = self.map.clone();
         map.take_step(step, moves, MapVersion(epoch << 32)).map_err(|error| error.to_string())?;
         assert!(map.version() > self.map.version());
+
         if step == MoveStep::FinishHandoff {
             self.moved += moves.len() as u64;
         }
+
         self.map = map.clone();
         self.maps.push(map);
         Ok(())
@@ -255,6 +264,7 @@ impl World {
         if self.waits {
             return;
         }
+
         self.pass(1_000_000);
         match self.next_action() {
             None => {}
@@ -279,6 +289,7 @@ impl World {
         if zombie.waits {
             return;
         }
+
         self.now = self.now.plus(1_000_000);
         match zombie.mover.next_action(self.now, &zombie.map, |_| true) {
             None => {}
@@ -286,6 +297,7 @@ impl World {
                 zombie.waits = true;
                 self.asks += 1;
                 zombie.number = self.asks;
+
                 let shard = usize::try_from(shard.0).unwrap();
                 self.requests.push(PendingRequest {
                     mover: zombie.id,
@@ -308,6 +320,7 @@ impl World {
             }
             return;
         }
+
         let now = self.now;
         let zombie = self.zombies.iter_mut().find(|zombie| zombie.id == asked.mover);
         if let Some(zombie) = zombie.filter(|zombie| zombie.waits && zombie.number == asked.number)
@@ -339,6 +352,7 @@ impl World {
                     .store
                     .bucket_ownership()
                     .track_changes(token, buckets.iter().map(|at| at.number()).collect());
+
                 let mark = Write::unnamed(Op::MoveRow { token, key: Bytes::new(), value: None });
                 shard.append(&[mark], |_| Waiter::Mover {
                     asked,
@@ -393,6 +407,7 @@ impl World {
         let at = asked.shard;
         let keys: Vec<_> = rows.iter().map(|(key, _)| key.clone()).collect();
         let Some(last) = rows.len().checked_sub(1) else { return self.reply(&asked, reply) };
+
         for (number, (key, value)) in rows.into_iter().enumerate() {
             let write = Write::unnamed(Op::MoveRow { token, key, value });
             let waits = if number == last {
@@ -462,6 +477,7 @@ impl World {
                 }
             }
         }
+
         true
     }
 
@@ -474,10 +490,13 @@ impl World {
         };
         let shard = &mut self.shards[at];
         let lost = shard.log.split_off(kept);
+
         for (records, _) in std::mem::take(&mut shard.log) {
             shard.store.apply(&records).unwrap();
         }
+
         drop(lost);
+
         // The other replica was once rebuilt from a snapshot.
         let replica = MemoryStore::default();
         let mut pairs = shard.store.snapshot(&KeyRange::all()).unwrap();
@@ -494,7 +513,9 @@ impl World {
             Fault::NewCoordinator => {
                 let id = self.mover_id + 1;
                 let mover = std::mem::replace(&mut self.mover, BucketMigration::new(id, 0));
-                let (map, number, waits) = (self.map.clone(), self.pending_request, self.waits);
+                let map = self.map.clone();
+                let number = self.pending_request;
+                let waits = self.waits;
                 let old = Zombie { mover, id: self.mover_id, map, number, waits };
                 self.zombies.push(old);
                 self.mover_id = id;
@@ -554,17 +575,22 @@ impl World {
         let map = self.map.version().0;
         let client = self.clients.get_mut(key).unwrap();
         assert!(client.busy.is_none());
+
         client.sequence += 1;
-        (client.value, client.map, client.busy) = (value, map, Some(Busy::Sent));
+        client.value = value;
+        client.map = map;
+        client.busy = Some(Busy::Sent);
     }
 
     /// Sends a write through a router, which may have an old map.
     fn send(&mut self, key: &Bytes, stale: bool) {
         let at = if stale { self.random(self.maps.len()) } else { self.maps.len() - 1 };
         let Client { sequence, map, ref value, .. } = self.clients[key];
-        let (known, value) = (&self.maps[at], value.clone());
+        let known = &self.maps[at];
+        let value = value.clone();
         let holder = known.assignment(bucket_of(key));
         let moving = holder.moving.map(|(_, state)| state);
+
         if known.version().0 < map {
             return;
         }
@@ -574,6 +600,7 @@ impl World {
         if moving == Some(MoveState::Handoff) {
             return;
         }
+
         let shard = usize::try_from(holder.owner.0).unwrap();
         self.writes_in_flight.push(WriteInFlight { key: key.clone(), sequence, map, value, shard });
     }
@@ -585,6 +612,7 @@ impl World {
         if client.sequence != sequence || !matches!(client.busy, Some(Busy::Sent)) {
             return;
         }
+
         self.redirected += 1;
         client.map = map;
         self.send(key, false);
@@ -601,6 +629,7 @@ impl World {
         if !may {
             return self.resend(&key, sequence);
         }
+
         let op = match value {
             Some(value) => Op::Put { key: key.clone(), value },
             None => Op::Delete { key: key.clone() },
@@ -614,6 +643,7 @@ impl World {
         if client.sequence != sequence || client.busy.is_none() {
             return;
         }
+
         if committed {
             client.acked.clone_from(&client.value);
             self.committed += 1;
@@ -635,16 +665,19 @@ impl World {
 
     fn continue_settlement(&mut self, key: &Bytes) {
         let client = self.clients.get_mut(key).unwrap();
-        let (id, sequence) = (client.id, client.sequence);
+        let id = client.id;
+        let sequence = client.sequence;
         let Some(Busy::Settling { left, applied }) = &mut client.busy else { return };
         let Some(at) = left.pop() else {
             let committed = *applied;
             self.settled += 1;
             return self.on_result(key, sequence, committed);
         };
+
         let settle = Write { client: id, sequence, op: Op::Settle };
         self.shards[at].append(&[settle], |_| Waiter::Nobody);
         self.apply_all(at);
+
         match self.shards[at].store.write_status(id, sequence) {
             WriteStatus::Applied { .. } => {
                 if let Some(Busy::Settling { applied, .. }) =
@@ -722,12 +755,14 @@ impl World {
                 let asked = self.requests.swap_remove(at);
                 self.carry_out(asked);
             }
+
             self.step_migration();
             self.settle_shards();
             if self.is_finished() {
                 break;
             }
         }
+
         assert!(self.is_finished(), "the migration does not finish: {}", self.mover.last_error());
         let keys: Vec<_> = self.clients.keys().cloned().collect();
         for key in &keys {
@@ -736,9 +771,11 @@ impl World {
                 self.continue_settlement(key);
             }
         }
+
         while let Some(asked) = self.requests.pop() {
             self.carry_out(asked);
         }
+
         while let Some(wire) = self.writes_in_flight.pop() {
             self.arrive(wire);
         }
@@ -755,11 +792,13 @@ impl World {
                 if found.is_some() {
                     count += 1;
                 }
+
                 let wanted = if at == owner { client.acked.clone() } else { None };
                 assert_eq!(found, wanted, "{key:?} on content {at}, owner {owner}");
                 if at != owner {
                     continue;
                 }
+
                 let held = shard.held(bucket_of(key));
                 assert!(
                     !matches!(held, Some(Ownership::NotOwned { .. })),
@@ -768,6 +807,7 @@ impl World {
                 );
             }
         }
+
         let there = self.clients.values().filter(|client| client.acked.is_some()).count();
         assert_eq!(count, there);
     }

@@ -30,6 +30,7 @@ impl HostileClient {
         // A router that accepts nothing for this long has stopped reading. The limit is this test's
         // own.
         stream.set_write_timeout(Some(Duration::from_millis(200))).unwrap();
+
         let target = RpcTarget {
             addresses: Vec::new(),
             cluster: CLUSTER,
@@ -37,6 +38,7 @@ impl HostileClient {
             instance,
             role: Role::Client,
         };
+
         let (envelope, hello) = hello(&target).unwrap();
         stream.write_all(&encode(&envelope, &hello).unwrap()).unwrap();
         assert!(stream.read(&mut [0; 16]).unwrap() > 0, "the router accepts the client");
@@ -65,10 +67,12 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
         total_unread_bytes: 4 << 20,
         ..RouterOptions::default()
     };
+
     let cluster = TestCluster::new(2, 1, options);
     let connection = cluster.connect_to_router(&cluster.router.address);
-    let (small, large, unavailable_key) =
-        (cluster.key_on(0, 0), cluster.key_on(0, 1), cluster.key_on(1, 0));
+    let small = cluster.key_on(0, 0);
+    let large = cluster.key_on(0, 1);
+    let unavailable_key = cluster.key_on(1, 0);
     let value = "x".repeat(200 << 10);
     assert!(matches!(
         cluster.request(&connection, &write(1, 1, &large, &value)),
@@ -78,10 +82,12 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
         cluster.request(&connection, &write(1, 2, &small, "small")),
         Answer::Committed(_)
     ));
+
     // Shard 1 does not serve, so writes to it stay pending.
     let mut table = cluster.routing_table();
     table.shards.get_mut(&ShardId(1)).unwrap().is_available = false;
     cluster.publish(table);
+
     let gets = Request::Get { key: large }.encode().unwrap();
     let blocked_write = Request::Write {
         client: 9,
@@ -89,6 +95,7 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
         map_version: 1,
         changes: vec![put(&unavailable_key, &value)],
     };
+
     let blocked_write = blocked_write.encode().unwrap();
     let nonsense = Bytes::from_static(b"\x02\xff");
     let floods = [(gets, 2_000), (blocked_write, 40), (nonsense, 20_000)];
@@ -103,6 +110,7 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
                 scope.spawn(move || client.flood(body, *max_requests))
             })
             .collect();
+
         let mut peak = (0, 0);
         // Until every client has sent what the router accepts, and the blocked writes have arrived.
         while !sending.iter().all(std::thread::ScopedJoinHandle::is_finished)
@@ -116,17 +124,21 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
         }
         peak
     });
+
     let max_pending = options.total_bytes / 4 * 5;
     assert!(pending <= max_pending + (1 << 20), "{pending} bytes of requests");
+
     // Rows up to the limit, one answer beyond it, and what each client may leave of small answers.
     let max_unread = options.total_unread_bytes + (1 << 20) + (CLIENTS as u64) * (512 << 10);
     assert!(unread <= max_unread, "{unread} bytes of answers");
+
     // While the hostile clients are connected, another one is served if it retries when told to.
     // Afterwards the memory is released.
     let get = Request::Get { key: small };
     let mut served = std::iter::repeat_with(|| cluster.request(&connection, &get));
     let served = served.find(|answer| *answer != Answer::Busy);
     assert_eq!(served, Some(Answer::Value(Some("small".into()))));
+
     drop(hostile);
     cluster.publish(cluster.routing_table());
     let router = &cluster.router.router;

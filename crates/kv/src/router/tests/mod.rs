@@ -28,7 +28,8 @@ fn short_timeout() -> RouterOptions {
 }
 
 fn all_rows(cluster: &TestCluster, client: &Client, limit: u32) -> Vec<(Bytes, Bytes)> {
-    let (mut all, mut from) = (Vec::new(), Bytes::new());
+    let mut all = Vec::new();
+    let mut from = Bytes::new();
     loop {
         let scan = Request::Scan { from: from.clone(), limit, buckets: None };
         let Answer::Rows(rows) = cluster.runtime.block_on(client.read(&scan)).unwrap() else {
@@ -47,16 +48,19 @@ fn rows_are_stored_by_bucket_and_scanned_in_key_order() {
     let rows: BTreeMap<Bytes, Bytes> = (0..300)
         .map(|number| (format!("row/{number}").into(), format!("value {number}").into()))
         .collect();
+
     for (key, value) in &rows {
         let value = std::str::from_utf8(value).unwrap();
         let place = cluster.runtime.block_on(client.write_request(vec![put(key, value)])).unwrap();
         assert_eq!(place.shard, cluster.buckets.shard_of(key).0);
     }
+
     let stored = cluster.stored();
     for (shard, held) in (0..).zip(&stored) {
         assert!(held.len() > 50, "shard {shard} holds {} of 300 rows", held.len());
         assert!(held.keys().all(|key| cluster.buckets.shard_of(key).0 == shard));
     }
+
     assert_eq!(stored.into_iter().flatten().collect::<BTreeMap<_, _>>(), rows);
     for limit in [1, 7, 4096] {
         let found = all_rows(&cluster, &client, limit);
@@ -64,6 +68,7 @@ fn rows_are_stored_by_bucket_and_scanned_in_key_order() {
             rows.iter().map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>().iter()
         ));
     }
+
     let count = cluster.runtime.block_on(client.read(&Request::Count { buckets: None }));
     assert_eq!(count, Ok(Answer::Count(300)));
     let key = Bytes::from("row/17");
@@ -84,6 +89,7 @@ fn scans_of_large_rows_skip_nothing() {
         let key = Bytes::from(format!("large/{number:02}"));
         cluster.runtime.block_on(client.write_request(vec![put(&key, &value)])).unwrap();
     }
+
     let keys: Vec<_> = all_rows(&cluster, &client, 4096).into_iter().map(|(key, _)| key).collect();
     let expected: Vec<_> =
         (0..12).map(|number| Bytes::from(format!("large/{number:02}"))).collect();
@@ -94,10 +100,12 @@ fn scans_of_large_rows_skip_nothing() {
 fn a_batch_on_one_shard_is_committed_and_a_cross_shard_batch_is_refused() {
     let cluster = TestCluster::new(2, 1, RouterOptions::default());
     let client = cluster.client(&[&cluster.router.address]);
-    let (here, also_here, there) =
-        (cluster.key_on(0, 0), cluster.key_on(0, 5), cluster.key_on(1, 0));
+    let here = cluster.key_on(0, 0);
+    let also_here = cluster.key_on(0, 5);
+    let there = cluster.key_on(1, 0);
     let together = vec![put(&here, "1"), put(&also_here, "2")];
     assert_eq!(cluster.runtime.block_on(client.write_request(together)).unwrap().shard, 0);
+
     let across = vec![put(&here, "3"), put(&there, "4")];
     match cluster.runtime.block_on(client.write_request(across)) {
         Err(ClientError::Refused(text)) => {
@@ -105,6 +113,7 @@ fn a_batch_on_one_shard_is_committed_and_a_cross_shard_batch_is_refused() {
         }
         other => panic!("{other:?}"),
     }
+
     let stored = cluster.stored();
     assert_eq!((stored[0][&here].as_ref(), stored[0][&also_here].as_ref()), (&b"1"[..], &b"2"[..]));
     assert_eq!(stored[1].len(), 0);
@@ -114,23 +123,29 @@ fn a_batch_on_one_shard_is_committed_and_a_cross_shard_batch_is_refused() {
 fn requests_wait_for_the_new_primary_while_other_shards_serve() {
     let cluster = TestCluster::new(2, 2, RouterOptions::default());
     let connection = cluster.connect_to_router(&cluster.router.address);
-    let (here, there) = (cluster.key_on(0, 0), cluster.key_on(1, 0));
+    let here = cluster.key_on(0, 0);
+    let there = cluster.key_on(1, 0);
     assert!(matches!(
         cluster.request(&connection, &write(1, 1, &there, "before")),
         Answer::Committed(_)
     ));
+
     cluster.close_primary(1);
+
     // Requests to shard 1 stay pending, and shard 0 does not wait for them.
     let get = Request::Get { key: there.clone() };
-    let (pending_write, pending_read) =
-        (send(&connection, &write(1, 2, &there, "after")), send(&connection, &get));
+    let pending_write = send(&connection, &write(1, 2, &there, "after"));
+    let pending_read = send(&connection, &get);
     let count = send(&connection, &Request::Count { buckets: None });
+
     assert!(matches!(
         cluster.request(&connection, &write(1, 3, &here, "beside")),
         Answer::Committed(_)
     ));
+
     cluster.promote(1);
     cluster.publish(cluster.routing_table());
+
     // The write may have been sent as the connection closed. Then it is in doubt, and is settled by
     // its sequence number.
     let answer = match cluster.answer(pending_write) {
@@ -152,6 +167,7 @@ fn requests_wait_for_the_new_primary_while_other_shards_serve() {
     };
     assert!(matches!(answer, Answer::Committed(_) | Answer::Refused { .. }), "{answer:?}");
     assert!(matches!(cluster.answer(pending_read), Answer::Value(Some(_))));
+
     // Shard 0 may have been counted before the write there.
     assert!(matches!(cluster.answer(count), Answer::Count(1..=2)));
     let again = cluster.request(&connection, &write(1, 4, &there, "served"));
@@ -165,16 +181,19 @@ fn requests_wait_for_the_new_primary_while_other_shards_serve() {
 fn writes_that_waited_for_a_primary_are_appended_in_order() {
     let cluster = TestCluster::new(2, 1, RouterOptions::default());
     let connection = cluster.connect_to_router(&cluster.router.address);
+
     // No primary of shard 1 is known when the writes arrive.
     let mut table = cluster.routing_table();
     table.shards.get_mut(&outrigger_wal::ShardId(1)).unwrap().is_available = false;
     cluster.publish(table);
+
     let keys: Vec<_> = (0..60).map(|number| cluster.key_on(1, number)).collect();
     let responses: Vec<_> = (1_u64..)
         .zip(&keys)
         .map(|(sequence, key)| send(&connection, &write(1, sequence, key, "x")))
         .collect();
     let sixty_first = send(&connection, &write(1, 61, &keys[0], "the last"));
+
     cluster.publish(cluster.routing_table());
     let mut ends = Vec::new();
     for responses in responses.into_iter().chain([sixty_first]) {
@@ -183,6 +202,7 @@ fn writes_that_waited_for_a_primary_are_appended_in_order() {
             other => panic!("{other:?}"),
         }
     }
+
     assert!(ends.is_sorted(), "{ends:?}");
     assert_eq!(cluster.stored()[1][&keys[0]], "the last");
 }
@@ -195,8 +215,9 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
     let mut silent = cluster.routing_table();
     silent.shards.insert(outrigger_wal::ShardId(0), route);
     cluster.publish(silent.clone());
-    let (connection, key) =
-        (cluster.connect_to_router(&cluster.router.address), cluster.key_on(0, 0));
+
+    let connection = cluster.connect_to_router(&cluster.router.address);
+    let key = cluster.key_on(0, 0);
     let responses = send(&connection, &write(1, 1, &key, "in doubt"));
     let router = &cluster.router.router;
     cluster.runtime.block_on(async {
@@ -206,8 +227,10 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
     });
     cluster.publish(cluster.routing_table());
     assert!(matches!(cluster.answer(responses), Answer::InDoubt(CommitPosition { shard: 0, .. })));
+
     let settle = Request::Settle { client: 1, sequence: 1, map_version: 1, key: Some(key.clone()) };
     assert!(matches!(cluster.request(&connection, &settle), Answer::Refused { .. }));
+
     // The same through a client: the value is stored once, and never reported refused.
     cluster.publish(silent);
     let client = cluster.client(&[&cluster.router.address]);
@@ -230,15 +253,18 @@ fn requests_that_time_out_unsent_have_no_effect() {
     let mut table = cluster.routing_table();
     table.shards.get_mut(&outrigger_wal::ShardId(0)).unwrap().is_available = false;
     cluster.publish(table);
-    let (connection, key) =
-        (cluster.connect_to_router(&cluster.router.address), cluster.key_on(0, 0));
+
+    let connection = cluster.connect_to_router(&cluster.router.address);
+    let key = cluster.key_on(0, 0);
     match cluster.request(&connection, &write(1, 1, &key, "late")) {
         Answer::NotPrimary { hint } => assert!(hint.contains("content 0"), "{hint}"),
         other => panic!("{other:?}"),
     }
+
     let get = Request::Get { key };
     assert!(matches!(cluster.request(&connection, &get), Answer::NotPrimary { .. }));
     cluster.publish(cluster.routing_table());
+
     // The short timeout can also end a read that the shard would have answered.
     let mut answers = std::iter::repeat_with(|| cluster.request(&connection, &get)).take(300);
     let served = answers.find(|answer| !matches!(answer, Answer::NotPrimary { .. }));
@@ -254,6 +280,7 @@ fn clients_switch_to_the_coordinator_that_serves() {
     let key = cluster.key_on(0, 0);
     let first = cluster.runtime.block_on(client.write_request(vec![put(&key, "1")]));
     assert!(first.is_ok(), "the first address does not serve, the second does: {first:?}");
+
     // The other coordinator takes over, and clients are disconnected here.
     let table = cluster.routing_table();
     cluster.publish(outrigger_cluster::service::routing_table::RoutingTable {
@@ -261,6 +288,7 @@ fn clients_switch_to_the_coordinator_that_serves() {
         ..table.clone()
     });
     other.publisher.publish(table);
+
     let second = cluster.runtime.block_on(client.write_request(vec![put(&key, "2")]));
     assert!(second.is_ok(), "{second:?}");
     assert_eq!(cluster.stored()[0][&key], "2");
@@ -270,6 +298,7 @@ fn clients_switch_to_the_coordinator_that_serves() {
 fn a_shard_can_be_reached_without_a_coordinator() {
     let cluster = TestCluster::new(1, 2, RouterOptions::default());
     let replicas = &cluster.shards[0].replicas;
+
     // The mirror's address comes first, and the mirror does not serve.
     let addresses = [1, 0].map(|at: usize| replicas[at].replica.local_addr().to_string()).to_vec();
     let route = Route::Direct { shard: outrigger_wal::ShardId(0), addresses };
@@ -279,9 +308,11 @@ fn a_shard_can_be_reached_without_a_coordinator() {
         route,
         request_timeout: Duration::from_secs(60),
     };
+
     let client = Client::new(options).unwrap();
     let key = Bytes::from("straight");
     cluster.runtime.block_on(client.write_request(vec![put(&key, "1")])).unwrap();
+
     let get = Request::Get { key: key.clone() };
     let found = cluster.runtime.block_on(client.read(&get));
     assert_eq!(found, Ok(Answer::Value(Some("1".into()))));
@@ -306,6 +337,7 @@ fn a_direct_write_to_a_shard_that_does_not_own_the_row_is_refused() {
             route,
             request_timeout: Duration::from_secs(60),
         };
+
         let client = Client::new(options).unwrap();
         for key in &keys {
             let written = cluster.runtime.block_on(client.write_request(vec![put(key, "1")]));
@@ -314,6 +346,7 @@ fn a_direct_write_to_a_shard_that_does_not_own_the_row_is_refused() {
             }
         }
     }
+
     assert_eq!(refused, keys.len(), "one of the two shards owns each row");
     let stored = cluster.stored();
     assert_eq!(stored[0].len() + stored[1].len(), keys.len());
@@ -327,9 +360,11 @@ fn status_is_answered_by_the_primary_of_a_shard() {
     assert!(
         matches!(cluster.request(&connection, &status(Some(1))), Answer::Status(found) if found.is_serving)
     );
+
     // Only the request for an unknown shard may time out, so it has a router of its own.
     let impatient = cluster.open_router(short_timeout());
     impatient.publisher.publish(cluster.routing_table());
+
     let unknown = cluster.request(&cluster.connect_to_router(&impatient.address), &status(Some(9)));
     assert!(matches!(unknown, Answer::NotPrimary { .. }));
     assert!(matches!(cluster.request(&connection, &status(None)), Answer::Failed { .. }));
@@ -342,10 +377,12 @@ fn status_is_answered_by_the_primary_of_a_shard() {
 #[test]
 fn an_idle_client_whose_session_has_ended_continues_and_a_repeated_write_has_no_effect() {
     let cluster = TestCluster::new(1, 1, RouterOptions::default());
-    let (shard, key) = (&cluster.shards[0].replicas[0], cluster.key_on(0, 0));
+    let shard = &cluster.shards[0].replicas[0];
+    let key = cluster.key_on(0, 0);
     let connection = cluster.connect_to_router(&cluster.router.address);
     let first = write(1, 1, &key, "first");
     assert!(matches!(cluster.request(&connection, &first), Answer::Committed(_)));
+
     let client = cluster.client(&[&cluster.router.address]);
     cluster.runtime.block_on(client.write_request(vec![put(&key, "second")])).unwrap();
     let mut others = (2..).map(|id| Write { client: ClientId(id), sequence: 1, op: Op::Settle });
@@ -354,12 +391,14 @@ fn an_idle_client_whose_session_has_ended_continues_and_a_repeated_write_has_no_
         let crowd: Vec<_> = crowd.map(|write| write.encode().unwrap()).collect();
         let end = shard.replica.append_batch(&crowd).unwrap().end();
         cluster.runtime.block_on(shard.replica.applied(end)).unwrap();
+
         let value = format!("{level:?}");
         let ack = cluster.runtime.block_on(client.write_with_level(level, vec![put(&key, &value)]));
         ack.unwrap();
         assert_eq!(cluster.request(&connection, &first), Answer::SessionEnded);
         assert_eq!(shard.rows.get(&key).unwrap().unwrap(), value);
     }
+
     // The write took effect, so it must not be reported as refused.
     let settle = Request::Settle { client: 1, sequence: 1, map_version: 1, key: Some(key) };
     assert_eq!(cluster.request(&connection, &settle), Answer::SessionEnded);

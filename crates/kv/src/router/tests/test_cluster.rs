@@ -89,11 +89,13 @@ impl TestCluster {
                 service.set_replica(&replica);
                 TestReplica { replica, rows }
             });
+
             let replicas: Vec<_> = replicas.collect();
             assert!(replicas[0].replica.wait_serving(TEST_TIMEOUT));
             assert!(local.wait_in_sync(&replicas[0].replica, replicas.len()));
             TestShard { local, replicas }
         });
+
         let opened: Vec<_> = opened.collect();
         let port = open_router(&home, 0, options);
         let cluster =
@@ -111,7 +113,8 @@ impl TestCluster {
     /// Opens a primary that receives every request and answers none.
     pub(super) fn unresponsive_primary(&self, shard: i32) -> (Replica, PrimaryRoute) {
         let local = LocalCluster::for_shard(CLUSTER, ShardId(shard), MIN_SEGMENT_BYTES).unwrap();
-        let (dir, store) = (self.home.path().join("mute"), Arc::new(MemoryStore::default()));
+        let dir = self.home.path().join("mute");
+        let store = Arc::new(MemoryStore::default());
         let replica = local
             .open_with(
                 &dir,
@@ -136,6 +139,7 @@ impl TestCluster {
                 .unwrap();
             (number, primary_route(primary, config.epoch.number))
         });
+
         RoutingTable {
             cluster: CLUSTER,
             instance: self.router.replica.instance(),
@@ -176,6 +180,7 @@ impl TestCluster {
         let mut take = |state| self.buckets.take_step(state, &step, MapVersion::default()).unwrap();
         take(MoveStep::Begin);
         take(MoveStep::BeginHandoff);
+
         let at = self.buckets.version().0;
         self.change_ownership(
             from.0,
@@ -183,6 +188,7 @@ impl TestCluster {
             OwnershipChange::Release { map_version: at, token: MoveToken::default() },
         );
         self.buckets.take_step(MoveStep::FinishHandoff, &step, MapVersion::default()).unwrap();
+
         let since = self.buckets.assignment(bucket).since.0;
         self.change_ownership(to, bucket, OwnershipChange::Acquire { map_version: since });
         self.buckets.take_step(MoveStep::End, &step, MapVersion::default()).unwrap();

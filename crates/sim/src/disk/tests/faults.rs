@@ -15,11 +15,14 @@ fn a_lost_write_leaves_zeros_and_a_misdirected_one_overwrites_its_target() {
     let file = FileId::Segment(0);
     let bytes: Vec<u8> = (1..5_u8).flat_map(|page| [page; 4096]).collect();
     disk.set_file(file, &bytes);
+
     let firsts = || {
-        let (seen, kept) = (disk.file_bytes(file).unwrap(), disk.durable_bytes(file).unwrap());
+        let seen = disk.file_bytes(file).unwrap();
+        let kept = disk.durable_bytes(file).unwrap();
         assert_eq!(seen, kept);
         [0, 1, 2, 3].map(|page| seen[page * 4096 + 7])
     };
+
     assert!(disk.lose_write(file, 4096 + 5));
     assert_eq!(firsts(), [1, 0, 3, 4]);
     assert!(disk.misdirect_write(file, 2 * 4096, 3 * 4096));
@@ -37,16 +40,19 @@ fn a_failed_sync_leaves_pages_clean_but_not_durable() {
         disk.fail_nth(OpKind::Sync, 1);
         assert!(is_failed(&run(&mut disk, DiskOp::Sync(FILE))));
         assert_eq!(sectors(&disk)[..32], [2; 32], "the page cache still has the new bytes");
+
         // The second sync reports success, because no page is dirty.
         run_ok(&mut disk, DiskOp::Sync(FILE));
         disk.kill();
         assert_eq!(sectors(&disk)[..32], [2; 32], "a kill preserves the page cache");
+
         let report = disk.power_cut();
         assert_eq!(report.pages_kept + report.pages_torn, 0);
         let sectors = sectors(&disk);
         assert!(sectors[..32].contains(&1), "at least one page is lost");
         lost += sectors[..32].iter().filter(|value| **value == 1).count();
     }
+
     assert!(lost < 100 * 32, "some pages were written before the error");
 }
 
@@ -57,6 +63,7 @@ fn writing_again_after_a_failed_sync_makes_bytes_durable() {
         fill(&mut disk, 0, 4 * 4096, 2);
         disk.fail_nth(OpKind::Sync, 1);
         assert!(is_failed(&run(&mut disk, DiskOp::Sync(FILE))));
+
         fill(&mut disk, 0, 4 * 4096, 2);
         run_ok(&mut disk, DiskOp::Sync(FILE));
         disk.power_cut();
@@ -66,25 +73,30 @@ fn writing_again_after_a_failed_sync_makes_bytes_durable() {
 
 #[test]
 fn a_failed_durable_write_leaves_any_prefix_that_is_not_durable() {
-    let (mut visible, mut durable) = (0, 0);
+    let mut visible = 0;
+    let mut durable = 0;
     for seed in 0..100 {
         let mut disk = disk_with_file(seed);
         disk.fail_nth(OpKind::Write, 1);
         assert!(is_failed(&run(&mut disk, write_io(0, vec![2; 4 * 4096], true))));
+
         let written = shard(&disk).iter().position(|byte| *byte == 1).unwrap();
         if written > 0 {
             visible += 1;
         }
+
         run_ok(&mut disk, DiskOp::Sync(FILE));
         disk.drop_clean_pages();
         let after = shard(&disk);
         assert!(after[..4 * 4096].contains(&1));
+
         disk.power_cut();
         assert_eq!(shard(&disk), after);
         if after.contains(&2) {
             durable += 1;
         }
     }
+
     assert!(visible > 50 && durable > 10 && durable < visible, "{visible} {durable}");
 }
 
@@ -95,6 +107,7 @@ fn a_later_directory_sync_does_not_repair_a_failed_one() {
         run_ok(&mut disk, DiskOp::Create(FILE));
         disk.fail_nth(OpKind::Sync, 1);
         assert!(is_failed(&run(&mut disk, DiskOp::SyncDir(Dir::Log))));
+
         run_ok(&mut disk, DiskOp::SyncDir(Dir::Log));
         assert_eq!(disk.files(), [FILE]);
         disk.power_cut();
@@ -108,6 +121,7 @@ fn the_nth_operation_of_a_kind_fails_and_no_other() {
     let mut disk = disk_with_file(1);
     disk.fail_nth(OpKind::Read, 2);
     disk.fail_nth(OpKind::Name, 1);
+
     let read = || DiskOp::Read { file: FILE, at: 0, len: 1 };
     assert!(run(&mut disk, read()).is_ok());
     fill(&mut disk, 0, 1, 9);
@@ -126,6 +140,7 @@ fn random_faults_match_their_rate() {
         .filter(|_| is_failed(&run(&mut disk, DiskOp::Read { file: FILE, at: 0, len: 1 })))
         .count();
     assert!((60..140).contains(&failed), "{failed}");
+
     disk.set_faults(FaultRates::default());
     assert!(
         (0..100).all(|_| { run(&mut disk, DiskOp::Read { file: FILE, at: 0, len: 1 },).is_ok() })
@@ -137,17 +152,21 @@ fn a_full_disk_refuses_growth_and_nothing_else() {
     let mut disk = disk_with_file(1);
     disk.set_capacity(Some((PAGES + 2) * 4096));
     assert_eq!(disk.used_bytes(), PAGES * 4096);
+
     let no_space = |result| matches!(result, Err(DiskError::NoSpace { .. }));
     let end = PAGES * 4096;
     assert!(no_space(run(&mut disk, DiskOp::Zero { file: FILE, at: end, len: 3 * 4096 })));
     assert_eq!(shard(&disk).len() as u64, end);
+
     run_ok(&mut disk, DiskOp::Zero { file: FILE, at: end, len: 2 * 4096 });
     assert!(no_space(run(&mut disk, write_io(end + 2 * 4096, "x", true))));
     assert!(no_space(run(&mut disk, DiskOp::Create(FileId::Prepared(0)))));
+
     run_ok(&mut disk, write_io(0, vec![7; 4096], true));
     assert!(run(&mut disk, DiskOp::Read { file: FILE, at: 0, len: 1 }).is_ok());
     disk.set_capacity(None);
     run_ok(&mut disk, DiskOp::Create(FileId::Prepared(0)));
+
     // Removing a file frees its space.
     disk.set_capacity(Some((PAGES + 2) * 4096));
     run_ok(&mut disk, DiskOp::Remove(FILE));
@@ -159,6 +178,7 @@ fn a_flipped_bit_stays_flipped() {
     let mut disk = disk_with_file(1);
     assert!(disk.flip_bit(FILE, 5000, 3));
     assert_eq!(shard(&disk)[5000], 1 ^ 8);
+
     disk.power_cut();
     assert_eq!(shard(&disk)[5000], 1 ^ 8);
     disk = disk.reopen();

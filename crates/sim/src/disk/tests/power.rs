@@ -16,6 +16,7 @@ fn synced_bytes_survive_a_power_cut() {
         run_ok(&mut disk, write_io(8 * 4096, vec![3; 4096], true));
         fill(&mut disk, 12 * 4096, 4096, 4);
         disk.power_cut();
+
         let sectors = sectors(&disk);
         assert!(sectors[..24].iter().all(|value| *value == 2));
         assert!(sectors[64..72].iter().all(|value| *value == 3));
@@ -25,13 +26,19 @@ fn synced_bytes_survive_a_power_cut() {
 
 #[test]
 fn unsynced_bytes_may_survive_in_any_subset() {
-    let (mut all, mut none, mut torn) = (0, 0, 0);
-    let (mut beginning, mut end, mut hole) = (0, 0, 0);
+    let mut all = 0;
+    let mut none = 0;
+    let mut torn = 0;
+    let mut beginning = 0;
+    let mut end = 0;
+    let mut hole = 0;
+
     for seed in 0..600 {
         let mut disk = disk_with_file(seed);
         fill(&mut disk, 0, PAGES * 4096, 2);
         let report = disk.power_cut();
         assert_eq!(report.pages_kept + report.pages_lost + report.pages_torn, PAGES);
+
         let sectors = sectors(&disk);
         let new: Vec<bool> = sectors.iter().map(|value| *value == 2).collect();
         let pages: Vec<&[bool]> = new.chunks(8).collect();
@@ -42,9 +49,11 @@ fn unsynced_bytes_may_survive_in_any_subset() {
         if count == 0 {
             none += 1;
         }
+
         if pages.iter().any(|page| page.contains(&true) && page.contains(&false)) {
             torn += 1;
         }
+
         let partial = count > 0 && count < new.len();
         if partial && new.is_sorted_by(|a, b| a >= b) {
             beginning += 1;
@@ -56,6 +65,7 @@ fn unsynced_bytes_may_survive_in_any_subset() {
             hole += 1;
         }
     }
+
     for seen in [all, none, torn, beginning, end, hole] {
         assert!(seen >= 20, "{:?}", [all, none, torn, beginning, end, hole]);
     }
@@ -84,12 +94,14 @@ fn a_sync_covers_only_what_was_written_before_it_was_submitted() {
         disk.submit(OpId(2), write_io(4096, vec![2; 4096], false));
         disk.reap(None, &mut Vec::new());
         disk.power_cut();
+
         let sectors = sectors(&disk);
         assert!(sectors[..8].iter().all(|value| *value == 2));
         if sectors[8..16].contains(&1) {
             lost += 1;
         }
     }
+
     assert!(lost > 50, "{lost}");
 }
 
@@ -106,6 +118,7 @@ fn a_page_rewritten_during_its_sync_is_durable_in_either_version() {
         disk.power_cut();
         seen.extend(sectors(&disk)[..8].iter().copied());
     }
+
     assert_eq!(seen, [2, 3].into());
 }
 
@@ -116,25 +129,31 @@ fn submit_rewrite(disk: &mut SimDisk) {
 
 #[test]
 fn a_kill_keeps_the_page_cache_and_any_part_of_the_operations_in_flight() {
-    let (mut wholly, mut partly, mut not) = (0, 0, 0);
+    let mut wholly = 0;
+    let mut partly = 0;
+    let mut not = 0;
     for seed in 0..200 {
         let mut disk = disk_with_file(seed);
         fill(&mut disk, 0, 4096, 2);
         disk.submit(OpId(1), write_io(4096, vec![3; 4096], true));
+
         let report = disk.kill();
         assert_eq!(report.in_flight, 1);
         let shard = shard(&disk);
         assert!(shard[..4096].iter().all(|byte| *byte == 2));
+
         match shard[4096..8192].iter().filter(|byte| **byte == 3).count() {
             4096 => wholly += 1,
             0 => not += 1,
             _ => partly += 1,
         }
+
         let mut completions = Vec::new();
         disk.reopen().reap(Some(Micros(0)), &mut completions);
         disk.reap(Some(Micros(0)), &mut completions);
         assert_eq!(completions, []);
     }
+
     assert!(wholly > 20 && partly > 20 && not > 20, "{wholly} {partly} {not}");
 }
 
@@ -158,6 +177,7 @@ fn a_handle_from_before_a_crash_is_closed() {
     old.power_cut();
     assert_eq!(run(&mut old, DiskOp::Sync(FILE)), Err(DiskError::Closed));
     assert_eq!(run(clone, write_io(0, "x", true)), Err(DiskError::Closed));
+
     let mut new = old.reopen();
     assert_eq!(shard(&new)[0], 1);
     run_ok(&mut new, DiskOp::Sync(FILE));
@@ -174,9 +194,11 @@ fn the_size_of_a_file_is_durable_only_after_a_sync() {
         disk.power_cut();
         sizes.insert(shard(&disk).len());
     }
+
     assert!(sizes.len() > 3, "{sizes:?}");
     assert_eq!(sizes.first(), Some(&(16 * 4096)));
     assert_eq!(sizes.last(), Some(&(20 * 4096)));
+
     for seed in 0..100 {
         let mut disk = disk_with_file(seed);
         run_ok(&mut disk, DiskOp::Zero { file: FILE, at: PAGES * 4096, len: 4 * 4096 });
@@ -213,12 +235,15 @@ fn an_emptied_file_may_come_back_until_it_is_synced() {
         disk.power_cut();
         assert_eq!(shard(&disk).len(), 0);
     }
+
     assert_eq!(outcomes, [0, 16 * 4096].into());
 }
 
 #[test]
 fn directory_entries_are_lost_without_a_directory_sync() {
-    let (mut lost, mut kept, mut back) = (0, 0, 0);
+    let mut lost = 0;
+    let mut kept = 0;
+    let mut back = 0;
     for seed in 0..200 {
         let mut disk = disk_with_file(seed);
         let fresh = FileId::Segment(2);
@@ -244,6 +269,7 @@ fn directory_entries_are_lost_without_a_directory_sync() {
         disk.power_cut();
         assert_eq!(disk.files(), [fresh]);
     }
+
     assert!(lost > 30 && kept > 30 && back > 30, "{lost} {kept} {back}");
 }
 
@@ -271,12 +297,15 @@ fn a_replaced_file_is_old_or_new_after_a_crash_at_any_step() {
             let mut disk = SimDisk::new(SimDiskOptions::immediate(seed));
             disk.set_file(file, b"old");
             disk.crash_after(steps);
+
             let replaced = disk.blocking().replace(FileId::ControlNew, file, "new".into());
             assert_eq!(replaced.is_ok(), steps >= 5);
             assert_eq!(disk.is_crashed(), steps < 5);
+
             if seed % 2 == 0 {
                 disk.kill();
             }
+
             disk.power_cut();
             let found = disk.reopen().blocking().read(file, 0, 9).unwrap();
             assert!(found == "old" || found == "new", "{found:?}");
@@ -284,6 +313,7 @@ fn a_replaced_file_is_old_or_new_after_a_crash_at_any_step() {
             outcomes.insert((steps, found));
         }
     }
+
     assert!(outcomes.len() >= 8, "{outcomes:?}");
 }
 
@@ -295,9 +325,11 @@ fn the_operation_of_the_crash_point_may_take_effect_without_an_answer() {
         disk.submit(OpId(1), write_io(0, vec![2; 512], false));
         disk.submit(OpId(2), write_io(4096, vec![3; 512], false));
         disk.submit(OpId(3), write_io(8192, vec![4; 512], false));
+
         let mut completions = Vec::new();
         disk.reap(None, &mut completions);
         completions.sort_by_key(|(op, _)| *op);
+
         let closed = [1, 2, 3].map(|op| (OpId(op), Err(DiskError::Closed)));
         assert_eq!(completions, closed);
         assert_eq!(disk.kill().in_flight, 2);
@@ -352,6 +384,7 @@ fn surviving_pages_and_names_can_be_chosen_one_by_one() {
         let disk = first.duplicate(1);
         let page = |nth: u64| if choice & (1_u64 << nth) == 0 { 0 } else { 0xF0 };
         disk.power_cut_to(|nth| choice & (16_u64 << nth) != 0, page);
+
         let sectors = sectors(&disk);
         for (nth, number, value) in [(0_u64, 0, 2), (1, 1, 2), (2, 3, 3)] {
             let end = if choice & (1_u64 << nth) == 0 { 1 } else { value };

@@ -17,6 +17,7 @@ fn operations_take_the_time_they_are_given() {
     disk.set_latency(latency);
     disk.advance(Micros(1000));
     assert_eq!(disk.next_due(), None);
+
     disk.submit(OpId(7), write_io(0, vec![2; 4096], true));
     assert_eq!(disk.next_due(), Some(Micros(1500)));
     let mut completions = Vec::new();
@@ -24,6 +25,7 @@ fn operations_take_the_time_they_are_given() {
     disk.reap(None, &mut completions);
     assert_eq!(completions, []);
     assert_eq!(shard(&disk)[0], 1);
+
     disk.advance(Micros(1500));
     disk.reap(None, &mut completions);
     assert_eq!(completions, [(OpId(7), Ok(DiskOutput::Done))]);
@@ -41,11 +43,13 @@ fn operations_in_flight_complete_in_any_order() {
             for op in 0..3 {
                 disk.submit(OpId(op), write_io(op * 4096, "x", true));
             }
+
             disk.advance(Micros(1_000_000));
             let mut completions = Vec::new();
             disk.reap(None, &mut completions);
             orders.insert(completions.into_iter().map(|(op, _)| op).collect::<Vec<_>>());
         }
+
         assert_eq!(orders.len(), 6);
     }
 }
@@ -62,10 +66,12 @@ fn random_run(seed: u64) -> SimDisk {
         capacity_bytes: Some(400_000),
         ..SimDiskOptions::new(seed)
     };
+
     let mut disk = SimDisk::new(options);
     let mut rng = Rng::new(seed).fork("load");
     let mut now = Micros(0);
     let mut completions = Vec::new();
+
     for op in 0..400 {
         let file = FileId::Segment(rng.below(4));
         let at = rng.below(20) * 4096;
@@ -86,6 +92,7 @@ fn random_run(seed: u64) -> SimDisk {
         now = now.plus(rng.below(300));
         disk.advance(now);
         disk.reap(None, &mut completions);
+
         match rng.below(100) {
             0 => drop(disk.kill()),
             1 => drop(disk.power_cut()),
@@ -95,6 +102,7 @@ fn random_run(seed: u64) -> SimDisk {
         }
         disk = disk.reopen();
     }
+
     disk
 }
 
@@ -102,16 +110,19 @@ fn random_run(seed: u64) -> SimDisk {
 fn one_seed_is_one_run() {
     let mut hashes = BTreeSet::new();
     for seed in 0..20 {
-        let (one, two) = (random_run(seed), random_run(seed));
+        let one = random_run(seed);
+        let two = random_run(seed);
         assert_eq!(one.trace_hash(), two.trace_hash());
         assert_eq!(one.operations(), two.operations());
         assert_eq!(one.files(), two.files());
+
         for file in one.files() {
             assert_eq!(one.file_bytes(file), two.file_bytes(file));
             assert_eq!(one.durable_bytes(file), two.durable_bytes(file));
         }
         hashes.insert(one.trace_hash());
     }
+
     assert_eq!(hashes.len(), 20);
 }
 
