@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use outrigger_node::state_machine::{OnDisk, OnDiskStateMachine, Pairs, StateMachine};
 use outrigger_replica::store::{KeyRange, StoreError};
-use outrigger_sim::state_machine::{Simulation, SimulationFailure};
+use outrigger_sim::{Simulation, SimulationFailure};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

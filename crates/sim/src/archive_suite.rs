@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use outrigger_sim::archive_sim::{self, EVENTS, RULES};
+use outrigger_sim::{ARCHIVE_EVENTS, ARCHIVE_RULES, run_archive};
 
 use super::{Arguments, FULL_SUITE, MIN_COUNT, failure_code, find_by_name};
 
 pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
-    let disabled = arguments.rule.as_deref().map(|name| find_by_name(&RULES, name)).transpose()?;
+    let disabled =
+        arguments.rule.as_deref().map(|name| find_by_name(&ARCHIVE_RULES, name)).transpose()?;
     let first = arguments.seed.unwrap_or(arguments.from);
     let count = if arguments.seed.is_some() { 1 } else { arguments.seeds };
 
-    let mut totals = BTreeMap::from(EVENTS.map(|event| (event, 0)));
+    let mut totals = BTreeMap::from(ARCHIVE_EVENTS.map(|event| (event, 0)));
     for seed in first..first.saturating_add(count) {
-        let outcome = archive_sim::run(seed, disabled);
+        let outcome = run_archive(seed, disabled);
         if arguments.trace {
             writeln!(io::stderr(), "{}", outcome.trace)?;
         }

@@ -1,12 +1,16 @@
 //! Deterministic simulation of disks, clocks, a network and whole clusters. One seed is one run.
 //!
-//! Only tests use this crate. It implements the I/O interfaces of the other crates, and none of
-//! them depends on it.
+//! Only tests use this crate, and its features decide how much of it they build:
 //!
-//! There is one [`world`] of replicas, and three control planes decide their configuration: a
-//! scripted coordinator ([`shard_sim`]), the votes of the nodes themselves (`group_sim`), or the
-//! production coordinator with its agents ([`cluster_sim`]). The archive has a simulator of its own
-//! ([`archive_sim`]), and [`model`] puts the failover protocol under a model checker.
+//! - Without a feature, there are [`SimDisk`], [`NodeClock`] and [`Rng`].
+//! - `state-machine` adds `Simulation`, which tests an embedder's state machine under faults.
+//! - `simulators` adds the project's own simulators, and the program that runs them.
+//!
+//! There is one `World` of replicas, and three control planes decide their configuration: a
+//! scripted coordinator (`ShardSim`), the votes of the nodes themselves, or the production
+//! coordinator with its agents. A `Runner` runs any of them over many seeds. The archive has a
+//! simulator of its own (`run_archive`), and `explore` puts the failover protocol under a model
+//! checker.
 #![forbid(unsafe_code)]
 #![cfg_attr(
     not(feature = "simulators"),
@@ -19,36 +23,51 @@
 )]
 
 #[cfg(feature = "simulators")]
-pub mod archive_sim;
+mod archive_sim;
 #[cfg(feature = "state-machine")]
 mod checker;
 mod clock;
 #[cfg(feature = "simulators")]
-pub mod cluster_sim;
-pub mod disk;
+mod cluster_sim;
+mod disk;
 #[cfg(feature = "state-machine")]
 mod effects;
 #[cfg(feature = "simulators")]
 mod group_sim;
 #[cfg(feature = "simulators")]
-pub mod model;
+mod model;
 #[cfg(feature = "state-machine")]
 mod panics;
 mod rng;
 #[cfg(feature = "state-machine")]
-pub mod shard_sim;
+mod shard_sim;
 #[cfg(feature = "state-machine")]
-pub mod state_machine;
+mod state_machine;
 #[cfg(feature = "state-machine")]
-pub mod stats;
+mod stats;
 #[cfg(feature = "simulators")]
-pub mod suite;
+mod suite;
 #[cfg(feature = "state-machine")]
-pub mod world;
+mod world;
 
 pub use clock::{NodeClock, Pause};
-pub use disk::SimDisk;
+pub use disk::{CrashReport, FaultRates, Latency, OpKind, SimDisk, SimDiskOptions};
 pub use rng::Rng;
+#[cfg(feature = "state-machine")]
+pub use state_machine::{Simulation, SimulationFailure, SimulationReport};
+#[cfg(feature = "simulators")]
+pub use {
+    archive_sim::{ARCHIVE_EVENTS, ARCHIVE_RULES, ArchiveOutcome, run_archive},
+    cluster_sim::{Bug, ClusterFaults, ClusterPlan, run_cluster},
+    model::{
+        Bounds, Coverage, Exploration, MODEL_PLANS, ModelPlan, StartState, explore,
+        with_links_down, without_rule,
+    },
+    shard_sim::{ScriptedCoordinator, ShardSim, StaleAck},
+    stats::{Counter, Stats, Suite},
+    suite::{Runner, Summary},
+    world::{Faults, Outcome, Plan, World},
+};
 
 /// Compiles and runs the code of the guide, which needs the simulator and the cluster too.
 #[cfg(all(doctest, feature = "simulators"))]

@@ -10,9 +10,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::cluster_sim::Bug;
-use outrigger_sim::stats::{Stats, Suite};
-use outrigger_sim::suite::Runner;
+use outrigger_sim::{Bug, Runner, Stats, Suite};
 
 /// From this many seeds on, a suite fails if it has exercised an event too rarely. A smaller suite
 /// only lists such events.

@@ -6,8 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::model::plans::{PLANS, Plan, with_links_down, without_rule};
-use outrigger_sim::model::{Exploration, explore};
+use outrigger_sim::{Exploration, MODEL_PLANS, ModelPlan, explore, with_links_down, without_rule};
 
 /// The number of distinct states that all explorations together must reach.
 const MIN_STATES: usize = 1_000_000;
@@ -50,7 +49,7 @@ fn explore_all(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCo
     let mut seconds = 0.0;
     let mut seen = std::collections::BTreeMap::<&str, u64>::new();
     let is_selected = |name: &str| arguments.only.as_ref().is_none_or(|only| name.contains(only));
-    let all = PLANS.into_iter().map(|plan| (0, plan)).chain((1..64).map(with_links_down));
+    let all = MODEL_PLANS.into_iter().map(|plan| (0, plan)).chain((1..64).map(with_links_down));
 
     for (links_down, plan) in all.filter(|(_, plan)| is_selected(plan.name)) {
         let exploration = run_exploration(links_down, &plan, Rules::all(), arguments);
@@ -128,7 +127,7 @@ fn explore_without_rules(_: &mut impl Write, _: &Arguments) -> io::Result<ExitCo
 
 fn run_exploration(
     links_down: u8,
-    plan: &Plan,
+    plan: &ModelPlan,
     rules: Rules,
     arguments: &Arguments,
 ) -> Exploration {

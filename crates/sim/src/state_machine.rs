@@ -2,7 +2,7 @@
 //!
 //! ```
 //! use outrigger_node::state_machine::StateMachine;
-//! use outrigger_sim::state_machine::Simulation;
+//! use outrigger_sim::Simulation;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Clone, Default, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 
 use outrigger_replica::core::{Role, SwitchoverRequest};
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::ShardSim;
 use outrigger_wal::Epoch;
 
 use crate::scripted::{

@@ -1,10 +1,7 @@
 //! Complete runs of the cluster simulator: reproducible, without violations, and with a violation
 //! if a defect is seeded.
 
-use outrigger_sim::cluster_sim::Bug;
-use outrigger_sim::stats::{Stats, Suite};
-use outrigger_sim::suite::Runner;
-use outrigger_sim::world::Outcome;
+use outrigger_sim::{Bug, Outcome, Runner, Stats, Suite};
 
 fn run_seed(seed: u64) -> Outcome {
     Runner::new(Suite::Cluster).run_seed(seed)

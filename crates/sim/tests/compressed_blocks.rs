@@ -1,8 +1,7 @@
 //! Replicas of a primary that compresses its log: blocks are sent and stored exactly as the primary
 //! sealed them.
 
-use outrigger_sim::shard_sim::ShardSim;
-use outrigger_sim::world::Plan;
+use outrigger_sim::{Plan, ShardSim};
 use outrigger_wal::Compress;
 
 use crate::scripted;

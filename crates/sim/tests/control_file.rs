@@ -1,8 +1,7 @@
 //! Scripted runs in which a slot of the control file is corrupt. docs/failover-tests.md lists them.
 
 use outrigger_replica::control::{ControlError, ControlFile};
-use outrigger_sim::disk::SimDisk;
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::{ShardSim, SimDisk};
 use outrigger_wal::disk::{DiskError, DiskExt, FileId};
 
 use crate::scripted::{WaitUntil, append_records, assert_converges, in_sync_pair};

@@ -2,7 +2,7 @@
 //! coordinator.
 
 use outrigger_net::shard_config::ShardConfig;
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::ShardSim;
 use outrigger_wal::{Epoch, InstanceId};
 
 use crate::scripted::{

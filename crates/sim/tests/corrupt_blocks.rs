@@ -2,7 +2,7 @@
 //! them.
 
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::ShardSim;
 
 use crate::scripted::{append_records, replicas_with_rules};
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use outrigger_sim::SimDisk;
-use outrigger_sim::disk::SimDiskOptions;
+use outrigger_sim::{SimDisk, SimDiskOptions};
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::method::{SyncMode, WriteMethod};
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};

@@ -1,8 +1,7 @@
 //! Scripted runs of failovers, restarts and truncations whose order a review of the safety rules
 //! found critical.
 
-use outrigger_sim::disk::Latency;
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::{Latency, ShardSim};
 
 use crate::scripted::{CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair};
 

@@ -1,8 +1,7 @@
 //! Scripted runs with in-sync replicas that disconnect repeatedly, or stay connected without
 //! progress: how long commits wait for them.
 
-use outrigger_sim::disk::Latency;
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::{Latency, ShardSim};
 use outrigger_wal::InstanceId;
 
 use crate::scripted::{append_records, assert_converges, in_sync_pair};

@@ -2,8 +2,7 @@
 //! docs/failover-tests.md lists them.
 
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::disk::Latency;
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::{Latency, ShardSim};
 
 use crate::scripted::{
     CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair, in_sync_replicas,

@@ -2,9 +2,7 @@
 
 use outrigger_net::shard_config::{Copies, MinInSync};
 use outrigger_replica::core::{Fitness, HostFault};
-use outrigger_sim::disk::Latency;
-use outrigger_sim::shard_sim::ShardSim;
-use outrigger_sim::world::Plan;
+use outrigger_sim::{Latency, Plan, ShardSim};
 
 use crate::scripted::{WaitUntil, append_records, assert_converges, serving};
 

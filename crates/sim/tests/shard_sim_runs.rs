@@ -2,10 +2,7 @@
 //! violations, and with a violation if a safety rule is disabled.
 
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::shard_sim::ShardSim;
-use outrigger_sim::stats::Suite;
-use outrigger_sim::suite::Runner;
-use outrigger_sim::world::{Faults, Plan};
+use outrigger_sim::{Faults, Plan, Runner, ShardSim, Suite};
 
 #[test]
 fn one_seed_is_one_run() {

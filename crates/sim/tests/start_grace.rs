@@ -1,7 +1,7 @@
 //! Replicas that start together: how long a restarted primary waits for a mirror that is not
 //! connected yet.
 
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::ShardSim;
 
 use crate::scripted::{append_records, assert_converges, in_sync_pair};
 

@@ -2,8 +2,7 @@
 
 use outrigger_replica::core::SwitchoverRequest;
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::disk::Latency;
-use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::{Latency, ShardSim};
 use outrigger_wal::Epoch;
 
 use crate::scripted::{

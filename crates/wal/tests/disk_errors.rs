@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use outrigger_sim::SimDisk;
-use outrigger_sim::disk::{OpKind, SimDiskOptions};
+use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::Error;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, OpId};
 

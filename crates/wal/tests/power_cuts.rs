@@ -8,8 +8,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use outrigger_sim::SimDisk;
-use outrigger_sim::disk::SimDiskOptions;
+use outrigger_sim::{SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, OpId};
 
 use crate::scripted_run::{DiskHook, ExpectedLog, WatchedDisk, run};

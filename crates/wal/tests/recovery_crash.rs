@@ -1,7 +1,7 @@
 //! Recovery with unsynced pages, power cuts and failing operations, and after it was interrupted at
 //! every step. The row ids are those of docs/recovery.md.
 
-use outrigger_sim::disk::{OpKind, SimDisk, SimDiskOptions};
+use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, DiskError, DiskExt, DiskOp, FileId};
 use outrigger_wal::format::Block;
 use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};

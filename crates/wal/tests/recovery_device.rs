@@ -1,7 +1,7 @@
 //! Recovery accepts only bytes that the device has, whatever the page cache shows, and it writes no
 //! more than necessary. The row ids are those of docs/recovery.md.
 
-use outrigger_sim::disk::{OpKind, SimDisk, SimDiskOptions};
+use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
 use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
 use outrigger_wal::{CreateOptions, Error, Lsn, Micros, create};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_sim::disk::{SimDisk, SimDiskOptions};
+use outrigger_sim::{SimDisk, SimDiskOptions};
 use outrigger_wal::disk::FileId;
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::recover::{DurabilityEvidence, RecoverOptions, RecoveredLog, recover};

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use outrigger_sim::disk::{SimDisk, SimDiskOptions};
+use outrigger_sim::{SimDisk, SimDiskOptions};
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use outrigger_wal::disk::{Disk, FileId};
 use outrigger_wal::format::{Block, Kind};

@@ -6,7 +6,7 @@
     reason = "a test fails by panicking"
 )]
 
-use outrigger_sim::disk::OpKind;
+use outrigger_sim::OpKind;
 use outrigger_wal::disk::{DiskError, FileId};
 use outrigger_wal::format::Kind;
 use outrigger_wal::verify::blocks;

@@ -16,7 +16,7 @@ mod corruption;
 mod model;
 mod scenario;
 
-use outrigger_sim::disk::OpKind;
+use outrigger_sim::OpKind;
 use scenario::{Crash, LogScenario};
 
 /// More events only take more time.

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_sim::SimDisk;
-use outrigger_sim::disk::{OpKind, SimDiskOptions};
+use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskExt, FileId, OpId};
 use outrigger_wal::format::{CleanMark, EpochEntry};
 use outrigger_wal::recover::{

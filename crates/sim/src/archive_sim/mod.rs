@@ -25,7 +25,7 @@ use self::scheduler::{SECOND, Scheduler};
 use crate::panics::catch_panic;
 
 /// The rules that can be disabled.
-pub const RULES: [Rule; 5] = [
+pub const ARCHIVE_RULES: [Rule; 5] = [
     Rule::WriteIfAbsent,
     Rule::CompareAndSwap,
     Rule::FloorBeforeDeletion,
@@ -33,7 +33,7 @@ pub const RULES: [Rule; 5] = [
     Rule::SameHistory,
 ];
 /// The events that each suite must exercise.
-pub const EVENTS: [&str; 16] = [
+pub const ARCHIVE_EVENTS: [&str; 16] = [
     "accepted losses",
     "commits of an old primary",
     "deleted objects",
@@ -58,12 +58,12 @@ const KEEP: Duration = Duration::from_secs(60);
 
 /// The result of a run.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Outcome {
+pub struct ArchiveOutcome {
     /// The property that was violated.
     pub violation: Option<String>,
     /// Whether the violation is a panic, and not a verdict of the checker.
     pub panicked: bool,
-    /// How often each of [`EVENTS`] has happened.
+    /// How often each of [`ARCHIVE_EVENTS`] has happened.
     pub counts: BTreeMap<&'static str, u64>,
     /// A line for each event and each write.
     pub trace: String,
@@ -71,12 +71,12 @@ pub struct Outcome {
 
 /// Runs one seed, without one rule if it is given.
 #[must_use]
-pub fn run(seed: u64, disabled: Option<Rule>) -> Outcome {
+pub fn run_archive(seed: u64, disabled: Option<Rule>) -> ArchiveOutcome {
     let sim = Arc::new(Scheduler::new(seed, 3 + 2 * REPLICAS));
     let result = catch_panic(|| simulate(&sim, disabled));
 
     let (counts, trace) = sim.take_records();
-    Outcome { panicked: result.is_err(), violation: result.flatten().err(), counts, trace }
+    ArchiveOutcome { panicked: result.is_err(), violation: result.flatten().err(), counts, trace }
 }
 
 fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> {

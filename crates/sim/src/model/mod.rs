@@ -7,7 +7,7 @@
 
 mod connections;
 mod node;
-pub mod plans;
+mod plans;
 mod steps;
 mod world;
 
@@ -17,8 +17,11 @@ use std::time::Instant;
 use outrigger_replica::rules::Rules;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-pub use steps::{Bounds, Step};
-pub use world::{Coverage, World};
+pub use plans::{MODEL_PLANS, ModelPlan, with_links_down, without_rule};
+pub use steps::Bounds;
+use steps::Step;
+pub use world::Coverage;
+use world::World;
 
 const PROPERTY: &str = "nothing acknowledged is lost, and at most one replica serves";
 

@@ -8,7 +8,7 @@ use super::{Bounds, StartState};
 
 /// One exploration.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct ModelPlan {
     /// Its name.
     pub name: &'static str,
     /// The initial state.
@@ -35,12 +35,12 @@ const NONE: Bounds = Bounds {
     separate_disk_steps: false,
 };
 
-const fn plan(name: &'static str, bounds: Bounds, steps: usize) -> Plan {
-    Plan { name, start: StartState::Serving, bounds, steps }
+const fn plan(name: &'static str, bounds: Bounds, steps: usize) -> ModelPlan {
+    ModelPlan { name, start: StartState::Serving, bounds, steps }
 }
 
 /// The explorations with all rules.
-pub const PLANS: [Plan; 11] = [
+pub const MODEL_PLANS: [ModelPlan; 11] = [
     plan(
         "every order, to a limited depth",
         Bounds { delays: None, crashes: 1, failovers: 1, ..NONE },
@@ -84,13 +84,13 @@ pub const PLANS: [Plan; 11] = [
         Bounds { crashes: 1, failovers: 1, reports: 1, rollbacks: 1, ..NONE },
         700_000,
     ),
-    Plan {
+    ModelPlan {
         name: "from empty logs",
         start: StartState::Cold,
         bounds: Bounds { crashes: 1, failovers: 1, ..NONE },
         steps: 400_000,
     },
-    Plan {
+    ModelPlan {
         name: "three replicas: two crashes and a failover",
         start: StartState::ThreeServing,
         bounds: Bounds { versions: 6, crashes: 2, failovers: 1, ..NONE },
@@ -99,7 +99,7 @@ pub const PLANS: [Plan; 11] = [
     AT_FLOOR,
 ];
 
-const AT_FLOOR: Plan = Plan {
+const AT_FLOOR: ModelPlan = ModelPlan {
     name: "three replicas: two crashes and a failover at the floor",
     start: StartState::AtFloor,
     bounds: Bounds { versions: 7, crashes: 2, failovers: 1, ..NONE },
@@ -109,7 +109,7 @@ const AT_FLOOR: Plan = Plan {
 /// Returns one of the 64 combinations of blocked directions. Each bit of `down` blocks one
 /// direction.
 #[must_use]
-pub const fn with_links_down(down: u8) -> (u8, Plan) {
+pub const fn with_links_down(down: u8) -> (u8, ModelPlan) {
     let bounds = Bounds { versions: 4, failovers: 1, crashes: 1, ..NONE };
     (down, plan("links", bounds, 60_000))
 }
@@ -117,7 +117,7 @@ pub const fn with_links_down(down: u8) -> (u8, Plan) {
 /// Returns the exploration that detects the absence of a rule, or `None` if none is known.
 /// docs/failover-tests.md gives the reasons.
 #[must_use]
-pub const fn without_rule(rule: Rule) -> Option<Plan> {
+pub const fn without_rule(rule: Rule) -> Option<ModelPlan> {
     let steps = 2_500_000;
     let bounds = match rule {
         // Their absence is visible only if events can happen in any order.

@@ -46,7 +46,7 @@ pub struct Bounds {
 
 /// A transition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Step {
+pub(super) enum Step {
     /// Delivers the first entry of a direction of a connection.
     Deliver(usize, usize),
     /// Delivers it, and keeps a duplicate that arrives again later.

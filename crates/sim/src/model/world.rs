@@ -91,7 +91,7 @@ fn count(counter: &AtomicU64) {
 
 /// A state of the model.
 #[derive(Clone)]
-pub struct World {
+pub(super) struct World {
     pub(super) rules: Rules,
     pub(super) separate_disk_steps: bool,
     pub(super) coverage: Arc<Coverage>,
@@ -174,7 +174,7 @@ impl World {
     /// Creates a new shard: empty logs, all replicas in sync, no process running. The floor is 1
     /// for two replicas, and 2 for three.
     #[must_use]
-    pub fn cold(rules: Rules, nodes: usize, coverage: Arc<Coverage>) -> Self {
+    pub(super) fn cold(rules: Rules, nodes: usize, coverage: Arc<Coverage>) -> Self {
         let replicas = (0..nodes).map(|node| ReplicaInfo {
             instance: instance(node),
             addresses: Vec::new(),

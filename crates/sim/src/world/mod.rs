@@ -6,7 +6,7 @@
 //! builds. The replica cores are the production code, driven as the server drives them, and the
 //! checker examines every step. An event is a closure that runs at a simulated time, so that a
 //! delay and what follows it are written in one place.
-#![expect(private_bounds, reason = "tests drive a world, but only this crate has control planes")]
+#![allow(private_bounds, reason = "tests drive a world, but only this crate has control planes")]
 
 mod actions;
 mod clients;

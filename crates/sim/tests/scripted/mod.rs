@@ -2,8 +2,7 @@
 //! writes on request.
 
 use outrigger_replica::rules::Rules;
-use outrigger_sim::shard_sim::ShardSim;
-use outrigger_sim::world::Plan;
+use outrigger_sim::{Plan, ShardSim};
 
 /// The node number of the configuration store in a shard with two replicas.
 pub(crate) const CONFIG_STORE: usize = 2;

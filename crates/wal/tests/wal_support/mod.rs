@@ -13,8 +13,7 @@
 
 use std::collections::VecDeque;
 
-use outrigger_sim::disk::SimDiskOptions;
-use outrigger_sim::{Rng, SimDisk};
+use outrigger_sim::{Rng, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, FileId, OpId};
 use outrigger_wal::format::{COMPRESSION_NONE, Kind, RecordFlag};
 use outrigger_wal::recover::{
