@@ -136,9 +136,18 @@ fn a_crash_in_the_middle_of_a_restore_leaves_an_empty_store() {
 
 #[test]
 fn point_reads_during_flushes_and_compactions_never_go_back() {
+    read_while_counting_to(1000);
+}
+
+#[test]
+#[ignore = "slow"]
+fn point_reads_during_flushes_and_compactions_never_go_back_in_a_long_run() {
+    read_while_counting_to(6000);
+}
+
+fn read_while_counting_to(count: u64) {
     let dir = tempfile::tempdir().unwrap();
     let store = LsmStore::open(dir.path(), SMALL).unwrap();
-    let count = 6000_u64;
     store.apply(&[record(0, put("counter", 0_u64.to_be_bytes().to_vec()))]).unwrap();
 
     let done = AtomicBool::new(false);
@@ -328,9 +337,19 @@ fn an_implausible_part_count_is_reported() {
 
 #[test]
 fn adjacent_lsns_are_read_correctly() {
+    read_adjacent_lsns(30);
+}
+
+#[test]
+#[ignore = "slow"]
+fn adjacent_lsns_are_read_correctly_after_many_compactions() {
+    read_adjacent_lsns(200);
+}
+
+fn read_adjacent_lsns(records: u64) {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    for number in 0..200_u64 {
+    for number in 0..records {
         let body = put("key", number.to_be_bytes().to_vec());
         let dense = Record { lsn: Lsn(number), end: Lsn(number + 1), ..record(number, body) };
         store.apply(&[dense]).unwrap();

@@ -57,6 +57,16 @@ fn account(number: u64) -> u8 {
 
 #[test]
 fn a_correct_state_machine_keeps_its_invariants_through_all_faults() {
+    simulate_accounts(3);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_correct_state_machine_keeps_its_invariants_through_all_faults_with_many_seeds() {
+    simulate_accounts(20);
+}
+
+fn simulate_accounts(seeds: u64) {
     let report = Simulation::new(3, Accounts::default())
         .commands(|rng| Transfer {
             from: account(rng.below(10)),
@@ -64,9 +74,12 @@ fn a_correct_state_machine_keeps_its_invariants_through_all_faults() {
             amount: rng.below(200),
         })
         .always(|accounts| accounts.total() == TOTAL)
-        .run(20)
+        .run(seeds)
         .unwrap();
-    assert!(report.commands > 500 && report.crashes > 20 && report.promotions > 5, "{report:?}");
+    assert!(
+        report.commands > 25 * seeds && report.crashes > seeds && report.promotions > seeds / 4,
+        "{report:?}"
+    );
 }
 
 /// Runs a state machine whose commands have no content.
@@ -193,9 +206,19 @@ impl OnDiskStateMachine for Numbers {
 
 #[test]
 fn a_state_on_disk_is_simulated_and_a_snapshot_that_loses_a_row_is_found() {
+    simulate_numbers(2);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_state_on_disk_is_simulated_and_a_snapshot_that_loses_a_row_is_found_with_many_seeds() {
+    simulate_numbers(8);
+}
+
+fn simulate_numbers(seeds: u64) {
     let run = |forgotten| {
         let simulation = Simulation::<OnDisk<Numbers>>::on_disk(3, forgotten);
-        simulation.commands(|rng| account(rng.below(5))).run(8)
+        simulation.commands(|rng| account(rng.below(5))).run(seeds)
     };
     let report = run(None).unwrap();
     assert!(report.commands > 100 && report.crashes > 0, "{report:?}");

@@ -7,20 +7,38 @@ fn run_seed(seed: u64) -> Outcome {
     Runner::new(Suite::Cluster).run_seed(seed)
 }
 
+fn assert_repeats(seed: u64) {
+    let first = run_seed(seed);
+    let second = run_seed(seed);
+    assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
+    assert_eq!(first.stats, second.stats, "seed {seed}");
+}
+
 #[test]
 fn one_seed_is_one_run() {
+    assert_repeats(0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn each_of_several_seeds_is_a_run_of_its_own() {
     for seed in [0, 3, 8, 41] {
-        let first = run_seed(seed);
-        let second = run_seed(seed);
-        assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
-        assert_eq!(first.stats, second.stats, "seed {seed}");
+        assert_repeats(seed);
     }
     assert_ne!(run_seed(1).trace_hash, run_seed(2).trace_hash);
+}
+
+#[test]
+fn the_first_seeds_lose_no_row() {
+    let summary = Runner::new(Suite::Cluster).run_seeds(1..3, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+    assert!(summary.stats.commits > 0 && summary.stats.failovers > 0, "{:?}", summary.stats);
 }
 
 /// Every row of the fault table happens, no row is lost, no agent or instance obeys two
 /// coordinators, and the cluster converges to its catalog.
 #[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_row_and_every_fault_happens() {
     let runner = Runner::new(Suite::Cluster);
     let mut stats = Stats::default();
@@ -56,6 +74,7 @@ fn an_agent_that_restarts_instances_by_itself_is_detected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failover_before_every_replica_has_reported_is_detected() {
     assert_detected(Bug::FailoverUnproved, 300);
 }

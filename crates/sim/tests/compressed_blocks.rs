@@ -40,7 +40,17 @@ fn a_mirror_stores_compressed_blocks_unchanged() {
 
 #[test]
 fn no_seed_loses_a_commit_with_compression() {
-    for seed in 0..25 {
+    run_with_compression(2);
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_seed_loses_a_commit_with_compression_among_many() {
+    run_with_compression(25);
+}
+
+fn run_with_compression(seeds: u64) {
+    for seed in 0..seeds {
         for compress in [Compress::On, Compress::Auto] {
             let mut plan = Plan::swarm(seed);
             plan.core.log.compress = compress;

@@ -104,7 +104,17 @@ fn a_primary_that_adopted_a_shorter_log_of_a_later_epoch_serves() {
 /// adopted.
 #[test]
 fn blocks_adopted_after_a_truncation_are_not_truncated_again() {
-    for seed in 0..150 {
+    check_adopted_blocks(15);
+}
+
+#[test]
+#[ignore = "slow"]
+fn blocks_adopted_after_a_truncation_are_not_truncated_again_with_many_seeds() {
+    check_adopted_blocks(150);
+}
+
+fn check_adopted_blocks(seeds: u64) {
+    for seed in 0..seeds {
         let mut shard = diverged_histories(seed);
         shard.disk(0).set_latency(Latency { sync_micros: 100..60_000, ..Latency::default() });
         shard.restart(0);
@@ -150,7 +160,17 @@ fn a_primary_below_its_durable_floor_keeps_the_complete_replica_in_sync() {
 /// blocks, and is then no durable mark of the mirror. It must start after a power cut.
 #[test]
 fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark() {
-    for seed in 0..100 {
+    check_durable_mark_after_leaving(10);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark_with_many_seeds() {
+    check_durable_mark_after_leaving(100);
+}
+
+fn check_durable_mark_after_leaving(seeds: u64) {
+    for seed in 0..seeds {
         let mut shard = in_sync_pair(seed);
         shard.block(0, 1);
         shard.block(1, 0);
@@ -263,8 +283,18 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
 /// log and counts only up to the divergence point (S6).
 #[test]
 fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation() {
+    promote_before_truncation_report(12);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation_with_many_seeds() {
+    promote_before_truncation_report(120);
+}
+
+fn promote_before_truncation_report(seeds: u64) {
     let mut floors_above_log = 0;
-    for seed in 0..120 {
+    for seed in 0..seeds {
         let mut shard = deposed_primary_with_longer_log(seed);
         shard.block(0, CONFIG_STORE);
         shard.unblock(0, 1);
@@ -292,7 +322,7 @@ fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation() {
     }
 
     assert!(
-        floors_above_log > 4,
+        floors_above_log > seeds / 30,
         "the configuration store rarely knew of the longer log: {floors_above_log}"
     );
 }

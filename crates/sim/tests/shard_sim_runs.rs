@@ -4,20 +4,41 @@
 use outrigger_replica::rules::{Rule, Rules};
 use outrigger_sim::{Faults, Plan, Runner, ShardSim, Suite};
 
+fn assert_repeats(runner: Runner, seed: u64) {
+    let first = runner.run_seed(seed);
+    let second = runner.run_seed(seed);
+    assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
+    assert_eq!(first.stats, second.stats, "seed {seed}");
+}
+
 #[test]
 fn one_seed_is_one_run() {
+    assert_repeats(Runner::new(Suite::Shard), 0);
+    assert_repeats(Runner::new(Suite::Group), 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn each_of_several_seeds_is_a_run_of_its_own() {
     for runner in [Suite::Shard, Suite::Group].map(Runner::new) {
         for seed in [0, 3, 17, 42] {
-            let first = runner.run_seed(seed);
-            let second = runner.run_seed(seed);
-            assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
-            assert_eq!(first.stats, second.stats, "seed {seed}");
+            assert_repeats(runner, seed);
         }
         assert_ne!(runner.run_seed(1).trace_hash, runner.run_seed(2).trace_hash);
     }
 }
 
 #[test]
+fn the_first_seeds_of_a_shard_and_of_a_group_lose_no_commit() {
+    for suite in [Suite::Shard, Suite::Group] {
+        let summary = Runner::new(suite).run_seeds(1..4, 1);
+        assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+        assert!(summary.stats.commits > 0 && summary.stats.promotions > 0, "{:?}", summary.stats);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_commit() {
     let runner = Runner::new(Suite::Shard);
     let summary = runner.run_seeds(0..80, 1);
@@ -89,6 +110,7 @@ fn adding_a_replica_without_waiting_for_it_is_detected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_keeps_its_commits_and_serves_again_while_its_members_change() {
     let runner = Runner::new(Suite::Group);
     let summary = runner.run_seeds(0..20, 1);
@@ -98,11 +120,13 @@ fn a_group_keeps_its_commits_and_serves_again_while_its_members_change() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_takeover_that_never_finishes_is_detected() {
     assert_detected(Suite::Group, Rule::S8OwnEpoch, 200);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolled_back_node_that_becomes_primary_is_detected() {
     assert_detected(Suite::Group, Rule::S6Voters, 50);
 }

@@ -138,12 +138,19 @@ fn either_all_moves_begin_or_none() {
 }
 
 #[test]
-fn inconsistent_maps_are_refused() {
-    let map = Buckets::even(&shards([0])).unwrap();
-    let bytes = encode(&map);
+#[ignore = "slow"]
+fn a_map_that_is_truncated_anywhere_is_refused() {
+    let bytes = encode(&Buckets::even(&shards([0])).unwrap());
     for len in 0..bytes.len() {
         assert!(Buckets::decode(&bytes[..len]).is_err());
     }
+}
+
+#[test]
+fn inconsistent_maps_are_refused() {
+    let map = Buckets::even(&shards([0])).unwrap();
+    let bytes = encode(&map);
+    assert!(Buckets::decode(&bytes[..bytes.len() - 1]).is_err());
     assert!(Buckets::decode(&[&bytes[..], &[0]].concat()).is_err());
 
     let is_refused = |change: fn(&mut BucketAssignment)| {

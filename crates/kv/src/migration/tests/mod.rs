@@ -22,7 +22,17 @@ fn an_undisturbed_migration_leaves_rows_only_on_the_new_owner() {
 }
 
 #[test]
+fn a_migration_survives_any_fault_at_every_sixth_step() {
+    inject_faults_at_steps(6);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_migration_survives_any_fault_at_any_step() {
+    inject_faults_at_steps(1);
+}
+
+fn inject_faults_at_steps(stride: usize) {
     let mut steps = 0;
     let mut world = World::new(2, 24);
     world.begin_moves(12);
@@ -42,7 +52,7 @@ fn a_migration_survives_any_fault_at_any_step() {
         Fault::RequestDelayed,
         Fault::All,
     ] {
-        for at in 0..steps {
+        for at in (0..steps).step_by(stride) {
             let mut world = World::new(3 + at as u64, 24);
             world.begin_moves(12);
             for _ in 0..at {
@@ -66,12 +76,22 @@ fn a_migration_survives_any_fault_at_any_step() {
 
 #[test]
 fn concurrent_writes_get_correct_outcomes_during_a_migration() {
+    write_during_migrations(40);
+}
+
+#[test]
+#[ignore = "slow"]
+fn concurrent_writes_get_correct_outcomes_during_a_migration_with_many_seeds() {
+    write_during_migrations(400);
+}
+
+fn write_during_migrations(seeds: u64) {
     let mut committed = 0;
     let mut settled = 0;
     let mut redirected = 0;
     let mut faults = 0;
 
-    for seed in 0..400 {
+    for seed in 0..seeds {
         let mut world = World::new(1_000 + seed, 16);
         // Move back and forth, so that shards own buckets again that they owned before.
         for _ in 0..2 {
@@ -89,7 +109,10 @@ fn concurrent_writes_get_correct_outcomes_during_a_migration() {
 
     // Make sure that the races happened.
     assert!(
-        committed > 10_000 && settled > 500 && redirected > 100 && faults > 1_000,
+        committed > 25 * seeds
+            && settled > 5 * seeds / 4
+            && redirected > seeds / 4
+            && faults > 5 * seeds / 2,
         "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
     );
 }

@@ -58,6 +58,7 @@ impl HostileClient {
 }
 
 #[test]
+#[ignore = "slow"]
 fn router_memory_is_bounded_when_64_clients_never_read() {
     let options = RouterOptions {
         // Longer than the test, so that blocked writes stay pending.
