@@ -20,14 +20,15 @@ const PRINCIPALS: [(Principal, char); 4] = [
 fn allowed(service: Service) -> String {
     PRINCIPALS
         .iter()
-        .filter(|(party, _)| service.permits(*party))
+        .filter(|(principal, _)| service.permits(*principal))
         .map(|(_, letter)| letter)
         .collect()
 }
 
 #[test]
 fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
-    let (shard, body) = (ShardId(1), Bytes::new());
+    let shard = ShardId(1);
+    let body = Bytes::new();
     let coordinator = [
         (Request::Promote { shard, loss: LossPolicy::None }, "o"),
         (Request::State, "oic"),
@@ -47,10 +48,13 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::Restore { body: body.clone() }, "o"),
         (Request::HeartbeatKey { key: 1 }, "i"),
     ];
-    for (request, who) in &coordinator {
-        assert_eq!(allowed(request.service()), *who, "{request:?}");
+    for (request, letters) in &coordinator {
+        assert_eq!(allowed(request.service()), *letters, "{request:?}");
     }
-    let (cluster, coordinator_epoch, dbid) = (ClusterId(1), 1, Dbid(1));
+
+    let cluster = ClusterId(1);
+    let coordinator_epoch = 1;
+    let dbid = Dbid(1);
     let want = AgentRequest::SetDesiredStates {
         number: 1,
         cluster,
@@ -58,6 +62,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         specs: Vec::new(),
         catalog_backup: body.clone(),
     };
+
     let agent = [
         (AgentRequest::Claim { cluster, host: "h1".to_owned() }, "oi"),
         (want, "oi"),
@@ -72,10 +77,11 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (AgentRequest::Forget { cluster, coordinator_epoch, dbid }, "o"),
         (AgentRequest::Watch { known_generation: 0 }, "oi"),
     ];
-    for (ask, who) in &agent {
-        assert_eq!(allowed(ask.service()), *who, "{ask:?}");
+    for (request, letters) in &agent {
+        assert_eq!(allowed(request.service()), *letters, "{request:?}");
     }
-    for (command, who) in [
+
+    for (command, letters) in [
         (Service::Rows, "oic"),
         (Service::MoveRows, "oi"),
         (Service::ReplicaReads, "oi"),
@@ -83,7 +89,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Service::NodeAdmin, "o"),
         (Service::NodeFounding, "o"),
     ] {
-        assert_eq!(allowed(command), who, "{command:?}");
+        assert_eq!(allowed(command), letters, "{command:?}");
     }
 }
 
@@ -97,11 +103,17 @@ fn the_certificate_decides_and_not_the_claimed_role() {
         (PeerIdentity::Host(name()), Principal::Agent),
         (PeerIdentity::Instance { id: InstanceId(1), host: name() }, Principal::Instance),
     ];
+
     for claimed in [Role::Operator, Role::Client, Role::Instance, Role::Primary] {
-        for (who, party) in &certificates {
-            assert_eq!(Principal::identify(Some(who), claimed), *party, "{who} as {claimed:?}");
+        for (identity, principal) in &certificates {
+            assert_eq!(
+                Principal::identify(Some(identity), claimed),
+                *principal,
+                "{identity} as {claimed:?}"
+            );
         }
     }
+
     assert_eq!(Principal::identify(None, Role::Operator), Principal::Operator);
     assert_eq!(Principal::identify(None, Role::Client), Principal::Client);
     assert_eq!(Principal::identify(None, Role::Instance), Principal::Instance);

@@ -5,13 +5,15 @@
 //! the other, so all rebuilds together use at most one processor and the configured rate. A client
 //! that does not read its answers is disconnected.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_net::rpc::{Reply, Services};
+use outrigger_net::rpc::{ClientHandle, Reply, Services};
+use outrigger_net::transport::ConnectionId;
 use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::StateStore;
 use outrigger_replica::transfer::{
@@ -49,6 +51,7 @@ impl Drop for BackupThread {
         // Requests that are still queued get no answer.
         self.stopping.store(true, Ordering::Release);
         drop(self.dispatcher.backup_queue.lock().take());
+
         if let Some(thread) = self.thread.take() {
             // The thread may be delaying an answer to keep the rate.
             thread.thread().unpark();
@@ -72,6 +75,7 @@ impl RequestDispatcher {
         if reply.caller().queued_bytes() > MAX_UNSENT_BYTES {
             return reply.caller().hang_up();
         }
+
         let sent = match &*self.backup_queue.lock() {
             Some(queue) => queue.try_send((request, reply)),
             None => Err(TrySendError::Full((request, reply))),
@@ -95,13 +99,13 @@ impl RequestDispatcher {
         let seed = crate::data_dir::random()?;
         let seed = u64::try_from(seed >> 64).unwrap_or_default();
         let server = TransferServer::new(identity, seed, bytes_per_second);
-        let (questions, queue) = sync_channel(MAX_QUEUED_REQUESTS);
+        let (sender, queue) = sync_channel(MAX_QUEUED_REQUESTS);
         let stopping = Arc::new(AtomicBool::new(false));
         let thread_stopping = Arc::clone(&stopping);
         let thread = crate::process::spawn_thread("backup", move || {
             serve(server, source, &repairs, &queue, &thread_stopping)
         })?;
-        *self.backup_queue.lock() = Some(questions);
+        *self.backup_queue.lock() = Some(sender);
         Ok(BackupThread { dispatcher: Arc::clone(self), stopping, thread: Some(thread) })
     }
 }
@@ -116,7 +120,17 @@ fn serve(
 ) {
     let started = Instant::now();
     let now = || Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
+    let mut clients: BTreeMap<ConnectionId, ClientHandle> = BTreeMap::new();
+
     while !stopping.load(Ordering::Acquire) {
+        clients.retain(|connection, client| {
+            let is_closed = client.is_closed();
+            if is_closed {
+                server.connection_closed(now(), *connection);
+            }
+            !is_closed
+        });
+
         // While a client processes its last answer, the next one is prepared.
         let next = match queue.try_recv() {
             Ok(request) => Ok(request),
@@ -124,14 +138,19 @@ fn serve(
             Err(_) => queue.recv_timeout(EXPIRY_INTERVAL),
         };
         match next {
+            // A copy of the state can take long, so none is made for a client that has gone.
+            Ok((_, reply)) if reply.caller().is_closed() => {}
             Ok((request, reply)) => {
+                let connection = reply.caller().id();
+                clients.entry(connection).or_insert_with(|| reply.caller().clone());
+
                 while let wait @ 1.. = server.not_before(&request).since(now()) {
                     if stopping.load(Ordering::Acquire) {
                         return;
                     }
                     std::thread::park_timeout(Duration::from_micros(wait));
                 }
-                let response = server.answer(now(), &mut source, &request);
+                let response = server.answer(now(), connection, &mut source, &request);
                 if let Some(block) = response.unreadable() {
                     repairs.check_block(block.at);
                 }

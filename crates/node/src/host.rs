@@ -37,7 +37,7 @@ pub use crate::disk_probe::ProbeAge;
 
 /// A disk or a primary that makes no progress for this long makes a replica [`Unhealthy`].
 pub const HANG_LIMIT: Duration = Duration::from_secs(5);
-/// At a lower rate, a response to a base backup would take longer than its time limit.
+/// At a lower rate, repairs would time out while they wait behind a response to a base backup.
 const MIN_BACKUP_BYTES_PER_SECOND: u64 = 64 << 10;
 
 /// The locked directory of a replica that is about to open. Its disk is probed already, so that a
@@ -77,6 +77,7 @@ impl LockedReplica {
         release::check(dir)?;
         let identity = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
         release::record(dir);
+
         let probed = vec![dir.to_owned(), dir.join("wal")];
         let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
         Ok(Self {
@@ -139,12 +140,14 @@ impl LockedReplica {
         let tls = options.net.tls.as_ref();
         let dispatcher = Arc::new(RequestDispatcher::default());
         let services = dispatcher.add_to(services);
-        let clients = connections.map_or_else(
-            || ClientService::Requests(Arc::clone(&services)),
-            ClientService::Connections,
-        );
+        let clients = match connections {
+            Some(handler) => ClientService::Connections(handler),
+            None => ClientService::Requests(Arc::clone(&services)),
+        };
+
         let open = |lock| {
-            let (store, config_store) = (Arc::clone(&store), Arc::clone(&config_store));
+            let store = Arc::clone(&store);
+            let config_store = Arc::clone(&config_store);
             Replica::open_locked(lock, options.clone(), store, config_store, clients.clone())
                 .map_err(|error| replica_error(&dir, error))
         };
@@ -197,6 +200,7 @@ fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<DirLo
         %corruption,
         "the log is corrupt and no in-sync replica can take over; repairing it from the others"
     );
+
     let lock = DirLock::acquire(dir)?;
     runtime()?.block_on(repair_offline(dir, &[], tls)).map_err(|cause| {
         let cause = format!("{corruption}; it could not be repaired: {cause}");
@@ -282,6 +286,7 @@ impl ReplicaHost {
         if status.disk_full.is_some() || self.disk_wait(status) > HANG_LIMIT {
             return Err(Unhealthy::DiskUnwritable);
         }
+
         let me = self.replica.instance();
         let is_in_sync = status.config.as_ref().is_some_and(|config| config.is_in_sync(me));
         let is_heard = status.primary_heard_micros.is_some_and(|at| age(status, at) <= HANG_LIMIT);
@@ -304,6 +309,7 @@ impl ReplicaHost {
         // that, because otherwise a slow close would be reported as a disk that hangs.
         let (readers, _probe) = self.threads.lock().take().unzip();
         drop(readers);
+
         match self.replica.close() {
             Err(error @ ReplicaError::InDoubt { .. }) => {
                 tracing::warn!(
@@ -340,14 +346,17 @@ impl ReplicaHost {
 
     /// Uploads the rest of the log, and stops archiving.
     pub fn stop_archiver(&self) {
-        let archiver = self.threads.lock().as_mut().and_then(|(it, _)| it.archiver.take());
+        let archiver =
+            self.threads.lock().as_mut().and_then(|(readers, _)| readers.archiver.take());
         drop(archiver);
     }
 
     /// Returns the archiver, if one runs.
     #[must_use]
     pub fn archiver(&self) -> Option<Arc<Archiver>> {
-        self.threads.lock().as_ref()?.0.archiver.clone()
+        let threads = self.threads.lock();
+        let (readers, _) = threads.as_ref()?;
+        readers.archiver.clone()
     }
 }
 

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outrigger_net::message::Role;
-use outrigger_net::rpc::{Encoding, PendingResponse, RpcClient, RpcConnection, RpcTarget, Service};
+use outrigger_net::rpc::{
+    Encoding, PendingResponse, RpcClient, RpcConnection, RpcError, RpcTarget, Service,
+};
 use outrigger_net::transport::tls::Tls;
 use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{
@@ -25,6 +27,7 @@ use outrigger_wal::{InstanceId, Lsn, Micros};
 use crate::data_dir;
 use crate::error::Error;
 use crate::ownership::{self, OWNER_MARKER};
+use crate::process::TaskThread;
 use crate::repair_worker::{OfflineRepair, repair_offline};
 
 /// Time between two progress lines.
@@ -32,8 +35,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Requests that are sent before the current one is answered. Their answers, of 256 KiB each, must
 /// stay below the 4 MiB at which a source disconnects a client that does not read.
 const PREFETCHED_REQUESTS: usize = 7;
-/// Time limit of one answer.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of a rebuild.
 #[derive(Clone)]
@@ -90,8 +91,10 @@ pub fn claim_directory(dir: &Path, instance: InstanceId) -> Result<DirLock, Erro
     // A rebuild replaces `wal/` and `store/`, so they must be this instance's.
     ownership::check_available(dir, Some(instance))?;
     data_dir::create_dir(dir)?;
+
     let lock = DirLock::acquire(dir)?;
     crate::release::check(dir)?;
+
     // ORDER: the marker is durable before the rebuild writes anything that it must cover.
     if ownership::owner(dir) != Some(instance) {
         ownership::write_marker(dir, OWNER_MARKER, instance)?;
@@ -104,25 +107,27 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
     if options.repair && try_log_repair(dir, tls, options).await? {
         return Ok(());
     }
+
     crate::set_aside::preserve_kept(dir)?;
     ownership::move_other_files_out_of_log(dir)?;
     let failed = |error: RebuildError| rebuild_error(dir, &error);
-    let mut staging = {
-        let open = Arc::clone(&options.open_store);
-        StagingDir::new(dir, move |path: &Path| open(path))
-    }
-    .map_err(|error| failed(error.into()))?;
+    let open_store = Arc::clone(&options.open_store);
+    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))
+        .map_err(|error| failed(error.into()))?;
+
     let identity = identity(&mut staging, dir, options)?;
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let mut plan = Plan::new(identity);
     plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
     plan.keep_old = options.keep_old || options.keep_until_in_sync;
+
     let mut target = Target::open(&mut staging, plan).map_err(failed)?;
-    let mut source = SourceClient::new(&client, &options.from, identity);
+    let mut source = SourceClient::new(&client, &options.from, identity)?;
     let mut reporter = ProgressReporter::new(options);
-    let born = Instant::now();
-    let now = || Micros(u64::try_from(born.elapsed().as_micros()).unwrap_or(u64::MAX));
+    let started = Instant::now();
+    let now = || Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
+
     loop {
         reporter.report(&target);
         match target.next(now(), &mut staging).map_err(failed)? {
@@ -139,14 +144,14 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
                 tokio::time::sleep(Duration::from_micros(until.since(now()))).await;
             }
             NextAction::Send(request) => {
-                let mut worked = Ok(());
-                let soon = (1..=PREFETCHED_REQUESTS)
+                let mut processed = Ok(());
+                let upcoming = (1..=PREFETCHED_REQUESTS)
                     .map_while(|ahead| target.prefetch_request(ahead))
                     .collect();
                 let answer = source
-                    .ask(request, soon, || worked = target.process_pending(&mut staging))
+                    .ask(request, upcoming, || processed = target.process_pending(&mut staging))
                     .await;
-                worked.map_err(failed)?;
+                processed.map_err(failed)?;
                 source.on_response(&mut target, now(), &mut staging, answer).map_err(failed)?;
             }
         }
@@ -159,6 +164,7 @@ pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error
     if !dir.join(FileId::Rebuild.name()).exists() {
         return Ok(());
     }
+
     let failed = |error: RebuildError| rebuild_error(dir, &error);
     let staging = StagingDir::new(dir, move |path: &Path| open_store(path));
     let mut staging = staging.map_err(|error| failed(error.into()))?;
@@ -170,11 +176,13 @@ pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error
             "remove the directory, and start the node again",
         )
     })?;
+
     let mut target = Target::open(&mut staging, Plan::new(identity)).map_err(failed)?;
     if target.progress().step < Step::Placing {
         drop(target);
         return staging.discard().map_err(|cause| Error::file("cannot be cleaned up", dir, cause));
     }
+
     while !matches!(target.next(Micros(0), &mut staging).map_err(failed)?, NextAction::Ready) {}
     Ok(())
 }
@@ -185,6 +193,7 @@ async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Res
     if dir.join(FileId::Rebuild.name()).exists() {
         return Ok(false);
     }
+
     match repair_offline(dir, &options.from, tls).await {
         Ok(OfflineRepair { repaired_ranges: 0, .. }) => Ok(false),
         Ok(OfflineRepair { unrepaired_ranges: 1.., .. }) => {
@@ -204,8 +213,8 @@ async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Res
             });
             Ok(true)
         }
-        Err(why) => {
-            tracing::warn!(%why, "the log could not be repaired; rebuilding the replica");
+        Err(reason) => {
+            tracing::warn!(%reason, "the log could not be repaired; rebuilding the replica");
             Ok(false)
         }
     }
@@ -230,6 +239,8 @@ struct SourceClient<'a> {
     addresses: &'a [String],
     identity: Identity,
     connection: Option<RpcConnection>,
+    /// Runs the connection, so that its keepalives continue while the rebuild works on the disk.
+    network: TaskThread,
     /// Requests that were sent in advance, with their pending answers.
     prefetched: Vec<(TransferRequest, PendingResponse)>,
     /// Since when the source has been of no use, and why.
@@ -237,15 +248,34 @@ struct SourceClient<'a> {
 }
 
 impl<'a> SourceClient<'a> {
-    const fn new(client: &'a RpcClient, addresses: &'a [String], identity: Identity) -> Self {
-        Self {
+    fn new(
+        client: &'a RpcClient,
+        addresses: &'a [String],
+        identity: Identity,
+    ) -> Result<Self, Error> {
+        Ok(Self {
             client,
             addresses,
             identity,
             connection: None,
+            network: TaskThread::start("rebuild-network")?,
             prefetched: Vec::new(),
             unavailable: None,
-        }
+        })
+    }
+
+    async fn connect(&self) -> Result<RpcConnection, RpcError> {
+        let client = self.client.clone();
+        let target = RpcTarget {
+            addresses: self.addresses.to_vec(),
+            cluster: self.identity.cluster,
+            shard: self.identity.shard,
+            instance: InstanceId::default(),
+            role: Role::Operator,
+        };
+
+        let connecting = self.network.handle().spawn(async move { client.connect(&target).await });
+        connecting.await.map_err(|error| RpcError(error.to_string()))?
     }
 
     /// Sends a request, and the `upcoming` ones in advance. Runs `meanwhile` until the answer
@@ -256,56 +286,51 @@ impl<'a> SourceClient<'a> {
         upcoming: Vec<TransferRequest>,
         meanwhile: impl FnOnce(),
     ) -> Option<bytes::Bytes> {
-        // If this request fails, the next connection starts without requests in advance.
-        let mut before = std::mem::take(&mut self.prefetched);
-        let mut prefetched = Vec::new();
-        let answer = async {
-            let connection = match self.connection.take() {
-                Some(connection) => connection,
-                None => {
-                    let target = RpcTarget {
-                        addresses: self.addresses.to_vec(),
-                        cluster: self.identity.cluster,
-                        shard: self.identity.shard,
-                        instance: InstanceId::default(),
-                        role: Role::Operator,
-                    };
-                    self.client.connect(&target).await.map_err(|broken| broken.0)?
-                }
-            };
-            let mut ask = |request: &TransferRequest| {
-                let known = before.iter().position(|(asked, _)| asked == request);
-                match known.map(|at| before.swap_remove(at)) {
-                    Some((_, asked)) => Ok(asked),
-                    None => {
-                        let body = request.encode().map_err(|error| error.to_string())?;
-                        connection.request(Service::ReplicaReads, body).map_err(|broken| broken.0)
-                    }
-                }
-            };
-            let asked = ask(&request)?;
-            for request in upcoming {
-                prefetched.push((request.clone(), ask(&request)?));
-            }
-            // ORDER: yield first, because the task that sends the request runs on this very thread.
-            tokio::task::yield_now().await;
-            meanwhile();
-            let answer = tokio::time::timeout(RESPONSE_TIMEOUT, asked.wait()).await;
-            let answer = answer.map_err(|_| "no answer in time".to_owned())?;
-            Ok((connection, answer.map_err(|broken| broken.0)?))
-        };
-        let answer: Result<_, String> = answer.await;
-        match answer {
-            Ok((connection, answer)) => {
-                (self.connection, self.prefetched) = (Some(connection), prefetched);
-                Some(answer)
-            }
-            Err(why) => {
-                tracing::warn!(%why, "the source cannot be reached; retrying");
-                self.unavailable.get_or_insert_with(|| (Instant::now(), why));
+        match self.try_ask(request, upcoming, meanwhile).await {
+            Ok(answer) => Some(answer),
+            Err(RpcError(reason)) => {
+                tracing::warn!(%reason, "the source cannot be reached; retrying");
+                self.unavailable.get_or_insert_with(|| (Instant::now(), reason));
                 None
             }
         }
+    }
+
+    async fn try_ask(
+        &mut self,
+        request: TransferRequest,
+        upcoming: Vec<TransferRequest>,
+        meanwhile: impl FnOnce(),
+    ) -> Result<bytes::Bytes, RpcError> {
+        // Both are put back only on success, so that a failure leads to a fresh connection.
+        let mut already_sent = std::mem::take(&mut self.prefetched);
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.connect().await?,
+        };
+
+        let mut send = |request: &TransferRequest| {
+            if let Some(index) = already_sent.iter().position(|(sent, _)| sent == request) {
+                let (_, response) = already_sent.swap_remove(index);
+                return Ok(response);
+            }
+            connection.request(Service::ReplicaReads, request.encode()?)
+        };
+
+        let pending = send(&request)?;
+        let mut prefetched = Vec::new();
+        for request in upcoming {
+            let response = send(&request)?;
+            prefetched.push((request, response));
+        }
+
+        meanwhile();
+        // There is no time limit, because the source may have to copy its whole state first.
+        let answer = pending.wait().await?;
+
+        self.connection = Some(connection);
+        self.prefetched = prefetched;
+        Ok(answer)
     }
 
     /// Passes the answer on to the target, if there is one.
@@ -320,6 +345,7 @@ impl<'a> SourceClient<'a> {
             target.connection_lost(now);
             return Ok(());
         };
+
         target.handle_response(now, staging, answer)?;
         match target.waiting_for() {
             None => self.unavailable = None,
@@ -332,11 +358,13 @@ impl<'a> SourceClient<'a> {
 
     /// Fails if the source has been of no use for too long.
     fn check_timeout(&self, waits_for: Option<&str>, options: &Options) -> Result<(), Error> {
-        let Some((since, why)) = &self.unavailable else { return Ok(()) };
+        let Some((since, reason)) = &self.unavailable else { return Ok(()) };
         if since.elapsed() < options.source_timeout {
             return Ok(());
         }
-        let (address, cause) = (self.addresses.join(", "), waits_for.unwrap_or(why).to_owned());
+
+        let address = self.addresses.join(", ");
+        let cause = waits_for.unwrap_or(reason).to_owned();
         Err(Error::peer(
             address,
             "no base backup",

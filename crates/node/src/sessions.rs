@@ -136,8 +136,12 @@ impl From<EndedSessions> for VecDeque<(u64, u128)> {
 
 impl<T> Default for Sessions<T> {
     fn default() -> Self {
-        let (open, ended, changed, removed) = Default::default();
-        Self { open, ended, changed, removed }
+        Self {
+            open: BTreeMap::new(),
+            ended: EndedSessions::default(),
+            changed: BTreeSet::new(),
+            removed: Vec::new(),
+        }
     }
 }
 
@@ -146,9 +150,12 @@ impl<T> Sessions<T> {
     #[must_use]
     pub fn find(&self, name: WriteName) -> Known<&T> {
         let Some(session) = self.open.get(&name.session) else {
-            let ended = self.ended.by_id.get(&name.session);
-            return ended.map_or(Known::New, |&at| Known::SessionEnded { at: Lsn(at) });
+            return match self.ended.by_id.get(&name.session) {
+                Some(&at) => Known::SessionEnded { at: Lsn(at) },
+                None => Known::New,
+            };
         };
+
         match session.replies.get(&name.sequence) {
             Some(reply) => Known::Decided(&reply.value),
             None if name.sequence < session.oldest_known => Known::Forgotten,
@@ -160,7 +167,8 @@ impl<T> Sessions<T> {
     /// that even its id is forgotten.
     #[must_use]
     pub fn may_be_forgotten(&self, name: WriteName) -> bool {
-        let first = self.open.get(&name.session).and_then(|it| it.replies.first_key_value());
+        let first =
+            self.open.get(&name.session).and_then(|session| session.replies.first_key_value());
         self.ended.oldest_first.len() >= MAX_ENDED
             && first.is_none_or(|(first, _)| name.sequence < *first)
     }
@@ -176,20 +184,25 @@ impl<T> Sessions<T> {
                 self.end_oldest(at);
             }
         }
+
         let begin = || Session {
             last_used: 0,
             oldest_known: 0,
             replies: BTreeMap::new(),
             is_stored: false,
         };
+
         let session = self.open.entry(id).or_insert_with(begin);
         session.last_used = at.0;
         session.replies.insert(sequence, Reply { value, is_stored: false });
+
         while session.replies.len() > limits.writes_per_client.max(1)
             && let Some((sequence, reply)) = session.replies.pop_first()
         {
             session.oldest_known = session.oldest_known.max(sequence.saturating_add(1));
-            self.removed.extend(reply.is_stored.then(|| write_key(id, sequence)));
+            if reply.is_stored {
+                self.removed.push(write_key(id, sequence));
+            }
         }
         self.changed.insert(id);
     }
@@ -199,16 +212,23 @@ impl<T> Sessions<T> {
         let Some((id, session)) = oldest.and_then(|(_, id)| self.open.remove_entry(&id)) else {
             return;
         };
+
         self.changed.remove(&id);
         let stored = session.replies.iter().filter(|(_, reply)| reply.is_stored);
         self.removed.extend(stored.map(|(sequence, _)| write_key(id, *sequence)));
-        self.removed.extend(session.is_stored.then(|| session_key(id)));
+        if session.is_stored {
+            self.removed.push(session_key(id));
+        }
+
         self.ended.push(at.0, id);
+
         if self.ended.oldest_first.len() > MAX_ENDED
             && let Some((at, id)) = self.ended.oldest_first.pop_front()
         {
             self.ended.by_id.remove(&id);
-            self.removed.extend((Some(at) <= self.ended.stored_until).then(|| ended_key(at)));
+            if self.ended.stored_until.is_some_and(|stored_until| at <= stored_until) {
+                self.removed.push(ended_key(at));
+            }
         }
     }
 }
@@ -232,20 +252,25 @@ impl<T: Serialize + DeserializeOwned> Sessions<T> {
         for key in self.removed.drain(..) {
             change(key, None);
         }
+
         for id in std::mem::take(&mut self.changed) {
             let Some(session) = self.open.get_mut(&id) else { continue };
             session.is_stored = true;
             change(session_key(id), Some(session.head()));
-            for (sequence, reply) in session.replies.iter_mut().filter(|(_, it)| !it.is_stored) {
+            for (sequence, reply) in
+                session.replies.iter_mut().filter(|(_, reply)| !reply.is_stored)
+            {
                 reply.is_stored = true;
                 change(write_key(id, *sequence), Some(reply.encode()));
             }
         }
+
         let EndedSessions { oldest_first, stored_until, .. } = &mut self.ended;
         let unstored = oldest_first.iter().rev().take_while(|(at, _)| Some(*at) > *stored_until);
         for (key, value) in unstored.map(ended_pair) {
             change(key, Some(value));
         }
+
         *stored_until = oldest_first.back().map(|(at, _)| *at);
         changes
     }
@@ -285,6 +310,7 @@ impl<T: Serialize + DeserializeOwned> Sessions<T> {
             }
             _ => return None,
         }
+
         Some(())
     }
 }
@@ -335,7 +361,9 @@ mod tests {
     /// Returns the table after these writes. Each remembers its position, which begins at 1.
     fn table(writes: impl IntoIterator<Item = WriteName>) -> Sessions<u64> {
         let mut table = Sessions::default();
-        (1..).zip(writes).for_each(|(at, name)| table.insert(name, Lsn(at), at, SMALL));
+        for (at, name) in (1..).zip(writes) {
+            table.insert(name, Lsn(at), at, SMALL);
+        }
         table
     }
 
@@ -369,18 +397,21 @@ mod tests {
     #[test]
     fn the_stored_changes_add_up_to_the_export_also_across_restarts() {
         for interval in 1..20 {
-            let (mut table, mut stored) = (Sessions::default(), BTreeMap::new());
+            let mut table = Sessions::default();
+            let mut stored = BTreeMap::new();
             for at in 1..200_u64 {
                 table.insert(name((at / 9 + at % 2).into(), at), Lsn(at), at, SMALL);
                 if at % interval != 0 {
                     continue;
                 }
+
                 for (key, value) in table.drain_changed(7) {
                     match value {
                         Some(value) => drop(stored.insert(key, value)),
                         None => assert!(stored.remove(&key).is_some()),
                     }
                 }
+
                 assert!(table.export(7).eq(stored.clone()), "{interval}, {at}");
                 if at % 3 == 0 {
                     table = Sessions::default();

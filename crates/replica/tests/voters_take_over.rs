@@ -42,7 +42,9 @@ impl Process {
     }
 
     fn count(&self, is_wanted: impl Fn(&Event) -> bool) -> usize {
-        self.actions.iter().filter(|it| matches!(it, Action::Event(it) if is_wanted(it))).count()
+        let is_match =
+            |action: &&Action| matches!(action, Action::Event(event) if is_wanted(event));
+        self.actions.iter().filter(is_match).count()
     }
 }
 
@@ -71,8 +73,8 @@ impl Group {
         let config = ShardConfig { replicas, ..pair() };
         let value = RegisterValue { config, voters: VoterList::new(vec![Vec::new(); voters]) };
         let voters = value.voters.voter_ids().map(|id| {
-            let (slots, vote) =
-                (MemorySlots::default(), Acceptor::create(CLUSTER, id, value.clone()));
+            let slots = MemorySlots::default();
+            let vote = Acceptor::create(CLUSTER, id, value.clone());
             let file = VoterFile::create(Box::new(slots.clone()), vote.unwrap(), Rules::all());
             let voter = Voter::new(file.unwrap(), Micros(0));
             TestVoter {
@@ -84,6 +86,7 @@ impl Group {
                 saves: 0,
             }
         });
+
         Self {
             now: Micros(0),
             voters: voters.collect(),
@@ -93,14 +96,14 @@ impl Group {
         }
     }
 
-    fn start(&mut self, at: usize, position: ReplicaPosition) {
+    fn start(&mut self, index: usize, position: ReplicaPosition) {
         let takeover_millis = Some(TAKEOVER_MILLIS);
         let options = QuorumOptions { takeover_millis, watch_millis: 100, ..Default::default() };
         let voters = &self.voters[0].voter.acceptor().accepted().voters;
-        let seed = (u128::from(self.now.0) + INSTANCES[at].0) << 80;
+        let seed = (u128::from(self.now.0) + INSTANCES[index].0) << 80;
         let mut client = QuorumClient::new(
             CLUSTER,
-            INSTANCES[at],
+            INSTANCES[index],
             voters,
             options,
             Rules::all(),
@@ -108,8 +111,8 @@ impl Group {
             self.now,
         );
         client.set_position(position);
-        self.processes[at] = Some(Process { client, actions: Vec::new() });
-        self.step(at, Input::Read);
+        self.processes[index] = Some(Process { client, actions: Vec::new() });
+        self.step(index, Input::Read);
         self.run(20);
     }
 
@@ -131,11 +134,14 @@ impl Group {
 
     /// Kills A and its vote. The other voters and replicas notice that at once.
     fn kill_primary(&mut self) {
-        (self.processes[0], self.voters[0].is_dead) = (None, true);
+        self.processes[0] = None;
+        self.voters[0].is_dead = true;
         self.in_flight.retain(|(_, message)| !matches!(message, Message::Request(0, _)));
-        self.voters.iter_mut().for_each(|voter| voter.voter.primary_disconnected());
-        for at in [1, 2] {
-            self.step(at, Input::PrimarySilence(Some(u32::MAX)));
+        for voter in &mut self.voters {
+            voter.voter.primary_disconnected();
+        }
+        for index in [1, 2] {
+            self.step(index, Input::PrimarySilence(Some(u32::MAX)));
         }
     }
 
@@ -147,8 +153,8 @@ impl Group {
         }
     }
 
-    fn process(&self, at: usize) -> &Process {
-        self.processes[at].as_ref().unwrap()
+    fn process(&self, index: usize) -> &Process {
+        self.processes[index].as_ref().unwrap()
     }
 
     /// Returns the process that holds an epoch.
@@ -157,14 +163,15 @@ impl Group {
         self.processes.iter().position(|process| process.as_ref().is_some_and(holds))
     }
 
-    fn step(&mut self, at: usize, input: Input) {
-        let Some(process) = &mut self.processes[at] else { return };
+    fn step(&mut self, index: usize, input: Input) {
+        let Some(process) = &mut self.processes[index] else { return };
         let mut actions = Vec::new();
         process.client.step(self.now, input, &mut actions);
+
         for action in actions {
             if let Action::Send(request) = action {
-                let due = self.now.plus((self.delay_millis)(at, request.voter.0) * 1_000);
-                self.in_flight.push((due, Message::Request(at, request)));
+                let due = self.now.plus((self.delay_millis)(index, request.voter.0) * 1_000);
+                self.in_flight.push((due, Message::Request(index, request)));
             } else {
                 process.actions.push(action);
             }
@@ -178,15 +185,18 @@ impl Group {
                 match message {
                     _ if self.now < due => self.in_flight.push((due, message)),
                     Message::Request(from, request) => self.vote(from, request),
-                    Message::Input(at, input) => self.step(at, input),
+                    Message::Input(index, input) => self.step(index, input),
                 }
             }
-            (0..3).for_each(|at| self.step(at, Input::Tick));
+            for index in 0..3 {
+                self.step(index, Input::Tick);
+            }
         }
     }
 
     fn vote(&mut self, from: usize, request: VoterRequest) {
-        let (now, id) = (self.now, request.voter);
+        let now = self.now;
+        let id = request.voter;
         let voter = &mut self.voters[usize::try_from(id.0).unwrap()];
         if voter.is_dead {
             return self.in_flight.push((now, Message::Input(from, Input::Unreachable(id))));
@@ -194,6 +204,7 @@ impl Group {
         if now < voter.saving_until {
             return self.in_flight.push((voter.saving_until, Message::Request(from, request)));
         }
+
         let reply = voter.voter.handle(now, &request, || {
             voter.saves += 1;
             voter.saving_until = now.plus(voter.save_millis * 1_000);
@@ -212,6 +223,7 @@ fn a_takeover_finishes_in_an_epoch_that_its_candidate_holds_however_slow_a_voter
         group.start(1, position(1, 1_000));
         group.voters[2].save_millis = save_millis;
         group.kill_primary();
+
         for _ in 0..400 {
             group.run(100);
             let mirror = group.process(1);
@@ -230,6 +242,7 @@ fn a_candidate_that_restarts_after_its_takeover_was_recorded_takes_a_new_epoch()
     group.kill_primary();
     group.run(100);
     assert_eq!(group.primary(), Some(1));
+
     // Its log has nothing of epoch 2, so that epoch's configuration could still promote it.
     group.start(1, position(1, 1_000));
     let mirror = group.process(1);
@@ -248,17 +261,58 @@ fn a_restart_of_the_primary_takes_one_epoch() {
 fn two_candidates_that_tie_need_far_less_than_a_timeout() {
     let mut group = Group::new(5);
     // Each candidate is closer to two of the four voters that are left.
-    group.delay_millis = |at, voter| if (at == 1) == (voter <= 2) { 1 } else { 3 };
+    group.delay_millis = |index, voter| if (index == 1) == (voter <= 2) { 1 } else { 3 };
     group.start(1, position(1, 1_000));
     group.start(2, position(1, 1_000));
     group.kill_primary();
     group.run(30);
-    for at in [1, 2] {
-        let failures = group.process(at).count(|it| matches!(it, Event::TakeoverFailed { .. }));
+
+    for index in [1, 2] {
+        let failures =
+            group.process(index).count(|event| matches!(event, Event::TakeoverFailed { .. }));
         assert_eq!(failures, 1, "they tie");
     }
+
     group.run(u64::from(TAKEOVER_MILLIS) / 2);
     assert!(group.primary().is_some());
+}
+
+/// Returns a group whose two mirrors, `ONE_WAY_MILLIS` apart, have just preempted each other.
+fn distant_tie<const ONE_WAY_MILLIS: u64>() -> Group {
+    let mut group = Group::new(3);
+    group.start(1, position(1, 1_000));
+    group.start(2, position(1, 1_000));
+    group.delay_millis = |process, voter| if process as u64 == voter { 0 } else { ONE_WAY_MILLIS };
+
+    group.kill_primary();
+    group.run(7 * ONE_WAY_MILLIS);
+    for mirror in [1, 2] {
+        let failures =
+            group.process(mirror).count(|event| matches!(event, Event::TakeoverFailed { .. }));
+        assert_eq!(failures, 1, "the mirrors tie");
+    }
+    group
+}
+
+#[test]
+fn distant_candidates_preempt_each_other_only_once() {
+    for mut group in [distant_tie::<35>(), distant_tie::<75>(), distant_tie::<300>()] {
+        group.run(5_000);
+
+        let primary = group.primary().expect("a mirror takes over");
+        assert_eq!(group.process(primary).client.recorded().unwrap().epoch.number, 3);
+    }
+}
+
+#[test]
+fn a_candidate_that_gave_way_takes_over_if_its_rival_is_lost() {
+    for (lost, survivor) in [(1, 2), (2, 1)] {
+        let mut group = distant_tie::<75>();
+        group.processes[lost] = None;
+
+        group.run(5_000);
+        assert_eq!(group.primary(), Some(survivor));
+    }
 }
 
 #[test]
@@ -267,8 +321,10 @@ fn a_primary_gets_a_new_epoch_although_a_dead_candidate_left_its_value_at_one_vo
     group.start_primary(2_000);
     let mut value = group.voters[0].voter.acceptor().accepted().clone();
     value.config = next(&value.config, |new| {
-        (new.primary, new.epoch) = (B, Epoch { number: 3, nonce: 1 });
+        new.primary = B;
+        new.epoch = Epoch { number: 3, nonce: 1 };
     });
+
     let request = PaxosRequest::Accept { value };
     group.vote(1, VoterRequest { cluster: CLUSTER, voter: VoterId(0), from: B, op: 0, request });
     group.run(3_000);
@@ -280,8 +336,9 @@ fn a_primary_on_a_slow_link_learns_that_it_was_deposed() {
     let mut group = Group::new(3);
     group.start_primary(2_000);
     group.start(1, position(2, 2_000));
+
     // A round trip takes longer than the interval of its watch.
-    group.delay_millis = |at, _| if at == 0 { 80 } else { 1 };
+    group.delay_millis = |index, _| if index == 0 { 80 } else { 1 };
     group.step(1, Input::Activate { op: 1, force: false });
     group.run(2_000);
     assert_eq!(group.process(0).notified().unwrap().primary, B);
@@ -296,6 +353,7 @@ fn voters_save_the_commit_lsn_once_a_second_and_nothing_while_it_stands_still() 
         group.commit(1_000 + tenth);
         group.run(100);
     }
+
     group.run(1_200);
     let saves = group.voters[2].saves;
     assert!(saves - before <= 6, "{} saves", saves - before);
@@ -303,6 +361,7 @@ fn voters_save_the_commit_lsn_once_a_second_and_nothing_while_it_stands_still() 
         group.voters[2].voter.acceptor().commit(),
         DurableMark { epoch: 2, lsn: Lsn(1_050) }
     );
+
     group.run(5_000);
     assert_eq!(group.voters[2].saves, saves);
 }
@@ -313,7 +372,7 @@ fn a_voter_that_was_rolled_back_gets_the_value_and_the_commit_lsn_again() {
     group.start_primary(5_000);
     group.voters[2] = Group::new(3).voters.remove(2);
     group.run(3_000);
-    let [_, sound, restored] = [0, 1, 2].map(|at| group.voters[at].voter.acceptor());
+    let [_, sound, restored] = [0, 1, 2].map(|index| group.voters[index].voter.acceptor());
     assert_eq!((restored.accepted(), restored.commit()), (sound.accepted(), sound.commit()));
 }
 
@@ -334,11 +393,12 @@ fn a_rolled_back_mirror_says_why_it_does_not_take_over_and_leaves_the_way_to_oth
     // A short log, a long one of an older epoch, and a short one that follows a later primary.
     for rolled_back in [position(2, 4_999), position(1, 9_000), position(3, 4_999)] {
         let mut group = rolled_back_mirror(rolled_back);
-        assert!(group.voters.iter().all(|it| it.voter.acceptor().promised().number == 2));
+        assert!(group.voters.iter().all(|host| host.voter.acceptor().promised().number == 2));
         let reasons = group.process(1).count(
             |event| matches!(event, Event::RolledBack { text } if text.contains("lacks commits")),
         );
         assert_eq!(reasons, 1, "{rolled_back:?}");
+
         group.start(2, position(2, 5_000));
         group.step(2, Input::PrimarySilence(Some(u32::MAX)));
         group.run(50);
@@ -351,13 +411,16 @@ fn only_force_activates_a_rolled_back_mirror_and_it_records_the_loss() {
     let mut group = rolled_back_mirror(position(2, 3_000));
     group.step(1, Input::Activate { op: 1, force: false });
     group.run(50);
+
     let is_data_loss = |action: &Action| matches!(action, Action::Denied { denial, .. } if denial.reason == DenialReason::DataLoss);
     assert!(group.process(1).actions.iter().any(is_data_loss));
     group.step(1, Input::Activate { op: 2, force: true });
     group.run(50);
+
     let config = group.process(1).client.recorded().unwrap();
     let loss = config.accepted_loss.unwrap();
     assert_eq!((loss.instance, loss.epoch, loss.end), (B, config.epoch.number, Lsn(3_000)));
+
     // The lost commits do not stand in its way if it restarts before its first block.
     group.start(1, position(2, 3_000));
     let mirror = group.process(1);
@@ -372,6 +435,7 @@ fn a_rolled_back_primary_restarts_below_its_floor_and_does_not_hold_up_a_takeove
     group.run(2_000);
     group.restart_voters();
     group.start(0, position(1, 1_000));
+
     let config = group.process(0).notified().unwrap();
     assert_eq!(config.replica(A).unwrap().durable, DurableMark { epoch: 2, lsn: Lsn(5_000) });
     group.start(1, position(2, 5_000));

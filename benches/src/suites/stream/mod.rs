@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
 use outrigger_server::Verdict;
-use outrigger_server::output::{log_to_stderr, print_error};
 use outrigger_server::parse_seconds;
+use outrigger_server::{log_to_stderr, print_error};
 use outrigger_testkit::Error;
 use outrigger_wal::Compress;
 
@@ -143,10 +143,7 @@ const CASES: [Case; 13] = [
         measure: checkpoints::measure,
     },
     Case { names: &["replay into nothing, 100 B"], measure: replay::into_null_store },
-    Case {
-        names: &["replay into the store, 200 B, 1 worker", "replay into the store, 2 workers"],
-        measure: replay::into_lsm_store,
-    },
+    Case { names: &["replay into the store, 200 B"], measure: replay::into_lsm_store },
     Case {
         names: &["base backup, rows of 200 B", "base backup, transport alone"],
         measure: backup::measure,

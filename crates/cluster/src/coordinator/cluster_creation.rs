@@ -25,56 +25,54 @@ impl Coordinator {
         spec: ClusterSpec,
         out: &mut Vec<Action>,
     ) {
-        let (up, known) =
+        let (run_state, known) =
             self.catalog.read(|state| (state.run_state.clone(), state.instances.clone()));
         let wanted: BTreeMap<_, _> =
             spec.rows.iter().map(|(dbid, row)| (*dbid, row.clone())).collect();
-        let same = |a: &Instance, b: &Instance| {
-            (a.shard, a.instance, &a.host) == (b.shard, b.instance, &b.host)
+        let is_wanted = |dbid: &Dbid, row: &Instance| {
+            wanted.get(dbid).is_some_and(|new| {
+                new.shard == row.shard && new.instance == row.instance && new.host == row.host
+            })
         };
-        let again = known.len() == wanted.len()
-            && known.iter().zip(&wanted).all(|(a, b)| a.0 == b.0 && same(a.1, b.1));
-        if up != ClusterRunState::Creating {
+        let foreign = known.iter().find(|(dbid, row)| !is_wanted(dbid, row));
+
+        if run_state != ClusterRunState::Creating {
+            let is_repetition = foreign.is_none() && known.len() == wanted.len();
             let text = "the cluster exists already".to_owned();
-            return if again {
+            return if is_repetition {
                 self.respond_done(requester, text, out)
             } else {
                 self.deny(requester, text, out)
             };
         }
+
         // An interrupted creation can only be continued, not replaced by another one.
-        let other =
-            known.iter().find(|(dbid, row)| !wanted.get(*dbid).is_some_and(|at| same(row, at)));
-        if let Some((dbid, _)) = other {
+        if let Some((dbid, _)) = foreign {
             let text = format!(
                 "another cluster was partly created here: instance {dbid} does not \
                          belong to this one"
             );
             return self.deny(requester, text, out);
         }
+
         if self.batches.is_creating() {
             let text = "the cluster is being created already; try again later".to_owned();
             return self.deny(requester, text, out);
         }
+
         let name = spec.name.clone();
-        match self.creation_changes(spec) {
-            Ok(mut changes) => {
-                if self.catalog.read(|state| state.cluster.is_none()) {
-                    changes
-                        .push(Change::CreateCluster { cluster: self.catalog.identity().cluster });
-                }
-                changes.push(Change::SetName(name));
-                changes.push(Change::SetRunState(ClusterRunState::Running));
-                self.submit_changes(
-                    changes,
-                    Some(requester),
-                    "the cluster is created".to_owned(),
-                    out,
-                );
-                self.batches.mark_creation();
-            }
-            Err(text) => self.deny(requester, text, out),
+        let mut changes = match self.creation_changes(spec) {
+            Ok(changes) => changes,
+            Err(text) => return self.deny(requester, text, out),
+        };
+        if self.catalog.read(|state| state.cluster.is_none()) {
+            changes.push(Change::CreateCluster { cluster: self.catalog.identity().cluster });
         }
+        changes.push(Change::SetName(name));
+        changes.push(Change::SetRunState(ClusterRunState::Running));
+
+        self.submit_changes(changes, Some(requester), "the cluster is created".to_owned(), out);
+        self.batches.mark_creation();
     }
 
     /// Returns the changes that create the missing hosts, instances and shards.
@@ -87,28 +85,36 @@ impl Coordinator {
                  MiB to 1 GiB"
             ));
         }
-        let of_restore = [settings::RESTORED_SHARDS, settings::RESTORED_EPOCH];
-        for (name, value) in settings.iter().filter(|(name, _)| !of_restore.contains(&&**name)) {
-            settings::check(name, *value)?;
+
+        for (name, value) in &settings {
+            let is_set_by_restore =
+                name == settings::RESTORED_SHARDS || name == settings::RESTORED_EPOCH;
+            if !is_set_by_restore {
+                settings::check(name, *value)?;
+            }
         }
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;
+
         let floor = settings::number(&settings, min_in_sync::SETTING)
             .unwrap_or_else(|| self.catalog.settings().min_in_sync.into());
         let mut changes: Vec<_> = hosts.into_iter().map(Change::PutHost).collect();
         changes.extend(settings.into_iter().map(|(key, value)| Change::Set { key, value }));
+
         let shards: BTreeSet<_> =
             rows.iter().map(|(_, row)| row.shard).filter(|shard| shard.0 >= 0).collect();
-        let there: BTreeSet<ShardId> =
+        let existing: BTreeSet<ShardId> =
             self.catalog.read(|state| state.shards.keys().copied().collect());
         for (dbid, row) in &rows {
             changes.push(Change::PutInstance { dbid: *dbid, row: row.clone() });
         }
-        for shard in shards.difference(&there) {
+
+        for shard in shards.difference(&existing) {
             let replicas: Vec<_> = rows.iter().filter(|(_, row)| row.shard == *shard).collect();
             let primary = replicas.iter().find(|(_, row)| row.preferred_role == Role::Primary);
             let Some((_, primary)) = primary else {
                 return Err(format!("content {shard} has no primary"));
             };
+
             let replica = |row: &Instance| ReplicaInfo {
                 instance: row.instance,
                 addresses: row.addresses.clone(),
@@ -117,6 +123,7 @@ impl Coordinator {
                 excluded: false,
                 kind: ReplicaKind::Full,
             };
+
             let config = ShardConfig {
                 version: ConfigVersion(1),
                 epoch: Epoch::NONE,
@@ -128,6 +135,7 @@ impl Coordinator {
             let log = LogId(self.random.next());
             changes.push(Change::CreateShard { shard: *shard, log, segment_bytes, config });
         }
+
         Ok(changes)
     }
 }
@@ -138,12 +146,13 @@ fn validate_rows(
     hosts: &[Host],
     rows: &[(Dbid, Instance)],
 ) -> Result<(), String> {
-    for (at, (dbid, row)) in rows.iter().enumerate() {
-        let after = rows.get(at.saturating_add(1)..).unwrap_or_default();
+    for (index, (dbid, row)) in rows.iter().enumerate() {
+        let later_rows = rows.get(index.saturating_add(1)..).unwrap_or_default();
         if !state.hosts.contains_key(&row.host) && !hosts.iter().any(|host| host.name == row.host) {
             return Err(format!("instance {dbid} is on host {:?}, which is not listed", row.host));
         }
-        for (other_dbid, other) in after {
+
+        for (other_dbid, other) in later_rows {
             let both = format!("instances {dbid} and {other_dbid}");
             let same_host = other.host == row.host;
             if other_dbid == dbid || other.instance == row.instance {
@@ -156,14 +165,15 @@ fn validate_rows(
             if same_host && (other.data_dir == row.data_dir || other.addresses == row.addresses) {
                 return Err(format!("{both} have the same data directory or address"));
             }
-            let primary = Role::Primary;
+
             if other.shard == row.shard
-                && other.preferred_role == primary
-                && row.preferred_role == primary
+                && other.preferred_role == Role::Primary
+                && row.preferred_role == Role::Primary
             {
                 return Err(format!("{both} are both primary of content {}", row.shard));
             }
         }
     }
+
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The records that wait for the catalog's decision, with the requests that wait for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ShardConfig;
@@ -63,6 +63,7 @@ impl PendingRecords {
         if self.records.len() >= room.max(1) {
             return false;
         }
+
         self.last_ticket = self.last_ticket.saturating_add(1);
         let ticket = Ticket { epoch, number: self.last_ticket };
         match (Record { ticket, at: utc_micros, change }).encode() {
@@ -84,9 +85,10 @@ impl PendingRecords {
     }
 
     pub(super) fn has_failover(&self, shard: ShardId) -> bool {
-        let mut records = self.records.values();
-        records
-            .any(|record| matches!(record, PendingRecord::FailOver { shard: of } if *of == shard))
+        self.records.values().any(|record| match record {
+            PendingRecord::FailOver { shard: pending_shard } => *pending_shard == shard,
+            _ => false,
+        })
     }
 
     pub(super) fn has_shutdown(&self) -> bool {
@@ -102,8 +104,8 @@ impl PendingRecords {
         config: &ShardConfig,
     ) -> bool {
         for record in self.records.values_mut() {
-            if let PendingRecord::Swap { requester: waiting, shard: of, new } = record
-                && *of == shard
+            if let PendingRecord::Swap { requester: waiting, shard: pending_shard, new } = record
+                && *pending_shard == shard
                 && *new == *config
             {
                 *waiting = requester;
@@ -111,5 +113,21 @@ impl PendingRecords {
             }
         }
         false
+    }
+
+    pub(super) fn count(&self, is_wanted: impl Fn(&PendingRecord) -> bool) -> usize {
+        self.records.values().filter(|record| is_wanted(record)).count()
+    }
+
+    pub(super) fn check_invariants(&self, epoch: u64) {
+        assert!(self.records.len() <= self.limit.max(1), "too many records are pending");
+
+        let mut failovers = BTreeSet::new();
+        for (ticket, record) in &self.records {
+            assert_eq!(ticket.epoch, epoch, "a record of another epoch is pending");
+            if let PendingRecord::FailOver { shard } = record {
+                assert!(failovers.insert(shard), "two failovers of content {shard} are pending");
+            }
+        }
     }
 }

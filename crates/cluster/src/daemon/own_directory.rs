@@ -21,6 +21,7 @@ pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, 
     if assigned.instance == found.instance {
         return Ok(found);
     }
+
     Err(Error::path(
         dir,
         format!(
@@ -42,10 +43,11 @@ pub(super) async fn removed(dir: &Path) -> Error {
         let check = move || {
             let is_gone =
                 directory.is_replaced() || matches!(directory.path().try_exists(), Ok(false));
-            (!is_gone).then_some(directory)
+            if is_gone { None } else { Some(directory) }
         };
-        log = tokio::task::spawn_blocking(check).await.ok().flatten();
+        log = tokio::task::spawn_blocking(check).await.unwrap_or(None);
     }
+
     Error::path(
         dir,
         "was deleted, moved or hidden by a mount while its process ran",

@@ -28,12 +28,13 @@ impl ReservedPorts {
     /// # Errors
     /// An address is in use or cannot be bound.
     pub(crate) fn reserve(listen: &[String]) -> Result<Self, Error> {
-        let (mut bound, mut sockets) = (Vec::new(), Vec::new());
+        let mut bound = Vec::new();
+        let mut sockets = Vec::new();
         for address in listen {
             let found = reserve_address(address).map_err(|cause| listen_error(address, &cause))?;
-            for (at, socket) in found {
-                if !bound.contains(&at.to_string()) {
-                    bound.push(at.to_string());
+            for (resolved, socket) in found {
+                if !bound.contains(&resolved.to_string()) {
+                    bound.push(resolved.to_string());
                 }
                 sockets.push(socket);
             }
@@ -49,17 +50,19 @@ impl ReservedPorts {
 
 /// Reserves every address of a name that this host has: others may know only one of them.
 fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
-    let (mut found, mut reason) = (Vec::new(), io::ErrorKind::AddrNotAvailable.into());
-    for at in Resolver::system().resolve_blocking(address)? {
-        match bind_shared(at) {
-            Ok(socket) if at.port() == 0 => return Ok(vec![socket]),
+    let mut found = Vec::new();
+    let mut reason = io::ErrorKind::AddrNotAvailable.into();
+    for resolved in Resolver::system().resolve_blocking(address)? {
+        match bind_shared(resolved) {
+            Ok(socket) if resolved.port() == 0 => return Ok(vec![socket]),
             Ok(socket) => found.push(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                return Err(port_holder::explain(error, Protocol::Tcp, at));
+                return Err(port_holder::explain(error, Protocol::Tcp, resolved));
             }
             Err(error) => reason = error,
         }
     }
+
     if found.is_empty() { Err(reason) } else { Ok(found) }
 }
 
@@ -75,13 +78,13 @@ fn listen_error(address: &str, cause: &io::Error) -> Error {
     Error::peer(address, "cannot be listened on", cause, advice).with_kind(ErrorKind::InUse)
 }
 
-fn bind_shared(at: SocketAddr) -> io::Result<(SocketAddr, OwnedFd)> {
-    let family = if at.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+fn bind_shared(address: SocketAddr) -> io::Result<(SocketAddr, OwnedFd)> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     set_socket_reuseaddr(&socket, true)?;
-    bind(&socket, &at)?;
-    let at = getsockname(&socket)?.try_into()?;
-    Ok((at, socket))
+    bind(&socket, &address)?;
+    let address = getsockname(&socket)?.try_into()?;
+    Ok((address, socket))
 }
 
 #[cfg(test)]
@@ -95,9 +98,11 @@ mod tests {
         let ports = ReservedPorts::reserve(&["127.0.0.1:0".to_owned()]).unwrap();
         let at: SocketAddr = ports.bound()[0].parse().unwrap();
         assert_ne!(at.port(), 0);
+
         let stranger =
             socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
         assert!(bind(stranger.unwrap(), &at).is_err());
+
         let ours = TcpListener::bind(at).unwrap();
         drop(ports);
         assert_eq!(ours.local_addr().unwrap(), at);

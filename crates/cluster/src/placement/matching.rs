@@ -16,6 +16,7 @@ struct Arrangement<'a> {
     is_allowed: &'a dyn Fn(usize, usize) -> bool,
     /// Partners of each host, by slot.
     partners: Vec<Vec<usize>>,
+    /// Number of mirrors that each host has taken so far.
     taken: Vec<usize>,
 }
 
@@ -39,6 +40,7 @@ pub(super) fn arrange(
         partners: vec![Vec::new(); hosts],
         taken: vec![0; hosts],
     };
+
     for host in 0..hosts {
         for slot in 0..mirrors {
             if !arrangement.place(host, slot) {
@@ -58,21 +60,25 @@ impl Arrangement<'_> {
         let mut asked_by: Vec<Option<usize>> = vec![None; self.hosts];
         let mut released: Vec<Option<usize>> = vec![None; self.hosts];
         let mut queue = VecDeque::from([host]);
+
         while let Some(asking) = queue.pop_front() {
             let first = if asking == host { slot } else { 0 };
             for partner in self.ring(asking, first) {
-                let together = self.partners[asking].iter().filter(|one| **one == partner).count();
+                let together =
+                    self.partners[asking].iter().filter(|chosen| **chosen == partner).count();
                 if asked_by[partner].is_some()
                     || together >= self.max_per_partner
                     || !(self.is_allowed)(asking, partner)
                 {
                     continue;
                 }
+
                 asked_by[partner] = Some(asking);
                 if self.taken[partner] < self.mirrors {
                     self.settle(host, partner, &asked_by, &released);
                     return true;
                 }
+
                 for (other, given) in released.iter_mut().enumerate() {
                     let is_open = other != host && given.is_none();
                     if is_open && self.partners[other].contains(&partner) {
@@ -82,6 +88,7 @@ impl Arrangement<'_> {
                 }
             }
         }
+
         false
     }
 
@@ -104,12 +111,15 @@ impl Arrangement<'_> {
         self.taken[free] += 1;
         let mut partner = free;
         while let Some(asking) = asked_by[partner] {
-            let given = released[asking].filter(|_| asking != host);
-            let Some(given) = given else {
-                self.partners[asking].push(partner);
-                return;
+            let given = match released[asking] {
+                Some(given) if asking != host => given,
+                _ => {
+                    self.partners[asking].push(partner);
+                    return;
+                }
             };
-            if let Some(slot) = self.partners[asking].iter().position(|one| *one == given) {
+
+            if let Some(slot) = self.partners[asking].iter().position(|chosen| *chosen == given) {
                 self.partners[asking][slot] = partner;
             }
             partner = given;

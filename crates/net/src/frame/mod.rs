@@ -70,12 +70,16 @@ pub fn encode_response(
     let len = body.iter().map(Bytes::len).fold(0, usize::saturating_add);
     let mut out = start_frame(envelope);
     meta::put_before_body(&mut out, op, len);
+
     let head = finish_frame(out, &body, &Message::Response { op, body: Bytes::new() })?;
     if len >= SEPARATE_BODY_BYTES {
         return Ok((head.freeze(), body));
     }
+
     let mut whole = head;
-    body.iter().for_each(|part| whole.extend_from_slice(part));
+    for part in &body {
+        whole.extend_from_slice(part);
+    }
     Ok((whole.freeze(), Vec::new()))
 }
 
@@ -93,15 +97,19 @@ fn finish_frame(out: FieldWriter, rest: &[Bytes], message: &Message) -> Result<B
     let (head, meta) = out.split_at_mut(HEAD_BYTES);
     let too_long = |what, len, cap: u32| Error::TooLong { what, len, cap: u64::from(cap) };
     let found = rest.iter().map(Bytes::len).fold(meta.len(), usize::saturating_add);
-    let meta_len = u32::try_from(found)
-        .ok()
-        .filter(|len| *len <= MAX_META_BYTES)
-        .ok_or_else(|| too_long("a message", found as u64, MAX_META_BYTES))?;
+    let meta_len = match u32::try_from(found) {
+        Ok(len) if len <= MAX_META_BYTES => len,
+        _ => return Err(too_long("a message", found as u64, MAX_META_BYTES)),
+    };
+
     let body = body_bytes(message);
     let body_len = u32::try_from(body).map_err(|_| too_long("a frame's body", body, u32::MAX))?;
     let mut meta_crc = crc32fast::Hasher::new();
     meta_crc.update(meta);
-    rest.iter().for_each(|part| meta_crc.update(part));
+    for part in rest {
+        meta_crc.update(part);
+    }
+
     let meta_crc = meta_crc.finalize();
     head.copy_from_slice(
         &head::Head { kind: meta::kind(message), meta_len, body_len, meta_crc }.encode(),
@@ -144,27 +152,32 @@ pub fn split_blocks(
     if expected != found && !is_paged {
         return Err(Error::BodyLength { expected, found });
     }
+
     let mut at = start;
     let mut blocks = Vec::with_capacity(lens.len());
     for (true_len, stored_len) in lens {
-        let takes = if is_paged { in_pages(*stored_len) } else { u64::from(*stored_len) };
-        let len = usize::try_from(takes)
-            .ok()
-            .filter(|len| *len <= body.len())
-            .ok_or(Error::BodyLength { expected, found })?;
+        let occupied = if is_paged { in_pages(*stored_len) } else { u64::from(*stored_len) };
+        let len = match usize::try_from(occupied) {
+            Ok(len) if len <= body.len() => len,
+            _ => return Err(Error::BodyLength { expected, found }),
+        };
+
         let stored = body.split_to(len);
         let block = if is_paged {
             Block::open_pages(stored, at, log)
         } else {
             Block::open(stored, at, log)
         };
+
         let block = block.map_err(|source| Error::Block { at, source })?;
         let header = block.header();
         if (header.true_len, header.stored_len) != (*true_len, *stored_len) {
             return Err(Error::BlockLengths { at });
         }
+
         at = block.end();
         blocks.push(block);
     }
+
     Ok(blocks)
 }

@@ -46,7 +46,7 @@ pub(super) struct ConnectionEnd {
 /// Callbacks for the owner of many connections.
 pub(super) trait ConnectionObserver {
     /// Called when the peer has identified itself. An error rejects it.
-    fn on_identified(&self, _whose: PeerClass) -> Result<(), Error> {
+    fn on_identified(&self, _class: PeerClass) -> Result<(), Error> {
         Ok(())
     }
     fn on_opened(&self) {}
@@ -92,6 +92,7 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
     let Connection { mut reader, mut writer } = Connection::new(io, idle, stall);
     reader.last_received = shared.last_received.clone();
     reader.progress = Some(ProgressNotifier::new(&shared));
+
     let task = Task { side, settings, on_event, shared: &shared, observer };
     let ended = {
         let mut reading = pin!(task.read(&mut reader));
@@ -111,14 +112,17 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
             () = shared.evicted.notified() => Err(Error::Evicted),
         }
     };
+
     if matches!(ended, Ok(ClosedBy::LocalSide)) {
         // After the deadline the connection is closed anyway; the peer will notice.
         timeout(LINGER, reader.drain(LINGER_BYTES)).await.unwrap_or_default();
     }
+
     let opened = shared.limits().is_some();
     if let Err(error) = ended {
         closing.error = Some(error);
     }
+
     observer.on_closed(closing.error.as_ref());
     ConnectionEnd { handshake_done: opened }
 }
@@ -166,8 +170,8 @@ impl<W: ConnectionObserver> Task<'_, W> {
         let Some(frame) = greeting.map_err(|_| timed_out(what, deadline))?? else {
             return Ok(());
         };
-        if let Some(Err(text)) =
-            self.shared.peer_identity.get().map(|identity| identity.check_greeting(&frame.message))
+        if let Some(identity) = self.shared.peer_identity.get()
+            && let Err(text) = identity.check_greeting(&frame.message)
         {
             crate::limited!(tracing::warn!(
                 %text,
@@ -201,6 +205,7 @@ impl<W: ConnectionObserver> Task<'_, W> {
                 let kind = crate::frame::meta::kind(&frame.message);
                 return Err(Error::UnexpectedMessage { kind, place: "after the handshake" });
             }
+
             // The answer shows the side that dialled that the path works, even while it waits for a
             // slow response.
             if self.side == Side::Accepted && matches!(frame.message, Message::Keepalive) {
@@ -221,8 +226,10 @@ impl<W: ConnectionObserver> Task<'_, W> {
         if !matches!(frame.message, Message::Keepalive) {
             self.shared.mark_active();
         }
+
         let cap = self.settings.receive_window_bytes;
         let bytes = u32::try_from(frame.memory_bytes()).unwrap_or(u32::MAX).min(cap);
+
         // The semaphore is never closed, so this cannot fail.
         let permit = Arc::clone(window).acquire_many_owned(bytes).await.ok();
         (self.on_event)(PeerEvent::Frame {
@@ -241,10 +248,11 @@ impl<W: ConnectionObserver> Task<'_, W> {
                     return writer.shutdown().await;
                 }
                 let quiet = timeout(keepalive, self.shared.to_send.notified()).await.is_err();
-                if quiet {
-                    batch.pieces.extend(self.shared.take_keepalive());
+                if quiet && let Some(head) = self.shared.take_keepalive() {
+                    batch.pieces.push_back(head);
                 }
             }
+
             writer.send_pieces(&mut batch.pieces).await?;
             if self.shared.on_written(batch.bytes) {
                 (self.on_event)(PeerEvent::Writable { id: self.shared.id });

@@ -85,10 +85,9 @@ impl ConnectionObserver for TrackedConnection {
                     tracing::warn!(remote = %self.remote, ?class, "connection limit reached; \
                     dropping a new connection")
                 );
-                let source = io::Error::other(
-                    "the connection limit for this kind of peer is \
-                                               reached",
-                );
+
+                let source =
+                    io::Error::other("the connection limit for this kind of peer is reached");
                 Error::Io { doing: "admitting a peer", source }
             }
         })
@@ -150,8 +149,12 @@ impl Listener {
         for address in addresses {
             sockets.push(Port(listen(address.as_ref(), &settings.tcp).await.map_err(failed)?));
         }
-        let none = || failed(io::Error::other("there is no address to listen on"));
-        let local = sockets.first().ok_or_else(none)?.0.local_addr().map_err(failed)?;
+
+        let Some(Port(first)) = sockets.first() else {
+            return Err(failed(io::Error::other("there is no address to listen on")));
+        };
+        let local = first.local_addr().map_err(failed)?;
+
         let counts = Arc::new(Counts::default());
         let admission = Arc::new(AdmissionControl::new(&settings));
         let accept = AcceptLoop { settings, on_event, counts: Arc::clone(&counts), admission };
@@ -241,7 +244,10 @@ impl AcceptLoop {
                         self.admit(stream, remote, &mut tasks);
                     }
                     Err(error) => {
-                        crate::limited!(tracing::warn!(%error, "accepting a connection failed; trying again"));
+                        crate::limited!(tracing::warn!(
+                            %error,
+                            "accepting a connection failed; trying again"
+                        ));
                         tokio::time::sleep(ACCEPT_PAUSE).await;
                     }
                 },
@@ -259,8 +265,10 @@ impl AcceptLoop {
             );
             return;
         }
+
         count(&self.counts.accepted);
-        let (counts, admission) = (Arc::clone(&self.counts), Arc::clone(&self.admission));
+        let counts = Arc::clone(&self.counts);
+        let admission = Arc::clone(&self.admission);
         let connection = TrackedConnection { id: shared.id, remote, counts, admission };
         let settings = self.settings.clone();
         let on_event = Arc::clone(&self.on_event);

@@ -42,7 +42,7 @@ pub(super) struct History {
     /// A store on disk has the pairs of `skipped` up to this one.
     #[serde(skip)]
     stored_until: u64,
-    /// Those of them that it must remove.
+    /// The ends that have left `skipped`, and whose pairs a store on disk must remove.
     #[serde(skip)]
     forgotten: Vec<u64>,
 }
@@ -58,14 +58,18 @@ impl History {
         let (mut head, command) = entry::decode(record)?;
         self.micros = self.micros.max(head.stamp.micros);
         head.stamp.micros = self.micros;
+
         if let Some(reply) = WriteReply::of_repeated(&self.sessions, head.name) {
             self.skipped.insert(record.end.0);
-            if self.skipped.len() > MAX_SKIPPED {
-                let oldest = self.skipped.pop_first();
-                self.forgotten.extend(oldest.filter(|end| *end <= self.stored_until));
+            if self.skipped.len() > MAX_SKIPPED
+                && let Some(oldest) = self.skipped.pop_first()
+                && oldest <= self.stored_until
+            {
+                self.forgotten.push(oldest);
             }
             return Ok((head, reply));
         }
+
         let time = SystemTime::UNIX_EPOCH + Duration::from_micros(self.micros);
         let context = ApplyContext::new(record.end, head.stamp.epoch, time);
         let reply = entry::catch_panic(record, || context.scope(|| apply(command)))??;
@@ -88,6 +92,7 @@ impl History {
         let mut changes = self.sessions.drain_changed(0);
         changes.insert(TIME_KEY.into(), Some(Bytes::copy_from_slice(&self.micros.to_be_bytes())));
         changes.extend(self.forgotten.drain(..).map(|end| (key(end), None)));
+
         for &end in self.skipped.range(self.stored_until.saturating_add(1)..) {
             changes.insert(key(end), Some(Bytes::new()));
             self.stored_until = end;
@@ -98,7 +103,9 @@ impl History {
     /// As [`Sessions::import`].
     pub(super) fn import(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_be_bytes);
-        if let Some(micros) = number(value).filter(|_| key == TIME_KEY) {
+        if key == TIME_KEY
+            && let Some(micros) = number(value)
+        {
             self.micros = micros;
         } else if let Some(end) = key.strip_prefix(SKIPPED_PREFIX).and_then(number) {
             self.skipped.insert(end);

@@ -8,7 +8,7 @@ use outrigger_replica::store::StoreError;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
-use super::encoding::decode_message;
+use super::encoding::{MessageError, decode_message};
 use super::entry::{self, Head, Stamp};
 use crate::sessions::{Known, Sessions, WriteName};
 
@@ -77,13 +77,15 @@ impl<R> Replies<R> {
         name: Option<WriteName>,
         stamp: Stamp,
         command: &[u8],
-    ) -> Result<(ReplyTicket<'_, R>, Vec<u8>), postcard::Error> {
+    ) -> Result<(ReplyTicket<'_, R>, Vec<u8>), MessageError> {
         decode_message::<C>(command)?;
         let mut waiting = self.waiting.lock();
         waiting.last_number = waiting.last_number.wrapping_add(1);
+
         let number = waiting.last_number;
         waiting.replies.insert(number, None);
         drop(waiting);
+
         let ticket = ReplyTicket { replies: self, number };
         let record = entry::encode(&Head { origin: self.origin, number, name, stamp }, command)?;
         Ok((ticket, record))

@@ -61,13 +61,17 @@ impl<S: Clone> Live<S> {
         if self.machine.try_write_for(self.clone_time.max(READER_PATIENCE)).is_none() {
             let began = Instant::now();
             let clone = self.machine.read().clone();
-            (self.machine, self.clone_time) = (Arc::new(RwLock::new(clone)), began.elapsed());
+            self.machine = Arc::new(RwLock::new(clone));
+            self.clone_time = began.elapsed();
         }
     }
 
     /// Returns the state, unless a command has failed halfway.
     fn intact(&self) -> Result<&Self, StoreError> {
-        self.failed.clone().map_or(Ok(self), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(self),
+        }
     }
 }
 
@@ -130,8 +134,8 @@ impl<S: StateMachine> MachineStore<S> {
         let encoded = std::fs::read(from).map_err(StoreError::other)?;
         let machine = decode_state(&encoded).map_err(StoreError::other)?;
         let (encoded, original) = encode_state(&State::<S> { machine, ..State::default() })?;
-        SnapshotFile::open(dir)?
-            .save(at, encoded, |body| original.read_back::<State<S>>(body).map(drop))
+        SnapshotFile::open(dir)?.save(at, encoded, |body| original.read_back::<State<S>>(body))?;
+        Ok(())
     }
 
     /// Returns the encoded state. A rebuild asks for it range by range, so it is kept until the
@@ -141,13 +145,17 @@ impl<S: StateMachine> MachineStore<S> {
         let (state, applied) = {
             let live = self.live.read();
             let live = live.intact()?;
-            if let Some((at, encoded)) = exported.as_ref().filter(|(at, _)| *at == live.applied) {
+            if let Some((at, encoded)) = &*exported
+                && *at == live.applied
+            {
                 return Ok((*at, encoded.clone()));
             }
             (self.upkeep.run(|| live.state()), live.applied)
         };
+
         let (encoded, original) = encode_state(&state)?;
         drop(state);
+
         // An archive gives up older snapshots and their log for this one.
         original.read_back::<State<S>>(&encoded)?;
         let encoded = Bytes::from(encoded);
@@ -186,22 +194,29 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         live.intact()?;
         let live = &mut *live;
         self.upkeep.run(|| live.leave_readers());
+
         let mut machine = live.machine.write();
         for batch in batches(run, live.applied)? {
             for record in batch {
                 if is_comparison(record) {
                     let job = || Ok(hash_job(self.upkeep.run(|| S::clone(&machine))));
-                    let step = self.comparison.apply(record, job);
-                    step.map_err(|error| live.failed.insert(error).clone())?;
+                    if let Err(error) = self.comparison.apply(record, job) {
+                        return Err(live.failed.insert(error).clone());
+                    }
                     continue;
                 }
+
                 match live.history.apply(record, |command| Ok(machine.apply(command))) {
                     Ok((head, reply)) => self.replies.hand_out(&head, reply),
                     Err(error) => return Err(live.failed.insert(error).clone()),
                 }
             }
-            live.applied = batch.last().map_or(live.applied, |last| last.end);
+
+            if let Some(last) = batch.last() {
+                live.applied = last.end;
+            }
         }
+
         Ok(())
     }
 
@@ -224,11 +239,13 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
             }
             (self.upkeep.run(|| live.state()), live.applied)
         };
+
         let (encoded, original) = encode_state(&state)?;
         drop(state);
-        // Nobody has asked for it since the state changed.
+
+        // An export of an older state will not be asked for again, so its memory is freed.
         self.exported.lock().take_if(|(at, _)| *at != applied);
-        self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body).map(drop))?;
+        self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body))?;
         self.checkpointed.store(applied.0, Ordering::Release);
         self.comparison.on_snapshot();
         Ok(applied)
@@ -238,7 +255,9 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
         // The bytes are freed first, because the caller may pause for long.
         let read = self.file.load()?.map(|(_, body)| body.len() as u64);
-        read.map(keep_going);
+        if let Some(bytes) = read {
+            keep_going(bytes);
+        }
         Ok(())
     }
 
@@ -255,6 +274,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         let chunks = (0..encoded.len())
             .step_by(CHUNK_BYTES)
             .map(|from| encoded.slice(from..from.saturating_add(CHUNK_BYTES).min(encoded.len())));
+
         // The first pair has the length, so that a restore notices missing chunks.
         let length = Bytes::copy_from_slice(&(encoded.len() as u64).to_le_bytes());
         let pairs = (0_u32..).map(pair_key).zip(std::iter::once(length).chain(chunks));
@@ -272,20 +292,25 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         if applied > Lsn::ZERO {
             return Err(StoreError::NotEmpty { applied });
         }
-        let (mut length, mut encoded) = (Bytes::new(), Vec::new());
+
+        let mut length = Bytes::new();
+        let mut encoded = Vec::new();
         for (number, pair) in (0_u32..).zip(pairs) {
             let (key, value) = pair?;
             if key != pair_key(number) {
                 return Err(StoreError::PairOrder);
             }
+
             match number {
                 0 => length = value,
                 _ => encoded.extend_from_slice(&value),
             }
         }
+
         if *length != (encoded.len() as u64).to_le_bytes() {
             return Err(StoreError::PairOrder);
         }
+
         let state = self.file.save(at, encoded, |body| decode("the snapshot to restore", body))?;
         *self.live.write() = Live::new(state, at);
         self.checkpointed.store(at.0, Ordering::Release);

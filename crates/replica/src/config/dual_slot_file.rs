@@ -9,10 +9,11 @@
 //!
 //! [`crate::slot`] defines the layout of a slot.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -82,7 +83,7 @@ pub struct DualSlotFile {
 impl std::fmt::Debug for DualSlotFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let place = self.slots.location();
-        f.debug_struct("Saved").field("place", &place).finish_non_exhaustive()
+        f.debug_struct("DualSlotFile").field("place", &place).finish_non_exhaustive()
     }
 }
 
@@ -100,6 +101,7 @@ impl DualSlotFile {
         let mut best: Option<(u64, Bytes)> = None;
         let mut corruption = None;
         let mut found = [None, None];
+
         for (slot, found) in [0, 1].into_iter().zip(&mut found) {
             let Some(bytes) = file.slots.read(slot)? else { continue };
             match kind.format().decode(&bytes) {
@@ -115,13 +117,16 @@ impl DualSlotFile {
                 Err(SlotError::Corrupt(what)) => corruption = Some(what),
             }
         }
+
         let Some((generation, body)) = best else {
             return match corruption {
                 Some(what) => Err(Error::Corrupt { place: file.slots.location(), what }),
                 None => Ok((file, None)),
             };
         };
+
         file.generation = generation;
+
         // ORDER: both slots have the value before the caller acts on it. Bit rot in one of them
         // could revert it otherwise.
         if found != [Some(generation); 2] {
@@ -139,14 +144,15 @@ impl DualSlotFile {
     /// # Durability
     /// Both slots are durable when this returns.
     pub fn save(&mut self, body: &Bytes) -> Result<(), Error> {
-        if let Some(failed) = &self.failed {
-            return Err(failed.clone());
-        }
-        let (found, cap) = (body.len(), MAX_BYTES - HEAD_BYTES);
+        self.check_writable()?;
+
+        let found = body.len();
+        let cap = MAX_BYTES - HEAD_BYTES;
         if found > cap {
             let cause = CodecError::TooLong { what: "the value", found, cap };
             return Err(Error::Malformed { place: self.location(), cause });
         }
+
         self.generation = self.generation.saturating_add(1);
         let bytes = self.kind.format().encode(self.generation, body);
         for slot in [0, 1] {
@@ -163,7 +169,10 @@ impl DualSlotFile {
     /// # Errors
     /// The I/O error that made the file read-only.
     pub fn check_writable(&self) -> Result<(), Error> {
-        self.failed.clone().map_or(Ok(()), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the location, for messages.
@@ -174,17 +183,24 @@ impl DualSlotFile {
 }
 
 /// Slots in two files of one directory, `{stem}-0` and `{stem}-1`, with mode 0600.
+///
+/// The files stay open, so that a save needs no free file descriptor. An embedded node shares its
+/// descriptors with the server's clients, and a burst of those must not end its vote. A file system
+/// that cannot exchange two names still needs a new file for each save.
 #[derive(Clone, Debug)]
 pub struct FileSlots {
     dir: PathBuf,
     stem: &'static str,
+    /// The directory and its files, by device and inode. Names would not do as keys, because every
+    /// save exchanges two of them.
+    open_files: BTreeMap<(u64, u64), Arc<File>>,
 }
 
 impl FileSlots {
     /// Returns the slots named `stem` in `dir`, which must exist.
     #[must_use]
     pub fn new(dir: impl Into<PathBuf>, stem: &'static str) -> Self {
-        Self { dir: dir.into(), stem }
+        Self { dir: dir.into(), stem, open_files: BTreeMap::new() }
     }
 
     /// Returns all files that the slots may use.
@@ -195,9 +211,44 @@ impl FileSlots {
     fn path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{}-{name}", self.stem))
     }
+
+    /// Returns the file that has this name now, and opens it only if it is not open yet.
+    fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<Arc<File>> {
+        if let Ok(metadata) = fs::metadata(path)
+            && let Some(file) = self.open_files.get(&(metadata.dev(), metadata.ino()))
+        {
+            return Ok(Arc::clone(file));
+        }
+        options.open(path).map(Arc::new)
+    }
+
+    fn open_dir(&self) -> io::Result<Arc<File>> {
+        self.open(&self.dir, OpenOptions::new().read(true))
+    }
+
+    /// Opens the file that the next value is written to, and creates it if it is missing.
+    fn open_spare(&self) -> io::Result<Arc<File>> {
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        self.open(&self.path("new"), &options)
+    }
+
+    /// Opens the existing files ahead of the next save, and closes those that have lost their name.
+    /// Errors are left to the save that needs the file.
+    fn keep_files_open(&mut self) {
+        let files = self.files().map(|path| self.open(&path, OpenOptions::new().write(true)));
+        let dir = self.open_dir();
+
+        self.open_files.clear();
+        for file in files.into_iter().chain([dir]).flatten() {
+            if let Ok(metadata) = file.metadata() {
+                self.open_files.insert((metadata.dev(), metadata.ino()), file);
+            }
+        }
+    }
 }
 
-fn io_error(path: &std::path::Path, operation: &'static str) -> impl Fn(io::Error) -> Error {
+fn io_error(path: &Path, operation: &'static str) -> impl Fn(io::Error) -> Error {
     let place = path.display().to_string();
     move |cause| Error::Io { place: place.clone(), operation, cause: cause.to_string() }
 }
@@ -213,20 +264,21 @@ impl SlotStorage for FileSlots {
         let mut bytes = Vec::new();
         let cap = (MAX_BYTES as u64).saturating_add(1);
         file.take(cap).read_to_end(&mut bytes).map_err(io_error(&path, "reading"))?;
+
+        self.keep_files_open();
         Ok(Some(Bytes::from(bytes)))
     }
 
     fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), Error> {
-        let (new, path) = (self.path("new"), self.path(&slot.to_string()));
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(&new).map_err(io_error(&new, "creating"))?;
+        let new = self.path("new");
+        let path = self.path(&slot.to_string());
+        let file = self.open_spare().map_err(io_error(&new, "creating"))?;
         file.write_all_at(bytes, 0).map_err(io_error(&new, "writing"))?;
-        let there = file.metadata().map_err(io_error(&new, "reading"))?.len();
-        let room = bytes.len().next_multiple_of(ALLOCATION_BYTES) as u64;
-        if let Ok(missing) = usize::try_from(room.saturating_sub(there)) {
+        let file_bytes = file.metadata().map_err(io_error(&new, "reading"))?.len();
+        let padded_bytes = bytes.len().next_multiple_of(ALLOCATION_BYTES) as u64;
+        if let Ok(missing) = usize::try_from(padded_bytes.saturating_sub(file_bytes)) {
             // The padding is optional: on a full disk the value is stored without it.
-            file.write_all_at(&vec![0; missing], there).ok();
+            file.write_all_at(&vec![0; missing], file_bytes).ok();
         }
         // ORDER: the bytes are durable before the name points at them. The name is durable before
         // this returns.
@@ -235,8 +287,12 @@ impl SlotStorage for FileSlots {
         // The plain rename is for the first call, and for file systems without exchange.
         if renameat_with(CWD, &new, CWD, &path, RenameFlags::EXCHANGE).is_err() {
             fs::rename(&new, &path).map_err(io_error(&path, "renaming"))?;
+            // The rename has used up the spare file. If this fails, the next save tries again.
+            self.open_spare().ok();
         }
-        let dir = File::open(&self.dir).map_err(io_error(&self.dir, "opening"))?;
+        self.keep_files_open();
+
+        let dir = self.open_dir().map_err(io_error(&self.dir, "opening"))?;
         dir.sync_all().map_err(io_error(&self.dir, "syncing"))
     }
 
@@ -254,6 +310,7 @@ pub struct MemorySlots {
 #[derive(Debug, Default)]
 struct Memory {
     slots: [Option<Bytes>; 2],
+    /// How many more replacements succeed; `None` if all do.
     left: Option<u32>,
 }
 
@@ -265,8 +322,8 @@ impl MemorySlots {
 
     /// Sets the bytes of slot 0 or 1.
     pub fn set(&self, slot: u8, bytes: Option<Bytes>) {
-        if let Some(at) = self.inner.lock().slots.get_mut(usize::from(slot)) {
-            *at = bytes;
+        if let Some(stored) = self.inner.lock().slots.get_mut(usize::from(slot)) {
+            *stored = bytes;
         }
     }
 }
@@ -286,8 +343,9 @@ impl SlotStorage for MemorySlots {
             Some(left) => *left = left.saturating_sub(1),
             None => {}
         }
-        if let Some(at) = inner.slots.get_mut(usize::from(slot)) {
-            *at = Some(bytes.clone());
+
+        if let Some(stored) = inner.slots.get_mut(usize::from(slot)) {
+            *stored = Some(bytes.clone());
         }
         Ok(())
     }

@@ -88,12 +88,21 @@ impl ApplyQueue {
         if from != self.next {
             return None;
         }
+
         blocks.retain(|block| block.end() <= limit);
         self.next = blocks.last()?.end();
         let bytes = blocks.iter().map(|block| block.stored().len() as u64).sum();
         self.in_flight.push_back((self.next, bytes));
         self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
         Some(blocks)
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let bytes: u64 = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
+        assert_eq!(bytes, self.in_flight_bytes, "the bytes queued for the store are miscounted");
+        if let Some((end, _)) = self.in_flight.back() {
+            assert_eq!(*end, self.next, "the store would skip or repeat blocks");
+        }
     }
 }
 
@@ -107,6 +116,7 @@ mod tests {
         assert_eq!(queue.pause(Lsn(10), Micros(5)), Lsn(50));
         assert_eq!(queue.limit(Micros(4), Lsn(90)), Lsn(50));
         assert_eq!(queue.limit(Micros(5), Lsn(90)), Lsn(90));
+
         queue.pause(Lsn(60), Micros(9));
         assert_eq!(queue.limit(Micros(5), Lsn(90)), Lsn(60));
         queue.resume();

@@ -68,13 +68,13 @@ impl AcceptedState {
         }
     }
 
-    /// Returns whether a replica that restarts from this state accepts nothing older than `now`,
-    /// and truncates nothing.
-    fn covers(&self, now: &Self) -> bool {
+    /// Returns whether a replica that restarts from this state accepts nothing older than
+    /// `current`, and truncates nothing.
+    fn covers(&self, current: &Self) -> bool {
         !self.truncates
-            && [self.epoch, self.config_epoch].contains(&now.epoch)
-            && self.version >= now.version
-            && self.coordinator_epoch >= now.coordinator_epoch
+            && (self.epoch == current.epoch || self.config_epoch == current.epoch)
+            && self.version >= current.version
+            && self.coordinator_epoch >= current.coordinator_epoch
     }
 }
 
@@ -97,8 +97,13 @@ impl ControlWriter {
     /// contents.
     pub(super) fn persist(&mut self) -> u64 {
         self.is_dirty = true;
-        let last = self.in_flight.as_ref().map(|writing| writing.generation);
-        last.unwrap_or(self.written).saturating_add(1)
+        self.scheduled_generation()
+    }
+
+    /// Returns the generation that will be durable when all scheduled writes are done.
+    pub(super) fn scheduled_generation(&self) -> u64 {
+        let begun = self.in_flight.as_ref().map_or(self.written, |writing| writing.generation);
+        if self.is_dirty { begun.saturating_add(1) } else { begun }
     }
 
     /// Returns the generation after which a crash can take back nothing that this replica accepts
@@ -106,14 +111,14 @@ impl ControlWriter {
     ///
     /// A new write is scheduled only if neither the slots nor the running write suffice.
     pub(super) fn persist_accepted(&mut self, control: &ControlFile) -> u64 {
-        let now = AcceptedState::of(control);
-        self.persist_unless(|state| state.covers(&now))
+        let current = AcceptedState::of(control);
+        self.persist_unless(|state| state.covers(&current))
     }
 
     /// Does the same as `persist_accepted`, and includes whether commits wait for this replica.
     pub(super) fn persist_in_sync(&mut self, control: &ControlFile) -> u64 {
-        let now = AcceptedState::of(control);
-        self.persist_unless(|state| state.covers(&now) && state.in_sync == now.in_sync)
+        let current = AcceptedState::of(control);
+        self.persist_unless(|state| state.covers(&current) && state.in_sync == current.in_sync)
     }
 
     fn persist_unless(&mut self, is_sufficient: impl Fn(&AcceptedState) -> bool) -> u64 {
@@ -150,8 +155,10 @@ impl ControlWriter {
     /// Starts to write the next generation. No write may be running.
     fn begin(&mut self, control: &ControlFile, ops: &mut OpIds) -> Action {
         let generation = self.written.saturating_add(1);
-        let (bytes, accepted) = (control.encode(generation), AcceptedState::of(control));
-        let ([first, _], op) = (SLOTS, ops.assign());
+        let bytes = control.encode(generation);
+        let accepted = AcceptedState::of(control);
+        let [first, _] = SLOTS;
+        let op = ops.assign();
         let write = slot_write(first, bytes.clone());
         self.in_flight = Some(SlotWrite { generation, op, bytes, accepted, is_second: false });
         self.is_dirty = false;
@@ -167,14 +174,17 @@ impl ControlWriter {
         let Some(mut writing) = self.in_flight.take() else { return Ok(None) };
         result?;
         if writing.is_second {
-            (self.written, self.accepted) = (writing.generation, writing.accepted);
+            self.written = writing.generation;
+            self.accepted = writing.accepted;
             return Ok(None);
         }
+
         // ORDER: the first slot is durable before the second one is touched, so a crash tears at
         // most one.
         let [_, second] = SLOTS;
         writing.op = ops.assign();
         writing.is_second = true;
+
         let write = Action::Io(writing.op, slot_write(second, writing.bytes.clone()));
         self.in_flight = Some(writing);
         Ok(Some(write))
@@ -191,7 +201,7 @@ impl ControlWriter {
     /// Hashes what is scheduled and running, and the states that may be found after a crash.
     pub(super) fn fingerprint<H: std::hash::Hasher>(&self, into: &mut H) {
         use std::hash::Hash;
-        let writing = self.in_flight.as_ref().map(|one| (one.is_second, one.accepted));
+        let writing = self.in_flight.as_ref().map(|write| (write.is_second, write.accepted));
         (self.is_dirty, writing, self.accepted).hash(into);
     }
 }
@@ -202,6 +212,7 @@ impl ReplicaCore {
         if !self.control_writer.is_dirty() || !self.control_writer.is_idle() {
             return;
         }
+
         // The epoch that this history belongs to. It is later than that of the last block if the
         // log was truncated for it.
         let epoch = self.log.epoch().number.max(self.history.epoch().number);
@@ -217,8 +228,10 @@ impl ReplicaCore {
 /// Returns the durable LSN for the next write of the control file. If that write marks a
 /// truncation, the LSN includes only what will remain.
 pub(super) fn durable_lsn_to_record(control: &ControlFile, log: &Log) -> Lsn {
-    let limit = control.truncation.map_or(Lsn(u64::MAX), |truncation| truncation.to);
-    log.durable().min(limit)
+    match control.truncation {
+        Some(truncation) => log.durable().min(truncation.to),
+        None => log.durable(),
+    }
 }
 
 #[cfg(test)]
@@ -234,7 +247,8 @@ mod tests {
 
     #[test]
     fn a_generation_is_persisted_once_both_slots_are_written() {
-        let (control, mut ops) = (ControlFile::default(), OpIds::new());
+        let control = ControlFile::default();
+        let mut ops = OpIds::new();
         let mut writer = ControlWriter::new(7, &control);
         let generation = writer.persist();
         writer.begin(&control, &mut ops);
@@ -246,13 +260,16 @@ mod tests {
 
     #[test]
     fn accepting_what_is_durable_already_needs_no_write() {
-        let (mut control, mut ops) = (ControlFile::default(), OpIds::new());
+        let mut control = ControlFile::default();
+        let mut ops = OpIds::new();
         let mut writer = ControlWriter::new(0, &control);
         let generation = writer.persist_accepted(&control);
         assert!(!writer.is_persisted(generation), "the slots may hold a truncation mark");
+
         write(&mut writer, &control, &mut ops);
         let generation = writer.persist_accepted(&control);
         assert!(writer.is_persisted(generation));
+
         control.version = control.version.next();
         let generation = writer.persist_accepted(&control);
         assert!(!writer.is_persisted(generation));

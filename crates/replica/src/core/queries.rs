@@ -30,7 +30,7 @@ impl ReplicaCore {
     /// first block is committed and applied, and until the primary steps down.
     #[must_use]
     pub fn serving_epoch(&self) -> Option<Epoch> {
-        self.committing_epoch().filter(|_| !self.phase.has_stepped_down())
+        if self.phase.has_stepped_down() { None } else { self.committing_epoch() }
     }
 
     /// Returns the epoch whose waiting writers are told about commits. Unlike
@@ -125,7 +125,8 @@ impl ReplicaCore {
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStatus> {
         let Some(primary) = self.phase.primary() else { return Vec::new() };
-        let (now, end) = (self.now, self.log.end());
+        let now = self.now;
+        let end = self.log.end();
         primary.peers.streams(|replica, peer| {
             let in_sync = self.config.as_ref().is_some_and(|config| config.is_in_sync(replica));
             (in_sync, self.slots.status(replica, in_sync, peer, &self.control, now, end))

@@ -103,6 +103,7 @@ pub const fn exceeded_limit(
     if need.behind_bytes > budget.max_bytes {
         return Some(Limit::Lag);
     }
+
     if need.away_micros >= budget.max_age_millis.saturating_mul(1000) {
         return Some(Limit::Age);
     }
@@ -121,12 +122,17 @@ pub fn millis_left(
     if need.blocks_commits {
         return None;
     }
+
     let millis_to_grow = |bytes: u64| bytes.saturating_mul(1000).checked_div(bytes_per_second);
     let bytes = millis_to_grow(budget.max_bytes.saturating_sub(need.behind_bytes));
     let disk_space =
         free_bytes.and_then(|free| millis_to_grow(free.saturating_sub(budget.min_free_bytes)));
-    let age = (budget.max_age_millis < u64::MAX && need.away_micros > 0)
-        .then(|| budget.max_age_millis.saturating_sub(need.away_micros / 1000));
+    let age = if budget.max_age_millis < u64::MAX && need.away_micros > 0 {
+        Some(budget.max_age_millis.saturating_sub(need.away_micros / 1000))
+    } else {
+        None
+    };
+
     [bytes, disk_space, age].into_iter().flatten().min()
 }
 
@@ -144,10 +150,12 @@ impl Growth {
             self.last = Some((now, end));
             return;
         };
+
         let micros = now.since(at);
         if micros < MEASURE_MICROS {
             return;
         }
+
         let grown = end.since(before).saturating_mul(1_000_000).checked_div(micros);
         // The previous rate has a weight of three quarters, so that a short pause or burst hardly
         // changes the forecast.
@@ -222,10 +230,14 @@ impl Slots {
         self.free_bytes
     }
 
-    /// Returns whether the free space is below a quarter of `min_free_bytes`. Then no log is
-    /// retained for rebuilds either.
-    pub(super) fn is_disk_critical(&self) -> bool {
-        self.free_bytes.is_some_and(|free| free < self.budget.min_free_bytes / 4)
+    /// Returns how much log the disk can spare for rebuilds and repairs. Below a quarter of
+    /// `min_free_bytes` that is as much as is still free, so that a rebuild can finish on a small
+    /// volume, but cannot fill it.
+    const fn spare_bytes_for_holds(&self) -> u64 {
+        match self.free_bytes {
+            Some(free) if free < self.budget.min_free_bytes / 4 => free,
+            _ => u64::MAX,
+        }
     }
 
     /// Returns whether writes wait until a replica has caught up or is removed.
@@ -251,16 +263,15 @@ impl Slots {
     pub(super) fn retain_from(&self, end: Lsn, recent_bytes: u64, max_hold_bytes: u64) -> Lsn {
         let is_disk_low = self.free_bytes.is_some_and(|free| free < self.budget.min_free_bytes);
         let recent = end.0.saturating_sub(if is_disk_low { 0 } else { recent_bytes });
-        let held = if self.is_disk_critical() {
-            // Running rebuilds must start again. A primary with a full disk would be of no use to
-            // them either.
-            Lsn(u64::MAX)
-        } else {
-            self.holds.retain_from(end, max_hold_bytes)
-        };
-        let is_within_budget =
-            |from: &Lsn| !is_disk_low && end.since(*from) <= self.budget.max_bytes;
-        self.archive.filter(is_within_budget).unwrap_or(held).min(held).min(Lsn(recent))
+        let held = self.holds.retain_from(end, max_hold_bytes.min(self.spare_bytes_for_holds()));
+
+        let retained = held.min(Lsn(recent));
+        match self.archive {
+            Some(from) if !is_disk_low && end.since(from) <= self.budget.max_bytes => {
+                retained.min(from)
+            }
+            _ => retained,
+        }
     }
 
     /// Returns the LSN from which each mirror needs the log, except those without a slot.
@@ -283,8 +294,8 @@ impl Slots {
 
     /// Returns whether log is retained for a replica.
     ///
-    /// After its slot was dropped, this is so again once the replica is connected. If disk space
-    /// was the cause, it is not so while the replica streams.
+    /// A replica whose slot was dropped gets it back while it is connected. If the slot was dropped
+    /// for lack of disk space, that lasts only until the replica begins to stream.
     fn has_slot(&self, replica: InstanceId, peer: Option<&Peer>) -> bool {
         let Some(limit) = self.dropped.get(&replica) else { return true };
         match peer.and_then(Peer::connection).map(ConnectedPeer::stage) {
@@ -323,40 +334,51 @@ impl Slots {
         control: &ControlFile,
         out: &mut Vec<Action>,
     ) -> Vec<LinkId> {
-        let ((at, upto), end) = (self.last_check, log.end());
+        let (checked_at, checked_end) = self.last_check;
+        let end = log.end();
         let segment_bytes = log.segment_bytes();
         let mut dropped_links = Vec::new();
-        if now.since(at) < CHECK_MICROS && end.since(upto) < segment_bytes {
+        if now.since(checked_at) < CHECK_MICROS && end.since(checked_end) < segment_bytes {
             return dropped_links;
         }
+
         self.last_check = (now, end);
         self.growth.measure(now, end);
         self.away_since.retain(|replica, _| config.replica(*replica).is_some());
         self.dropped.retain(|replica, _| config.replica(*replica).is_some());
+
         let mut writes_paused_for = None;
         for replica in peers.others(config) {
-            let (instance, peer) = (replica.instance, peers.get(replica.instance));
+            let instance = replica.instance;
+            let peer = peers.get(replica.instance);
             let is_streaming = peer.is_some_and(Peer::is_streaming);
             let need = self.need(instance, replica.in_sync, peer, control, now, end);
+
             if is_streaming {
                 self.away_since.remove(&instance);
             } else {
                 self.away_since.entry(instance).or_insert(now);
             }
+
             let limit = exceeded_limit(&need, &self.budget, segment_bytes, self.free_bytes);
             // A streaming replica is catching up. It may continue as long as there is disk space.
             let is_spared = is_streaming
                 && self.budget.at_limit == AtLimit::Drop
                 && limit != Some(Limit::DiskSpace);
-            let limit = limit.filter(|_| !is_spared);
+            let limit = if is_spared { None } else { limit };
             if is_streaming && limit.is_none() {
                 self.dropped.remove(&instance);
             }
+
+            let Some(limit) = limit else { continue };
+
             // After a rebuild the replica must catch up with what was written meanwhile. If its
             // slot were dropped now, it would need the next rebuild.
-            let is_rebuilding = limit == Some(Limit::Lag) && self.holds.has_rebuild(instance);
-            let is_new = !is_rebuilding && !self.dropped.contains_key(&instance);
-            let Some(limit) = limit.filter(|_| is_new) else { continue };
+            let is_rebuilding = limit == Limit::Lag && self.holds.has_rebuild(instance);
+            if is_rebuilding || self.dropped.contains_key(&instance) {
+                continue;
+            }
+
             match self.budget.at_limit {
                 AtLimit::PauseWrites => {
                     writes_paused_for = Some(instance);
@@ -368,12 +390,16 @@ impl Slots {
                     self.dropped.insert(instance, limit);
                     // A streaming replica continues for as long as the log that it lacks still
                     // exists.
-                    dropped_links.extend(peer.filter(|_| !is_streaming).and_then(Peer::link));
+                    if !is_streaming && let Some(link) = peer.and_then(Peer::link) {
+                        dropped_links.push(link);
+                    }
+
                     let needs = Lsn(end.0.saturating_sub(need.behind_bytes));
                     out.push(Action::Event(Event::SlotDropped { replica: instance, needs, limit }));
                 }
             }
         }
+
         self.writes_paused_for = writes_paused_for;
         dropped_links
     }
@@ -391,15 +417,17 @@ impl Slots {
         let need = self.need(replica, in_sync, Some(peer), control, now, end);
         let dropped = self.dropped.get(&replica).copied();
         let rate = self.growth.bytes_per_second();
-        let left = millis_left(&need, &self.budget, self.free_bytes, rate);
-        let left_millis = left.filter(|_| dropped.is_none());
+        let left_millis = match dropped {
+            Some(_) => None,
+            None => millis_left(&need, &self.budget, self.free_bytes, rate),
+        };
         SlotStatus { behind_bytes: need.behind_bytes, left_millis, dropped }
     }
 }
 
 /// Returns the LSN from which a replica needed the log when it was last connected.
 fn recorded_need(control: &ControlFile, instance: InstanceId) -> Lsn {
-    let known = control.slots.iter().find(|(at, _)| *at == instance);
+    let known = control.slots.iter().find(|(replica, _)| *replica == instance);
     known.map_or(control.retain_from, |(_, needs)| *needs)
 }
 
@@ -476,6 +504,19 @@ mod tests {
         assert_eq!(retained(&slots, 102 * SEGMENT), 102 * SEGMENT);
         slots.set_free_bytes(BUDGET.min_free_bytes - 1);
         assert_eq!(retained(&slots, 5 * SEGMENT), 5 * SEGMENT);
+    }
+
+    #[test]
+    fn a_small_volume_retains_log_for_a_rebuild_but_is_not_filled_by_it() {
+        let mut slots = Slots::new(BUDGET);
+        slots.set_hold(RetainReason::Rebuild(InstanceId(2)), Some(Lsn(SEGMENT)), Lsn::ZERO);
+        let end = Lsn(50 * SEGMENT);
+
+        slots.set_free_bytes(100 * SEGMENT);
+        assert_eq!(slots.retain_from(end, 0, u64::MAX), Lsn(SEGMENT));
+
+        slots.set_free_bytes(40 * SEGMENT);
+        assert_eq!(slots.retain_from(end, 0, u64::MAX), end);
     }
 
     #[test]

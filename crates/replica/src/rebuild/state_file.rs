@@ -82,18 +82,20 @@ pub(super) struct RebuildState {
 impl RebuildState {
     pub(super) fn encode(&self) -> Bytes {
         let step = Step::ALL.iter().position(|step| *step == self.step);
-        let mut body = FieldWriter::with_head(&[
-            u8::try_from(step.unwrap_or_default()).unwrap_or_default(),
-            match self.mode {
-                Mode::Differential => 1,
-                Mode::Full => 2,
-            },
-        ]);
+        let step = u8::try_from(step.unwrap_or_default()).unwrap_or_default();
+        let mode = match self.mode {
+            Mode::Differential => 1,
+            Mode::Full => 2,
+        };
+
+        let mut body = FieldWriter::with_head(&[step, mode]);
         body.flag(self.keep_old);
         self.identity.put(&mut body);
+
         for number in [self.state_lsn.0, self.done_bytes, self.total_bytes] {
             body.u64(number);
         }
+
         // Numbers always fit.
         FORMAT.encode(0, &body.finish().unwrap_or_default())
     }
@@ -103,21 +105,21 @@ impl RebuildState {
         Self::decode_body(&mut FieldReader::new(&body)).ok()
     }
 
-    fn decode_body(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
+    fn decode_body(fields: &mut FieldReader<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             step: *Step::ALL
-                .get(usize::from(take.u8()?))
+                .get(usize::from(fields.u8()?))
                 .ok_or(CodecError::Malformed { what: "an unknown step" })?,
-            mode: match take.u8()? {
+            mode: match fields.u8()? {
                 1 => Mode::Differential,
                 2 => Mode::Full,
                 _ => return Err(CodecError::Malformed { what: "an unknown mode" }),
             },
-            keep_old: take.flag()?,
-            identity: Identity::take(take)?,
-            state_lsn: take.lsn()?,
-            done_bytes: take.u64()?,
-            total_bytes: take.u64()?,
+            keep_old: fields.flag()?,
+            identity: Identity::take(fields)?,
+            state_lsn: fields.lsn()?,
+            done_bytes: fields.u64()?,
+            total_bytes: fields.u64()?,
         })
     }
 
@@ -154,6 +156,7 @@ mod tests {
                     done_bytes: 2,
                     total_bytes: 3,
                 };
+
                 let bytes = state.encode();
                 assert_eq!(RebuildState::decode(&bytes), Some(state));
                 for at in 0..bytes.len() {

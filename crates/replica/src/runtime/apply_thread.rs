@@ -1,8 +1,8 @@
 //! Thread that applies committed blocks to the store.
 //!
-//! The store receives records in LSN order and batches as a whole. It may use up to `workers`
-//! threads per run. If its disk is full, the thread waits for free space. Any other error or a
-//! panic of the store ends the replica. `checkpoint_thread` writes the checkpoints.
+//! The store receives records in LSN order and batches as a whole. If its disk is full, the thread
+//! waits for free space. Any other error or a panic of the store fails the replica.
+//! `checkpoint_thread` writes the checkpoints.
 //!
 //! While the thread sleeps, it leaves its [`Worker`] in the queue. A writer with a [`Claim`] may
 //! borrow it to apply a few blocks itself, which saves two thread switches. There is only one
@@ -62,12 +62,14 @@ impl Queue {
         if state.may_batch && !state.is_awaited && !state.is_closed {
             self.changed.wait_for(&mut state, BATCH_DELAY);
         }
+
         loop {
             let is_due = state.is_closed || !state.blocks.is_empty();
-            if let Some(worker) = state.idle_worker.take_if(|_| is_due) {
+            if is_due && let Some(worker) = state.idle_worker.take() {
                 state.may_batch = !std::mem::take(&mut state.is_awaited);
                 return (worker, std::mem::take(&mut state.blocks));
             }
+
             state.is_parked = true;
             self.changed.wait(&mut state);
             state.is_parked = false;
@@ -77,7 +79,8 @@ impl Queue {
     fn wake(&self, is_awaited: bool) {
         let mut state = self.state.lock();
         state.is_awaited |= is_awaited;
-        if state.is_closed || (!state.blocks.is_empty() && (state.is_awaited || state.is_parked)) {
+        let wants_blocks = state.is_awaited || state.is_parked;
+        if state.is_closed || (wants_blocks && !state.blocks.is_empty()) {
             drop(state);
             self.changed.notify_one();
         }
@@ -85,7 +88,8 @@ impl Queue {
 
     /// Waits for free space on the store's disk. Returns false if the replica is closed meanwhile.
     fn wait_for_disk_space(&self) -> bool {
-        let (mut state, until) = (self.state.lock(), Instant::now() + RETRY_DELAY);
+        let mut state = self.state.lock();
+        let until = Instant::now() + RETRY_DELAY;
         // Callers that wait for applied records notify this condition too, so the wait continues
         // until its time is over.
         while !state.is_closed && !self.changed.wait_until(&mut state, until).timed_out() {}
@@ -105,21 +109,20 @@ impl Applier {
     /// store.
     pub(super) fn start(
         store: Arc<dyn StateStore>,
-        workers: usize,
         checkpoint_bytes: u64,
-        home: Arc<OnceLock<Weak<Shared>>>,
+        shared_cell: Arc<OnceLock<Weak<Shared>>>,
         lock: Arc<DirLock>,
     ) -> std::io::Result<Self> {
         let queue = Arc::new(Queue::default());
         let thread_queue = Arc::clone(&queue);
         let checkpointer =
-            Checkpointer::start(Arc::clone(&store), Arc::clone(&home), Arc::clone(&lock))?;
+            Checkpointer::start(Arc::clone(&store), Arc::clone(&shared_cell), Arc::clone(&lock))?;
         let work = move || {
             let run = || {
                 let worker = Worker {
                     store: Arc::clone(&store),
-                    shared: Arc::clone(&home),
-                    replay: Replay::new(workers),
+                    shared: Arc::clone(&shared_cell),
+                    replay: Replay::new(),
                     checkpointer,
                     checkpoint_bytes,
                     last_checkpoint: store.checkpointed(),
@@ -127,13 +130,15 @@ impl Applier {
                 };
                 worker.run(&thread_queue)
             };
+
             let result = panic::catch(run)
                 .unwrap_or_else(|text| Err(ReplicaError::Down(format!("it panicked: {text}"))));
             if let Err(error) = &result
-                && let Some(shared) = home.get().and_then(Weak::upgrade)
+                && let Some(shared) = shared_cell.get().and_then(Weak::upgrade)
             {
                 shared.fail(format!("the store failed: {error}"));
             }
+
             // ORDER: the store is released before the directory that contains it.
             drop(store);
             drop(lock);
@@ -201,13 +206,17 @@ impl Claim {
     pub(super) fn apply(self) {
         let mut state = self.queue.state.lock();
         let bytes: usize = state.blocks.iter().map(|block| block.stored().len()).sum();
-        let may_borrow = |it: &mut Worker| it.writers_error.is_none() && bytes <= MAX_CLAIMED_BYTES;
+        let may_borrow =
+            |worker: &mut Worker| worker.writers_error.is_none() && bytes <= MAX_CLAIMED_BYTES;
         let Some(mut worker) = state.idle_worker.take_if(may_borrow) else { return };
+
         let blocks = std::mem::take(&mut state.blocks);
         drop(state);
-        worker.writers_error = panic::catch(|| worker.apply(&blocks))
-            .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))))
-            .err();
+        worker.writers_error = match panic::catch(|| worker.apply(&blocks)) {
+            Ok(applied) => applied.err(),
+            Err(text) => Some(StoreError::other(format_args!("it panicked: {text}"))),
+        };
+
         let mut state = self.queue.state.lock();
         if worker.writers_error.is_some() {
             state.blocks.splice(..0, blocks);
@@ -243,6 +252,7 @@ impl Worker {
             if blocks.is_empty() {
                 break;
             }
+
             let mut is_logged = false;
             // A retry skips the blocks that are already applied.
             while let Some(error) = self.writers_error.take().or_else(|| self.apply(&blocks).err())
@@ -250,14 +260,18 @@ impl Worker {
                 if !matches!(error, StoreError::DiskFull { .. }) {
                     return Err(error.into());
                 }
-                if !std::mem::replace(&mut is_logged, true) {
+
+                if !is_logged {
+                    is_logged = true;
                     tracing::error!(%error, "committed records cannot be applied");
                 }
+
                 if !queue.wait_for_disk_space() {
                     return self.checkpointer.join();
                 }
             }
         }
+
         self.checkpointer.join()?;
         match self.store.checkpoint() {
             // Without the checkpoint, the next start replays more log.
@@ -270,13 +284,16 @@ impl Worker {
         let Some(end) = blocks.last().map(Block::end) else { return Ok(()) };
         let began = Instant::now();
         self.replay.apply(&*self.store, blocks)?;
+
         let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return Ok(()) };
         shared.metrics.apply_seconds.record(began.elapsed());
         shared.on_applied(end);
+
         let checkpointed = self.store.checkpointed();
         if end.since(checkpointed) >= self.checkpoint_bytes {
             self.checkpointer.request(end, self.checkpoint_bytes);
         }
+
         // Stores may write checkpoints on their own.
         if checkpointed > self.last_checkpoint {
             self.last_checkpoint = checkpointed;

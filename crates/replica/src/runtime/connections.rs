@@ -65,6 +65,10 @@ struct Table {
 }
 
 impl Table {
+    fn entry_of(&self, link: LinkId) -> Option<&ConnectionEntry> {
+        self.connections.get(self.by_link.get(&link)?)
+    }
+
     /// Records whether a dialled peer had answered when its connection closed.
     fn on_link_closed(&mut self, link: LinkId, entry: &ConnectionEntry) {
         let Some(peer) = self.peers.get(&link) else { return };
@@ -104,10 +108,12 @@ impl Connections {
             |doing: &str, cause: String| ReplicaError::System { doing: doing.to_owned(), cause };
         let stop = Arc::new(Notify::new());
         let (startup_sender, startup) = channel();
-        let (addresses, listener_settings) = (listen.to_vec(), settings.clone());
-        let (stopped, replica) = (Arc::clone(&stop), shared_cell);
+        let addresses = listen.to_vec();
+        let listener_settings = settings.clone();
+        let stopped = Arc::clone(&stop);
+
         let (timer_start, timer_started) = oneshot::channel();
-        let unpark_target = Arc::clone(&replica);
+        let unpark_target = Arc::clone(&shared_cell);
         let work = move || {
             let mut builder = tokio::runtime::Builder::new_current_thread();
             builder.enable_all().on_thread_unpark(move || {
@@ -115,6 +121,7 @@ impl Connections {
                     shared.poll_disk();
                 }
             });
+
             let runtime = match builder.build() {
                 Ok(runtime) => runtime,
                 Err(error) => {
@@ -122,10 +129,11 @@ impl Connections {
                     return;
                 }
             };
+
             let handle = runtime.handle().clone();
             runtime.block_on(async move {
                 let on_event: OnEvent = Arc::new(move |event| {
-                    if let Some(shared) = replica.get().and_then(Weak::upgrade) {
+                    if let Some(shared) = shared_cell.get().and_then(Weak::upgrade) {
                         shared.links.on_event(&shared, None, event);
                     } else if let PeerEvent::Connected { outbox, .. } = event {
                         // The replica is not complete yet, so nobody would ever answer. The peer
@@ -133,6 +141,7 @@ impl Connections {
                         outbox.close();
                     }
                 });
+
                 let listener =
                     match Listener::bind_all(&addresses, listener_settings, on_event).await {
                         Ok(listener) => listener,
@@ -147,9 +156,11 @@ impl Connections {
                     () = run_timer(timer_started) => {}
                 }
             });
+
             // Tasks that still run end with the runtime.
             runtime.shutdown_timeout(Duration::from_millis(200));
         };
+
         let thread = std::thread::Builder::new()
             .name("network".to_owned())
             .spawn(work)
@@ -158,19 +169,18 @@ impl Connections {
             .recv()
             .map_err(|error| failed("starting the network", error.to_string()))?
             .map_err(|cause| failed(&format!("listening on {}", listen.join(", ")), cause))?;
-        let (table, timer_start) = (Mutex::default(), Mutex::new(Some(timer_start)));
-        let (service, thread) = (RwLock::new(service), Mutex::new(Some(thread)));
+
         Ok(Self {
             handle,
             is_open: RwLock::new(true),
             stop,
-            timer_start,
+            timer_start: Mutex::new(Some(timer_start)),
             local,
             settings,
             identity,
-            table,
-            service,
-            thread,
+            table: Mutex::default(),
+            service: RwLock::new(service),
+            thread: Mutex::new(Some(thread)),
         })
     }
 
@@ -209,11 +219,15 @@ impl Connections {
         *self.is_open.write() = false;
         self.stop.notify_one();
         let thread = self.thread.lock().take();
+
         // The caller may be the network thread itself, which then exits after this.
-        if let Some(thread) = thread.filter(|thread| thread.thread().id() != current().id()) {
+        if let Some(thread) = thread
+            && thread.thread().id() != current().id()
+        {
             // A panic of the thread was reported already.
             drop(thread.join());
         }
+
         // The service may hold a handle to this replica. Dropping the service breaks the reference
         // cycle.
         let service = std::mem::take(&mut *self.service.write());
@@ -238,12 +252,16 @@ impl Connections {
     ) {
         let mut table = self.table.lock();
         table.peers.insert(link, peer);
-        let avoided = avoid.and_then(|avoid| table.connections.get(table.by_link.get(&avoid)?));
-        addresses.retain(|address| avoided.is_none_or(|avoided| avoided.remote != *address));
+        if let Some(avoided) = avoid.and_then(|avoid| table.entry_of(avoid)) {
+            addresses.retain(|address| *address != avoided.remote);
+        }
+
         let unresponsive = table.unresponsive.get(&peer);
         addresses.sort_by_key(|address| Some(address) == unresponsive);
         drop(table);
-        let (weak, settings) = (Arc::downgrade(shared), self.settings.clone());
+
+        let weak = Arc::downgrade(shared);
+        let settings = self.settings.clone();
         self.handle.spawn(async move {
             let timeout = Duration::from_millis(settings.connect_millis);
             if let Ok((stream, address)) =
@@ -259,6 +277,7 @@ impl Connections {
                     return;
                 }
             }
+
             if let Some(shared) = weak.upgrade() {
                 shared.push(Input::Closed(link));
             }
@@ -315,25 +334,25 @@ impl Connections {
                 return;
             }
         };
+
         let mut table = self.table.lock();
         let bytes = body.iter().map(Bytes::len).fold(head.len(), usize::saturating_add);
         if let Some(peer) = table.peers.get(&link).copied() {
             let sent = table.sent_bytes.entry(peer).or_default();
             *sent = sent.saturating_add(bytes as u64);
         }
-        let outbox = table
-            .by_link
-            .get(&link)
-            .and_then(|id| table.connections.get(id))
-            .map(|entry| entry.outbox.clone());
+
+        let outbox = table.entry_of(link).map(|entry| entry.outbox.clone());
         drop(table);
+
         let Some(outbox) = outbox else { return };
         if matches!(message, Message::Welcome { .. }) {
             outbox.open(Limits::open(Capabilities::CURRENT.max_block_bytes));
-            if let Ok(receipt) = encode(envelope, &Message::Keepalive) {
-                outbox.set_progress_keepalive(receipt);
+            if let Ok(keepalive) = encode(envelope, &Message::Keepalive) {
+                outbox.set_progress_keepalive(keepalive);
             }
         }
+
         if outbox.try_send(head, body).is_err() {
             tracing::warn!(
                 ?link,
@@ -357,6 +376,7 @@ impl Connections {
                     table.by_link.insert(link, id);
                 }
                 drop(table);
+
                 if let Some(link) = dialled {
                     shared.push(Input::Connected(link));
                 }
@@ -366,15 +386,17 @@ impl Connections {
                 if let Some(error) = error {
                     tracing::debug!(%error, "a connection closed");
                 }
+
                 let mut table = self.table.lock();
                 let closed = table.connections.remove(&id);
-                if let Some(link) = &closed
-                    && let Kind::Replication(link_id) = link.kind
+                if let Some(entry) = &closed
+                    && let Kind::Replication(link) = entry.kind
                 {
-                    table.by_link.remove(&link_id);
-                    table.on_link_closed(link_id, link);
+                    table.by_link.remove(&link);
+                    table.on_link_closed(link, entry);
                 }
                 drop(table);
+
                 match closed.map(|closed| closed.kind) {
                     Some(Kind::Replication(link)) => shared.push(Input::Closed(link)),
                     Some(Kind::Connection(_)) => {
@@ -400,8 +422,9 @@ impl Connections {
     ) {
         let Frame { envelope, message, body } = frame;
         let mut table = self.table.lock();
-        let Some(link) = table.connections.get_mut(&id) else { return };
-        match &link.kind {
+        let Some(entry) = table.connections.get_mut(&id) else { return };
+
+        match &entry.kind {
             Kind::Client(client) => {
                 let client = client.clone();
                 drop(table);
@@ -416,52 +439,58 @@ impl Connections {
                     handler.message(&connection, envelope, message);
                 }
             }
-            Kind::Replication(link_id) => {
-                let link_id = *link_id;
+            Kind::Replication(link) => {
+                let link = *link;
                 if matches!(message, Message::Welcome { .. }) {
-                    link.is_welcomed = true;
-                    link.outbox.open(Limits::open(Capabilities::CURRENT.max_block_bytes));
+                    entry.is_welcomed = true;
+                    entry.outbox.open(Limits::open(Capabilities::CURRENT.max_block_bytes));
                 }
                 drop(table);
-                shared.push_frame(Input::Frame { link: link_id, envelope, message, body }, permit);
+                shared.push_frame(Input::Frame { link, envelope, message, body }, permit);
             }
             Kind::Unidentified => {
-                let primary = matches!(&message, Message::Hello { role: Role::Primary, .. });
-                if let (ClientService::Connections(handler), false) = (self.service(), primary) {
-                    let connection = ConnectionHandle::new(link.outbox.clone());
-                    link.kind = Kind::Connection(connection.clone());
+                let is_primary = matches!(&message, Message::Hello { role: Role::Primary, .. });
+                if !is_primary && let ClientService::Connections(handler) = self.service() {
+                    let connection = ConnectionHandle::new(entry.outbox.clone());
+                    entry.kind = Kind::Connection(connection.clone());
                     drop(table);
                     handler.message(&connection, envelope, message);
                     return;
                 }
+
                 if let Message::Hello { role: Role::Client | Role::Operator, .. } = &message {
-                    let outbox = link.outbox.clone();
-                    let is_served = matches!(*self.service.read(), ClientService::Requests(_));
-                    let client = if is_served {
-                        ClientHandle::welcome(&self.identity.into(), &outbox, &envelope, &message)
-                    } else {
-                        let text = "this replica serves no clients".to_owned();
-                        ConnectionHandle::new(outbox).refuse(
-                            &self.identity.into(),
-                            &envelope,
-                            RefusalReason::NotReady,
-                            text,
-                        );
-                        None
-                    };
-                    if let Some(client) = client {
-                        link.kind = Kind::Client(client);
+                    if let Some(client) = self.welcome_client(&entry.outbox, &envelope, &message) {
+                        entry.kind = Kind::Client(client);
                     }
                     return;
                 }
+
                 // Incoming connections get even numbers.
-                let link_id = LinkId(id.0.wrapping_mul(2));
-                link.kind = Kind::Replication(link_id);
-                table.by_link.insert(link_id, id);
+                let link = LinkId(id.0.wrapping_mul(2));
+                entry.kind = Kind::Replication(link);
+                table.by_link.insert(link, id);
                 drop(table);
-                shared.push_frame(Input::Frame { link: link_id, envelope, message, body }, permit);
+                shared.push_frame(Input::Frame { link, envelope, message, body }, permit);
             }
         }
+    }
+
+    /// Answers the `Hello` of a client. Returns `None` if the client is refused.
+    fn welcome_client(
+        &self,
+        outbox: &Outbox,
+        envelope: &Envelope,
+        hello: &Message,
+    ) -> Option<ClientHandle> {
+        let local = self.identity.into();
+        if matches!(*self.service.read(), ClientService::Requests(_)) {
+            return ClientHandle::welcome(&local, outbox, envelope, hello);
+        }
+
+        let connection = ConnectionHandle::new(outbox.clone());
+        let text = "this replica serves no clients".to_owned();
+        connection.refuse(&local, envelope, RefusalReason::NotReady, text);
+        None
     }
 
     fn on_request(&self, client: &ClientHandle, message: Message) {
@@ -485,6 +514,7 @@ async fn run_timer(started: oneshot::Receiver<Weak<Shared>>) {
         shared.count_tick(&mut seen);
         let wait = shared.next_deadline().unwrap_or(shared.tick_interval).min(shared.tick_interval);
         let timer = Arc::clone(&shared.timer);
+
         // The timer must not keep the replica alive.
         drop(shared);
         tokio::select! {

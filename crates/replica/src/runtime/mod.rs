@@ -3,8 +3,7 @@
 //! One lock protects the core. A thread that has an event for it, such as a writer or a disk
 //! thread, puts the event into the inbox. Then it steps the core, unless another thread is already
 //! doing that. There are at least three disk threads, one for the network, one that applies
-//! records, and one for checkpoints. None of them waits for another. Stores that support it get
-//! helper threads for applying.
+//! records, and one for checkpoints. None of them waits for another.
 //!
 //! A commit ends as [`CommitOutcome::Committed`] only by the commit LSN of the epoch in which it
 //! was appended. If that epoch ends first, the outcome is [`CommitOutcome::InDoubt`].
@@ -85,9 +84,6 @@ pub struct ReplicaOptions {
     pub net: TransportConfig,
     /// Minimum number of disk threads. Default 3.
     pub disk_threads: usize,
-    /// Threads that apply records, if the store supports more than one. Default: one per four
-    /// cores, at most 8.
-    pub apply_workers: usize,
     /// Constraints for the write method of the log. The fastest method that meets them is measured
     /// when the log is first opened. That takes about 20 ms, and the result is stored in the log's
     /// directory. It also determines how many writes are in flight.
@@ -126,7 +122,6 @@ impl ReplicaOptions {
             core,
             net: TransportConfig { send_window_bytes, ..TransportConfig::default() },
             disk_threads: 3,
-            apply_workers: apply_workers(),
             disk: MethodConstraints::default(),
             checkpoint_bytes: 64 << 20,
             tick_millis: 100,
@@ -136,12 +131,6 @@ impl ReplicaOptions {
             metrics: ReplicaMetrics::default(),
         }
     }
-}
-
-/// The other cores are for commits and for other instances.
-fn apply_workers() -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (cores / 4).clamp(1, 8)
 }
 
 /// Status of a replica.
@@ -372,9 +361,8 @@ impl Replica {
     /// [`PendingCommit::reached`].
     ///
     /// Records that are written together share a block of at least 4 KiB. The record is written and
-    /// replicated when someone waits for it, when the [`PendingCommit`]
-    /// is dropped, or when its block is full. This happens within [`ReplicaOptions::tick_millis`]
-    /// at the latest.
+    /// replicated when someone waits for it, when the [`PendingCommit`] is dropped, or when its
+    /// block is full. This happens within [`ReplicaOptions::tick_millis`] at the latest.
     pub fn append(&self, record: impl AsRef<[u8]>) -> Result<PendingCommit, ReplicaError> {
         self.append_batch_in(None, &[record.as_ref()])
     }
@@ -401,12 +389,11 @@ impl Replica {
         records: &[&[u8]],
     ) -> Result<PendingCommit, ReplicaError> {
         self.shared.corruption.check_writable()?;
-        let handle = self.shared.serving_handle();
-        let handle = handle.filter(|handle| epoch.is_none_or(|epoch| epoch == handle.epoch));
-        let handle = handle.ok_or_else(|| match self.status().failed {
-            Some(cause) => ReplicaError::Down(cause),
-            None => ReplicaError::NotPrimary,
-        })?;
+        let handle = match self.shared.serving_handle() {
+            Some(handle) if epoch.is_none_or(|epoch| epoch == handle.epoch) => handle,
+            _ => return Err(self.not_serving_error()),
+        };
+
         let (range, is_due) = handle
             .appender
             .append_batch_in_with_hint(handle.append_epoch, records)
@@ -415,6 +402,13 @@ impl Replica {
             self.shared.drive();
         }
         Ok(PendingCommit::new(handle, range))
+    }
+
+    fn not_serving_error(&self) -> ReplicaError {
+        match self.status().failed {
+            Some(cause) => ReplicaError::Down(cause),
+            None => ReplicaError::NotPrimary,
+        }
     }
 
     /// Requests a switchover to the mirror `to` (S9). It may be called on the primary, or on that
@@ -523,6 +517,7 @@ impl Replica {
                 let cause = status.failed.unwrap_or_else(|| "it was closed".to_owned());
                 return Err(ReplicaError::Down(cause));
             }
+
             // The sender lives as long as this handle.
             changes.changed().await.ok();
         }
@@ -643,7 +638,8 @@ impl Replica {
 
     /// Reports to logs, metrics and listeners that corrupt log was repaired.
     pub fn report_repaired(&self, range: &Range<Lsn>, received_bytes: u64) {
-        let (from, to) = (range.start, range.end);
+        let from = range.start;
+        let to = range.end;
         tracing::info!(%from, %to, received_bytes, "repaired corrupt log from another replica");
         counter!("outrigger_replica_repaired_ranges_total", self.metric_labels().iter())
             .increment(1);

@@ -103,36 +103,41 @@ impl StoreFiles {
         self.at
     }
 
-    /// Returns the next chunk, which has at most `piece_bytes` bytes of one file. An empty file
+    /// Returns the next chunk, which has at most `chunk_bytes` bytes of one file. An empty file
     /// yields one empty chunk.
     ///
     /// # Errors
     /// Fails if a file cannot be read, or if its hash is wrong.
-    pub fn next_chunk(&mut self, piece_bytes: usize) -> Result<Option<FileChunk>, StoreError> {
+    pub fn next_chunk(&mut self, chunk_bytes: usize) -> Result<Option<FileChunk>, StoreError> {
         loop {
-            if let Some(FileChunk { position: place, mut bytes }) = self.pending.take() {
-                let rest = bytes.split_off(bytes.len().min(piece_bytes));
+            if let Some(FileChunk { position, mut bytes }) = self.pending.take() {
+                let rest = bytes.split_off(bytes.len().min(chunk_bytes));
                 if !rest.is_empty() {
-                    let at = place.offset.saturating_add(bytes.len() as u64);
-                    let place = FilePosition { name: place.name.clone(), offset: at };
-                    self.pending = Some(FileChunk { position: place, bytes: rest });
+                    let offset = position.offset.saturating_add(bytes.len() as u64);
+                    let position = FilePosition { name: position.name.clone(), offset };
+                    self.pending = Some(FileChunk { position, bytes: rest });
                 }
-                return Ok(Some(FileChunk { position: place, bytes }));
+                return Ok(Some(FileChunk { position, bytes }));
             }
+
             if let Some(open) = &mut self.open_file {
-                let (at, bytes) = (open.at, open.read(piece_bytes)?);
-                let place = FilePosition { name: open.name.clone(), offset: at };
+                let at = open.at;
+                let bytes = open.read(chunk_bytes)?;
+                let position = FilePosition { name: open.name.clone(), offset: at };
                 if bytes.is_empty() {
                     self.open_file = None;
                 }
+
                 // An empty file yields one chunk, too.
                 if !bytes.is_empty() || at == 0 {
-                    return Ok(Some(FileChunk { position: place, bytes }));
+                    return Ok(Some(FileChunk { position, bytes }));
                 }
             }
+
             let Some(StoreFile { name, source }) = self.files.next() else {
                 return Ok(None);
             };
+
             match source {
                 FileSource::Inline(bytes) => {
                     self.pending =
@@ -160,7 +165,7 @@ impl OpenFile {
 
     /// Returns the next bytes, or none at the end of the file. Verifies the hash of the whole file
     /// at its end.
-    fn read(&mut self, piece_bytes: usize) -> Result<Bytes, StoreError> {
+    fn read(&mut self, chunk_bytes: usize) -> Result<Bytes, StoreError> {
         while self.readahead_end < self.at.saturating_add(READAHEAD_BYTES) {
             // The hint is optional: without it the device uses its own read-ahead.
             fadvise(
@@ -172,18 +177,20 @@ impl OpenFile {
             .ok();
             self.readahead_end = self.readahead_end.saturating_add(READAHEAD_BYTES);
         }
-        let mut bytes = Vec::with_capacity(piece_bytes);
+
+        let mut bytes = Vec::with_capacity(chunk_bytes);
         // `read_to_end` would begin with small reads, and need six calls for a chunk.
-        while bytes.len() < piece_bytes {
+        while bytes.len() < chunk_bytes {
             match rustix::io::read(&self.file, spare_capacity(&mut bytes)) {
                 Ok(0) => break,
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(cause) => return Err(read_error(&self.path, &cause.into())),
             }
         }
+
         self.at = self.at.saturating_add(bytes.len() as u64);
         self.hasher.update(&bytes);
-        if bytes.len() < piece_bytes
+        if bytes.len() < chunk_bytes
             && self.hash.is_some_and(|hash| hash != self.hasher.digest128())
         {
             let place = self.path.display().to_string();
@@ -219,8 +226,8 @@ mod tests {
     use super::*;
     use xxhash_rust::xxh3::xxh3_128;
 
-    fn read_all(mut files: StoreFiles, piece_bytes: usize) -> Result<Vec<FileChunk>, StoreError> {
-        std::iter::from_fn(|| files.next_chunk(piece_bytes).transpose()).collect()
+    fn read_all(mut files: StoreFiles, chunk_bytes: usize) -> Result<Vec<FileChunk>, StoreError> {
+        std::iter::from_fn(|| files.next_chunk(chunk_bytes).transpose()).collect()
     }
 
     fn file(path: &Path, hash: Option<u128>) -> StoreFile {
@@ -237,6 +244,7 @@ mod tests {
             let path = dir.path().join("file");
             let bytes: Vec<u8> = (0..len).collect();
             std::fs::write(&path, &bytes).unwrap();
+
             let small = StoreFile {
                 name: "current".to_owned(),
                 source: FileSource::Inline(Bytes::from_static(b"here")),
@@ -244,6 +252,7 @@ mod tests {
             let files = vec![small, file(&path, Some(xxh3_128(&bytes)))];
             let found = read_all(StoreFiles::new(Lsn(5), files, ()), 100).unwrap();
             assert_eq!(&*found[0].bytes, b"here");
+
             let mut whole = Vec::new();
             for piece in &found[1..] {
                 let place =
@@ -252,6 +261,7 @@ mod tests {
                 assert!(piece.bytes.len() <= 100);
                 whole.extend_from_slice(&piece.bytes);
             }
+
             assert_eq!(whole, bytes);
             assert_eq!(found.len(), 1 + usize::from(len).div_ceil(100).max(1), "{len} bytes");
         }
@@ -270,6 +280,7 @@ mod tests {
             let end = read_all(StoreFiles::new(Lsn(5), files, ()), 100);
             assert!(matches!(end, Err(StoreError::Corrupt { .. })), "{end:?}");
         }
+
         std::fs::write(&path, &written[..200]).unwrap();
         let files = vec![file(&path, Some(xxh3_128(&written)))];
         let end = read_all(StoreFiles::new(Lsn(5), files, ()), 100);
@@ -281,6 +292,7 @@ mod tests {
         for name in ["current", "v17", "tables/4711", "a/b/c.sst"] {
             assert!(is_safe_name(name), "{name}");
         }
+
         let long = "x".repeat(MAX_NAME_BYTES + 1);
         for name in
             ["", "/etc/passwd", "..", "../x", "a/../../b", "a/", ".", "./a", "a\0b", "a b", &long]

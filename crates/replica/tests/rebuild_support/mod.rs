@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::transport::ConnectionId;
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::core::{BackupGrant, BackupRefused, PauseAt};
 use outrigger_replica::log_recovery::recover_log;
@@ -47,6 +48,7 @@ pub use killable_disk::{Fuse, KillableDisk};
 pub const SEGMENT: u64 = 1 << 20;
 pub const PRIMARY: InstanceId = InstanceId(10);
 pub const REPLICA: InstanceId = InstanceId(20);
+pub const CONNECTION: ConnectionId = ConnectionId(1);
 
 pub const fn identity(instance: InstanceId) -> Identity {
     Identity {
@@ -92,6 +94,7 @@ impl Primary {
         let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();
         let mut log = Log::new(recovered.unwrap(), LogOptions::default(), OpId(0));
         log.begin_epoch(Epoch { number: epoch, nonce: u128::from(epoch) + 100 }, PRIMARY).unwrap();
+
         let mut primary = Self {
             disk,
             log,
@@ -117,8 +120,10 @@ impl Primary {
 
     /// Seals pending records, makes them durable, commits and applies them.
     fn pump(&mut self) {
-        let (mut sealed, mut out) = (Vec::new(), Vec::new());
+        let mut sealed = Vec::new();
+        let mut out = Vec::new();
         self.log.poll(Micros(0), &mut sealed, &mut out);
+
         while !out.is_empty() {
             for (op, io) in std::mem::take(&mut out) {
                 let result = self.disk.blocking().run(io);
@@ -126,10 +131,13 @@ impl Primary {
             }
             self.log.poll(Micros(0), &mut sealed, &mut out);
         }
+
         self.log.set_commit(self.log.durable());
         for block in &sealed {
             apply(&*self.store, block);
-            self.files.iter().for_each(|files| apply(files, block));
+            if let Some(files) = &self.files {
+                apply(files, block);
+            }
         }
         self.blocks.append(&mut sealed);
     }
@@ -137,7 +145,9 @@ impl Primary {
     /// Also stores the state on disk in this directory, for backups as files.
     pub fn with_files(mut self, dir: &Path) -> Self {
         let files = FileStore::open(dir).unwrap();
-        self.blocks.iter().for_each(|block| apply(&files, block));
+        for block in &self.blocks {
+            apply(&files, block);
+        }
         self.files = Some(files);
         self
     }
@@ -164,6 +174,7 @@ impl TransferSource for Primary {
         if let Some(error) = &self.refuses {
             return Err(error.clone());
         }
+
         Ok(BackupGrant {
             epoch: self.log.epoch(),
             version: self.version,
@@ -241,14 +252,15 @@ pub struct Directory {
 
 impl Default for Directory {
     fn default() -> Self {
-        let mortal = || KillableDisk {
+        let killable = || KillableDisk {
             disk: MemoryDisk::new(),
             fuse: Fuse::of(i64::MAX),
             refused: Vec::new(),
         };
+
         Self {
-            home: mortal(),
-            made: mortal(),
+            home: killable(),
+            made: killable(),
             aside: MemoryDisk::new(),
             store: None,
             made_store: None,
@@ -266,7 +278,7 @@ fn files(disk: &mut MemoryDisk) -> Vec<FileId> {
     found
 }
 
-fn replica(from: &mut MemoryDisk, to: &mut MemoryDisk, file: FileId) {
+fn move_file(from: &mut MemoryDisk, to: &mut MemoryDisk, file: FileId) {
     let len = from.blocking().len(file).unwrap().unwrap();
     let bytes = from.blocking().read(file, 0, u32::try_from(len).unwrap()).unwrap();
     let mut to = to.blocking();
@@ -293,10 +305,12 @@ impl Directory {
             let write = DiskOp::Write { file, at: 0, parts: vec![bytes], dsync: true };
             disk.blocking().run(write).unwrap();
         }
+
         let store = Arc::new(PairStore::default());
         for block in &primary.blocks {
             apply(&*store, block);
         }
+
         store.checkpoint().unwrap();
         directory.store = Some(store);
         let epoch = primary.log.epoch();
@@ -378,7 +392,7 @@ impl Staging for Directory {
     }
 
     fn create_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
-        let killed = |fault: DiskError| StoreError::Other { cause: fault.to_string() };
+        let killed = |error: DiskError| StoreError::Other { cause: error.to_string() };
         self.home.fuse.consume().map_err(killed)?;
         let store = Arc::new(PairStore::default());
         self.made_store = Some(Arc::clone(&store));
@@ -395,25 +409,29 @@ impl Staging for Directory {
 
     fn install_next(&mut self) -> Result<bool, DiskError> {
         self.home.fuse.consume()?;
-        let (mut home, mut made) = (self.home.disk.clone(), self.made.disk.clone());
+        let mut home = self.home.disk.clone();
+        let mut made = self.made.disk.clone();
+
         // As in a real directory, the missing parts show what is left to do.
         let new = files(&mut made);
         if let Some(store) = self.made_store.take() {
             self.aside_store = self.store.replace(store);
             return Ok(true);
         }
+
         let old = files(&mut home);
         let nothing_placed = self.aside.blocking().list(Dir::Instance).unwrap().0.is_empty()
             && self.aside.blocking().list(Dir::Log).unwrap().0.is_empty()
             && !old.iter().any(|file| !new.contains(file) && matches!(file, FileId::Control(_)));
         if nothing_placed && !new.is_empty() && !old.is_empty() && self.control_is_old() {
             for file in old {
-                replica(&mut home, &mut self.aside, file);
+                move_file(&mut home, &mut self.aside, file);
             }
             return Ok(true);
         }
+
         let Some(file) = new.first().copied() else { return Ok(false) };
-        replica(&mut made, &mut home, file);
+        move_file(&mut made, &mut home, file);
         Ok(true)
     }
 
@@ -452,8 +470,8 @@ impl Wire {
     }
 
     pub fn carry(&mut self, primary: &mut Primary, request: TransferRequest) -> Bytes {
-        let ask = TransferRequest::decode(&request.encode().unwrap()).unwrap();
-        let name = match &ask {
+        let decoded = TransferRequest::decode(&request.encode().unwrap()).unwrap();
+        let name = match &decoded {
             TransferRequest::OpenBackup(params) if params.form == StateForm::Pairs => "open",
             TransferRequest::OpenBackup(_) => "open files",
             TransferRequest::ListRanges { .. } => "list",
@@ -461,7 +479,8 @@ impl Wire {
             _ => "other",
         };
         *self.asked.entry(name).or_default() += 1;
-        let answer = body(&self.source.answer(self.now, primary, &ask));
+
+        let answer = body(&self.source.answer(self.now, CONNECTION, primary, &decoded));
         self.moved_bytes += answer.len() as u64;
         answer
     }
@@ -487,6 +506,7 @@ impl Wire {
                 NextAction::Send(request) => {
                     let answer = self.carry(primary, request);
                     let answer = between(self, primary, &mut target, answer);
+
                     // Some callers do local work while the source prepares its response, and others
                     // leave it to `handle_response`.
                     turn += 1;
@@ -497,6 +517,7 @@ impl Wire {
                 }
             }
         }
+
         panic!("the rebuild does not end");
     }
 }
@@ -536,23 +557,26 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
     assert_eq!((found.durable_floor, control.commit.lsn), (found.end, found.end));
     let end = found.end;
     let mut log = Log::new(found, LogOptions::default(), OpId(0));
-    let (mut none, mut out) = (Vec::new(), Vec::new());
+    let mut sealed = Vec::new();
+    let mut out = Vec::new();
     for block in primary.blocks.iter().filter(|block| block.end() > at) {
         if block.lsn() >= end {
             log.receive(Micros(0), block.clone()).unwrap();
         }
+
         apply(&*store, block);
-        log.poll(Micros(0), &mut none, &mut out);
+        log.poll(Micros(0), &mut sealed, &mut out);
         while !out.is_empty() {
             for (op, io) in std::mem::take(&mut out) {
                 let result = disk.blocking().run(io);
                 assert!(log.complete(Micros(0), op, &result, &mut out));
             }
-            log.poll(Micros(0), &mut none, &mut out);
+            log.poll(Micros(0), &mut sealed, &mut out);
         }
     }
     assert_eq!((log.durable(), log.hash()), (primary.log.durable(), primary.log.hash()));
-    let (mine, theirs) = (store.hash(&KeyRange::all()), primary.store.hash(&KeyRange::all()));
+    let mine = store.hash(&KeyRange::all());
+    let theirs = primary.store.hash(&KeyRange::all());
     assert_eq!(mine.unwrap(), theirs.unwrap());
     at
 }

@@ -79,7 +79,9 @@ impl Start {
             let hosts = self.client.address.hosts_of_file()?;
             readdress(&mut self.client, self.confirm, hosts, machines).await?;
         }
-        let (client, hosts) = (&self.client, self.client.address.agents());
+
+        let client = &self.client;
+        let hosts = self.client.address.agents();
         if let Some(host) = self.host {
             let task = client.check(Task::StartHost(host.clone())).await?;
             let plan = format!("recover the instances of {host}, and restore their roles");
@@ -88,17 +90,20 @@ impl Start {
             let report = Follow::default().run(client, task).await?;
             return report.print(client, &format!("host {host} is back in service"));
         }
+
         self.confirm.dry_run.stop(client, ["start the cluster".to_owned()]).await?;
         match client.state().await {
             Ok(state) => check_same_cluster(client, &state, &hosts).await?,
             Err(error) if hosts.is_empty() => return Err(no_coordinator_error(&error)),
             Err(_) => start_coordinators(client, &hosts).await?,
         }
-        let mut report =
-            Follow::default().follow(client, submit_start(client, &hosts).await?).await?;
+
+        let operation = submit_start(client, &hosts).await?;
+        let mut report = Follow::default().follow(client, operation).await?;
         if report.operation.outcome == Some(Outcome::Failed) {
             return Err(Error::refused(report.operation.failures.join("; ")));
         }
+
         // A replica that was excluded before is still excluded, which does not fail the start.
         let diagnostics = client.diagnostics().await.unwrap_or_default();
         if findings::add(&mut report.page, &client.state().await?, &diagnostics) {
@@ -114,7 +119,8 @@ async fn coordinators_on(client: &AdminClient, host: &Host) -> Result<Vec<Instan
     let AgentResponse::Status { mut instances, .. } = answer else {
         return Err(Error::refused(format!("the agent of {} sent no status", host.name)));
     };
-    instances.retain(|it| it.shard == CATALOG && it.process != ProcessState::Removed);
+    instances
+        .retain(|instance| instance.shard == CATALOG && instance.process != ProcessState::Removed);
     Ok(instances)
 }
 
@@ -129,14 +135,20 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
         "none of these agents has a coordinator on its host; name the agent of the coordinator's \
          host",
     ));
+
     for host in hosts {
         let started = async {
             let found = coordinators_on(client, host).await?;
-            for dbid in found.iter().filter(|it| !runs(&it.process)).map(|it| it.dbid) {
+            for dbid in found
+                .iter()
+                .filter(|instance| !runs(&instance.process))
+                .map(|instance| instance.dbid)
+            {
                 ask_host(client, host, &AgentRequest::SetRunning { dbid, up: true }).await?;
             }
             Ok::<_, Error>(found.len())
         };
+
         match started.await {
             Ok(0) => {}
             Ok(_) => result = Ok(()),
@@ -146,18 +158,21 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
             }
         }
     }
+
     result
 }
 
 /// Submits the start as soon as a coordinator answers. If none does, the agents tell why.
 async fn submit_start(client: &AdminClient, hosts: &[Host]) -> Result<Option<OperationId>, Error> {
     let _progress = WaitProgress::new("waiting for the coordinator", !client.json);
-    let (begun, limit) = (Instant::now(), client.timeouts.stall());
+    let begun = Instant::now();
+    let limit = client.timeouts.stall();
     loop {
         let error = match submit(client, Task::Start).await {
             Err(Error::Library(error)) if error.kind() == ErrorKind::Unreachable => error.into(),
             answered => return answered,
         };
+
         if begun.elapsed() >= limit.min(EXITED_PROCESS_TIMEOUT) {
             let survey = HostSurvey::ask(&client.cluster, hosts.to_vec()).await;
             if survey.has_coordinator_exited() || begun.elapsed() >= limit {
@@ -181,18 +196,21 @@ fn no_coordinator_error(error: &Error) -> Error {
 
 impl Stop {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let (client, mut plan) = (&self.client, Page::default());
+        let client = &self.client;
+        let mut plan = Page::default();
         let Some(host) = self.host else {
             plan.line("plan: stop the primaries, then the mirrors, standby and coordinator");
             self.confirm.plan(&plan, client, "Stop?").await?;
             return stop(client).await;
         };
+
         let task = client.check(Task::StopHost(host.clone())).await?;
         plan.line(format!(
             "plan: move the primaries and the coordinator away from {host}, if it has them, \
                  and stop its instances"
         ));
         self.confirm.plan(&plan, client, "Stop?").await?;
+
         let done = format!(
             "the instances of {host} are stopped; `outrigger start --host {host}` brings them \
                  back"
@@ -205,6 +223,7 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
     let before = client.state().await?;
     let report = super::backup::settings::report(client).await.unwrap_or_default();
     let id = submit(client, Task::Stop).await?;
+
     // The coordinator exits with the outcome, which the command may therefore never hear.
     let mut exit = std::pin::pin!(coordinators_exit(client, &before));
     tokio::select! {
@@ -223,35 +242,47 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
             exit.map_err(|_| Error::Partial(text.to_owned()))?;
         }
     }
-    let hosts = before.hosts.iter().map(|at| at.host.clone()).collect();
+
+    let hosts = before.hosts.iter().map(|member| member.host.clone()).collect();
     let survey = HostSurvey::ask_within(&client.cluster, hosts, client.timeouts.response()).await;
-    let lacks = survey.unarchived().into_iter().chain(verification_warning(&report));
-    let lacks = lacks.map(|lack| format!("{lack}; see `state -e` after `outrigger start`"));
-    let left = instances_left(&before, &survey).into_iter().map(|name| {
-        format!("{name} may still run without an agent; start its agent, and end that with SIGTERM")
-    });
-    client.print_outcome("the cluster is stopped", &Vec::from_iter(left.chain(lacks)))
+
+    let mut warnings = Vec::new();
+    for name in instances_left(&before, &survey) {
+        warnings.push(format!(
+            "{name} may still run without an agent; start its agent, and end that with SIGTERM"
+        ));
+    }
+    for lack in survey.unarchived().into_iter().chain(verification_warning(&report)) {
+        warnings.push(format!("{lack}; see `state -e` after `outrigger start`"));
+    }
+    client.print_outcome("the cluster is stopped", &warnings)
 }
 
 /// Waits until no coordinator answers, and no agent that can be reached runs one. Returns whether
 /// the coordinator's agent has confirmed an orderly exit.
 async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
-    let acting = state.shards.iter().find(|it| it.shard == CATALOG).map(|it| it.primary);
-    let remains = |it: &InstanceStatus| {
-        runs(&it.process) || (Some(it.instance) == acting && it.process != ProcessState::Stopped)
+    let acting =
+        state.shards.iter().find(|shard| shard.shard == CATALOG).map(|shard| shard.primary);
+    let remains = |instance: &InstanceStatus| {
+        runs(&instance.process)
+            || (Some(instance.instance) == acting && instance.process != ProcessState::Stopped)
     };
-    let rows = state.instances.iter().map(|it| &it.row).filter(|row| row.shard == CATALOG);
-    let hosts = state.hosts.iter().filter(|it| it.agent_connected).map(|it| &it.host);
+    let rows =
+        state.instances.iter().map(|instance| &instance.row).filter(|row| row.shard == CATALOG);
+    let hosts =
+        state.hosts.iter().filter(|member| member.agent_connected).map(|member| &member.host);
+
     let mut is_confirmed = false;
     for host in hosts.filter(|host| rows.clone().any(|row| row.host == host.name)) {
         while let Ok(found) = coordinators_on(client, host).await {
             if !found.iter().any(remains) {
-                is_confirmed |= found.iter().any(|it| Some(it.instance) == acting);
+                is_confirmed |= found.iter().any(|instance| Some(instance.instance) == acting);
                 break;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
+
     while !is_confirmed && client.state().await.is_ok() {
         sleep(POLL_INTERVAL).await;
     }
@@ -261,42 +292,46 @@ async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
 /// Returns the segments and the standby that answered `before`, unless they are reported stopped.
 fn instances_left(before: &ClusterState, survey: &HostSurvey) -> Vec<String> {
     let pairs = pairs(before);
-    let replicas = pairs.iter().flat_map(|pair| &pair.replicas).filter(|at| at.is_alive());
-    let replicas = replicas.filter(|at| at.shard != CATALOG || !at.is_primary());
-    let stopped = survey.instances().filter(|it| !runs(&it.process));
-    let stopped = Vec::from_iter(stopped.map(|it| it.spec.instance));
-    replicas.filter(|at| !stopped.contains(&at.id())).map(ReplicaEntry::label).collect()
+    let replicas =
+        pairs.iter().flat_map(|pair| &pair.replicas).filter(|replica| replica.is_alive());
+    let replicas = replicas.filter(|replica| replica.shard != CATALOG || !replica.is_primary());
+    let stopped = survey.instances().filter(|instance| !runs(&instance.process));
+    let stopped = Vec::from_iter(stopped.map(|instance| instance.spec.instance));
+    replicas.filter(|replica| !stopped.contains(&replica.id())).map(ReplicaEntry::label).collect()
 }
 
 impl Restart {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let (client, mut plan) = (&self.client, Page::default());
+        let client = &self.client;
+        let mut plan = Page::default();
         let state = client.state().await?;
         check_same_cluster(client, &state, &client.address.agents()).await?;
+
         let name = self.shard.map(|shard| format!("content {shard}"));
         let Some(name) = name.or(self.host.as_ref().map(|host| format!("host {host}"))) else {
             plan.line("plan: stop everything cleanly and start it again");
             self.confirm.plan(&plan, client, "Restart?").await?;
-            return self
-                .follow
-                .run(client, Task::Restart)
-                .await?
-                .print(client, "the cluster is up");
+            let report = self.follow.run(client, Task::Restart).await?;
+            return report.print(client, "the cluster is up");
         };
+
         let mut selected = Vec::new();
         for InstanceState { dbid, row, .. } in &state.instances {
             let is_named = self.shard == Some(row.shard.0) || self.host.as_ref() == Some(&row.host);
             if is_named && row.desired_state != DesiredState::Removed {
-                let (shard, host) = (row.shard, &row.host);
+                let shard = row.shard;
+                let host = &row.host;
                 plan.line(format!("plan: restart dbid {dbid} of content {shard} on {host}"));
                 selected.push(row.instance);
             }
         }
+
         if selected.is_empty() {
             return Err(Error::refused(format!(
                 "{name} has no instance; see `outrigger state -c`"
             )));
         }
+
         let done = format!("{name}: {} instances were restarted", selected.len());
         let task = client.check(Task::RollingRestart(selected)).await?;
         self.confirm.plan(&plan, client, "Restart?").await?;

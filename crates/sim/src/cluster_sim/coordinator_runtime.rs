@@ -188,6 +188,7 @@ impl ClusterSim {
                     let mut actions = Vec::new();
                     runtime.quorum.set_position((&process.core).into());
                     runtime.quorum.step(now, input, &mut actions);
+                    runtime.quorum.check_invariants();
                     for action in actions {
                         self.perform_quorum_action(node, action, &mut waiting);
                     }
@@ -195,6 +196,8 @@ impl ClusterSim {
                 RuntimeInput::Coordinator(input) => {
                     let mut actions = Vec::new();
                     runtime.coordinator.step(now, input, &mut actions);
+                    runtime.coordinator.check_invariants();
+                    runtime.coordinator.check_catalog_invariants();
                     self.mix_into_hash(node, actions.len() as u64);
                     for action in actions {
                         self.perform_coordinator_action(node, action, &mut waiting);

@@ -138,6 +138,7 @@ impl<C: ControlPlane> World<C> {
         );
         let mut actions = Vec::new();
         core.step(now, input, &mut actions);
+        core.check_invariants();
 
         let accepted = core.control().version;
         let durable = core.log().durable();

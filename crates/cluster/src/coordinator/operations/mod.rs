@@ -18,7 +18,7 @@ use outrigger_wal::Micros;
 
 use self::start_check::StartCheck;
 use super::Coordinator;
-use super::change_batches::BatchOrder;
+use super::change_batches::{BatchOrder, ChangeBatches};
 use super::connections::Requester;
 use super::event::{Action, Event};
 use super::served_catalog::Revision;
@@ -49,6 +49,7 @@ pub(super) struct Operations {
     /// Whether a record of this epoch was applied, and with it all of the earlier coordinators.
     is_current: bool,
     attempts: BTreeMap<OperationId, Attempt>,
+    /// The revision of the catalog at which the steps were last evaluated.
     checked: Option<Revision>,
     next_check: Option<Micros>,
     pub(super) start_check: Option<StartCheck>,
@@ -59,17 +60,20 @@ pub(super) struct Operations {
 /// This coordinator's work on the present step of an operation.
 #[derive(Debug, Default)]
 struct Attempt {
+    /// The number of steps that were complete before this one.
     step: u32,
     since: Micros,
+    /// When requests to peers may be repeated.
     ask_at: Micros,
+    /// When changes that the catalog refused may be proposed again.
     propose_at: Micros,
     waits: Vec<Wait>,
 }
 
-/// One look at a step. The step is complete if it adds nothing to wait for.
+/// One evaluation of a step. The step is complete if it adds nothing to wait for.
 struct Turn<'a> {
     state: &'a CatalogState,
-    /// Without its present step.
+    /// The operation, with its present step taken out.
     operation: Operation,
     /// When this coordinator began the step.
     since: Micros,
@@ -106,7 +110,13 @@ impl Operations {
     }
 
     pub(super) fn deadline(&self) -> Option<Micros> {
-        self.next_check.filter(|_| self.batch.is_none())
+        if self.batch.is_some() { None } else { self.next_check }
+    }
+
+    pub(super) fn check_invariants(&self, batches: &ChangeBatches) {
+        if let Some((batch, _)) = self.batch {
+            assert!(batches.contains(batch), "the operations wait for a batch that is gone");
+        }
     }
 }
 
@@ -115,31 +125,42 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return self.take_over_if_planned(out);
         }
-        let (operations, revision) = (&mut self.operations, Some(self.catalog.revision()));
+
+        let operations = &mut self.operations;
+        let revision = Some(self.catalog.revision());
+
         // A command that has given up must not take effect later.
-        operations.commands.retain(|(from, _)| self.connections.peer(from.link).is_some());
-        let is_due = operations.next_check.is_some_and(|at| at <= self.now);
-        if operations.batch.is_some() || !(is_due || operations.checked != revision) {
+        operations
+            .commands
+            .retain(|(requester, _)| self.connections.peer(requester.link).is_some());
+
+        let is_due = operations.next_check.is_some_and(|next_check| next_check <= self.now)
+            || operations.checked != revision;
+        if operations.batch.is_some() || !is_due {
             return;
         }
+
         operations.checked = revision;
         self.catalog.shared().read(|state| self.advance_operations(state, out));
     }
 
     fn advance_operations(&mut self, state: &CatalogState, out: &mut Vec<Action>) {
         let operations = &mut self.operations;
-        operations.attempts.retain(|id, _| state.running_operations().any(|it| it.id == *id));
+        operations.attempts.retain(|id, _| state.running_operations().any(|row| row.id == *id));
         let has_work = !operations.commands.is_empty() || state.running_operations().count() > 0;
         operations.next_check = has_work.then(|| self.now.plus(CHECK_MICROS));
+
         if has_work && !operations.is_current {
             let barrier = vec![Change::RecordReports { reports: Vec::new() }];
             return self.record_step(None, BatchOrder::Concurrent, barrier, out);
         }
+
         while self.operations.batch.is_none()
             && let Some((requester, command)) = self.operations.commands.pop_front()
         {
             self.execute_command(state, requester, command, out);
         }
+
         for operation in state.running_operations() {
             if self.operations.batch.is_none() {
                 self.advance_operation(state, operation, out);
@@ -148,34 +169,45 @@ impl Coordinator {
     }
 
     fn advance_operation(&mut self, state: &CatalogState, row: &Operation, out: &mut Vec<Action>) {
-        let (id, now, mut operation) = (row.id, self.now, row.clone());
+        let id = row.id;
+        let now = self.now;
+        let mut operation = row.clone();
         let Some(mut step) = operation.steps.pop_front() else { return };
-        let known = self.operations.attempts.remove(&id);
-        let mut attempt = known.filter(|it| it.step == row.completed_steps).unwrap_or_else(|| {
-            out.push(Action::Event(Event::OperationStep { id, step: self.describe(&step) }));
-            Attempt { step: row.completed_steps, since: now, ..Attempt::default() }
-        });
+
+        let mut attempt = match self.operations.attempts.remove(&id) {
+            Some(attempt) if attempt.step == row.completed_steps => attempt,
+            _ => {
+                out.push(Action::Event(Event::OperationStep { id, step: self.describe(&step) }));
+                Attempt { step: row.completed_steps, since: now, ..Attempt::default() }
+            }
+        };
         if now < attempt.propose_at {
             self.operations.attempts.insert(id, attempt);
             return;
         }
-        let (since, may_ask) = (attempt.since, attempt.ask_at <= now);
+
+        let since = attempt.since;
+        let may_ask = attempt.ask_at <= now;
         if may_ask {
             attempt.ask_at = now.plus(RETRY_MICROS);
         }
+
         // A configuration must not contain an instance whose row was refused.
         let order = match step {
             Step::AddReplicas(_) | Step::AddShards(_) => BatchOrder::Sequential,
             _ => BatchOrder::Concurrent,
         };
-        let (changes, waits) = (Vec::new(), Vec::new());
+        let changes = Vec::new();
+        let waits = Vec::new();
         let mut turn = Turn { state, operation, since, may_ask, changes, waits, out };
+
         let utc_micros = self.utc_micros();
         let result = if row.is_stale(utc_micros) {
             Err(format!("no progress for {STALE_MINUTES} minutes while {}", self.describe(&step)))
         } else {
             self.take_step(&mut step, &mut turn)
         };
+
         match result {
             Ok(()) if !turn.waits.is_empty() => turn.operation.steps.push_front(step),
             Ok(()) => turn.operation.completed_steps = row.completed_steps.saturating_add(1),
@@ -184,6 +216,7 @@ impl Coordinator {
                 turn.operation.steps.clear();
             }
         }
+
         let Turn { mut operation, mut changes, waits, out, .. } = turn;
         let has_moved =
             waits.iter().zip(&attempt.waits).any(|(new, old)| new.position > old.position);
@@ -191,11 +224,13 @@ impl Coordinator {
         if operation != *row || (has_moved && is_due) {
             operation.progressed_at = utc_micros;
         }
+
         self.operations.attempts.insert(id, Attempt { waits, ..attempt });
         if operation.steps.is_empty() {
             let has_failed = !operation.failures.is_empty();
             operation.outcome = Some(if has_failed { Outcome::Failed } else { Outcome::Done });
         }
+
         if operation != *row {
             changes.push(Change::PutOperations(vec![operation]));
         }
@@ -204,7 +239,7 @@ impl Coordinator {
         }
     }
 
-    /// An error ends the operation.
+    /// Evaluates a step once. An error ends the whole operation.
     fn take_step(&mut self, step: &mut Step, turn: &mut Turn<'_>) -> Result<(), String> {
         let state = turn.state;
         match step {
@@ -226,6 +261,7 @@ impl Coordinator {
             Step::StartCluster => self.start_cluster(turn)?,
             Step::AwaitStarted => self.await_started(turn)?,
         }
+
         Ok(())
     }
 
@@ -270,11 +306,15 @@ impl Coordinator {
             }
             return;
         }
+
         operations.is_current = true;
+
         // ORDER: the coordinator exits only after the outcome is recorded, or it would take the
         // stop up again when it is next started.
-        let has_stopped = |it: &Operation| {
-            Some(it.id) == id && it.kind == OperationKind::Stop && it.outcome.is_some()
+        let has_stopped = |operation: &Operation| {
+            Some(operation.id) == id
+                && operation.kind == OperationKind::Stop
+                && operation.outcome.is_some()
         };
         if self.catalog.read(|state| state.operations.iter().any(has_stopped)) {
             self.is_stopping_cluster = true;

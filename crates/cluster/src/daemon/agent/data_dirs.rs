@@ -21,7 +21,7 @@ pub(super) type Specs = BTreeMap<Dbid, InstanceSpec>;
 #[derive(Clone, Debug)]
 pub(super) struct DataDirs {
     agent_dir: PathBuf,
-    /// Empty: anywhere.
+    /// The directories below which data may be kept. If there are none, it may be anywhere.
     roots: Vec<PathBuf>,
 }
 
@@ -41,10 +41,13 @@ impl DataDirs {
         if self.roots.is_empty() {
             return Ok(());
         }
+
         let resolved = resolve(dir)?;
-        if self.roots.iter().any(|root| resolve(root).is_ok_and(|it| resolved.starts_with(it))) {
+        let mut roots = self.roots.iter().filter_map(|root| resolve(root).ok());
+        if roots.any(|root| resolved.starts_with(root)) {
             return Ok(());
         }
+
         Err(Error::path(
             dir,
             "is outside the `data_roots` of the agent",
@@ -63,6 +66,7 @@ impl DataDirs {
         if ownership::owner(dir) == Some(instance) {
             return Ok(());
         }
+
         self.check_separate(dir)?;
         let resolved = resolve(dir)?;
         for (dbid, spec) in specs {
@@ -75,13 +79,15 @@ impl DataDirs {
             {
                 continue;
             }
+
             // A specification whose own directory is refused must not block everything below it.
             if resolve(other).is_ok_and(|other| overlap(&resolved, &other))
                 && ownership::check_available(other, Some(spec.instance)).is_ok()
             {
-                return Err(overlaps(dir, other, &format!("the directory of dbid {dbid}")));
+                return Err(overlap_error(dir, other, &format!("the directory of dbid {dbid}")));
             }
         }
+
         ownership::check_available(dir, Some(instance))
     }
 
@@ -97,7 +103,7 @@ impl DataDirs {
             self.check_new(*instance, dir, specs)?;
             let resolved = resolve(dir)?;
             if let Some(other) = earlier.iter().find(|other| overlap(&resolved, other)) {
-                return Err(overlaps(dir, other, "the directory of another new instance"));
+                return Err(overlap_error(dir, other, "the directory of another new instance"));
             }
             earlier.push(resolved);
         }
@@ -109,22 +115,27 @@ impl DataDirs {
     pub(super) fn check_separate(&self, dir: &Path) -> Result<(), Error> {
         let resolved = resolve(dir)?;
         if overlap(&resolved, &self.agent_dir) {
-            return Err(overlaps(dir, &self.agent_dir, "the agent's own directory"));
+            return Err(overlap_error(dir, &self.agent_dir, "the agent's own directory"));
         }
+
         for parent in resolved.ancestors().skip(1) {
             if let Some(owner) = ownership::owner(parent) {
-                return Err(overlaps(dir, parent, &format!("the directory of instance {owner}")));
+                return Err(overlap_error(
+                    dir,
+                    parent,
+                    &format!("the directory of instance {owner}"),
+                ));
             }
         }
         Ok(())
     }
 }
 
-fn overlap(one: &Path, other: &Path) -> bool {
-    one.starts_with(other) || other.starts_with(one)
+fn overlap(left: &Path, right: &Path) -> bool {
+    left.starts_with(right) || right.starts_with(left)
 }
 
-fn overlaps(dir: &Path, other: &Path, what: &str) -> Error {
+fn overlap_error(dir: &Path, other: &Path, what: &str) -> Error {
     refusal(dir, format!("is, contains or lies inside {}, {what}", other.display()))
 }
 
@@ -156,19 +167,22 @@ mod tests {
         for dir in ["root/agent", "root/used", "root/disk/lost+found", "root-2"] {
             fs::create_dir_all(path(dir)).unwrap();
         }
+
         ownership::write_marker(&path("root/used"), ownership::OWNER_MARKER, InstanceId(9))
             .unwrap();
         for (link, to) in [("out", "root-2"), ("in", "root/used"), ("same", "root"), ("no", "x")] {
             symlink(path(to), path("root").join(link)).unwrap();
         }
+
         let dirs = DataDirs { agent_dir: path("root/agent"), roots: vec![path("root")] };
         let check = |names: &[&str]| {
             let ids = (1..).map(InstanceId);
             let new: Vec<_> =
-                ids.zip(names.iter().map(|it| path(it).display().to_string())).collect();
+                ids.zip(names.iter().map(|name| path(name).display().to_string())).collect();
             dirs.check_all_new(&new, &Specs::new())
         };
         check(&["root/new/deep", "root/disk", "root/same/other"]).unwrap();
+
         for refused in [
             &["root-2/a"][..],
             &["root/out/a"],

@@ -29,41 +29,54 @@ pub(super) fn find(dir: &Path) -> Option<Error> {
 pub(super) fn full_disk(dir: &Path) -> Option<Error> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
     let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES;
-    let what = is_full.then_some("its disk is full").or_else(|| missing_inodes(dir))?;
+    let what = if is_full { "its disk is full" } else { missing_inodes(dir)? };
     Some(Error::file(what, dir, ErrorKind::StorageFull.into()))
 }
 
-/// Says so if the disk of a directory is out of inodes. A process sees only a full disk then.
+/// Returns a message if a directory's disk is out of inodes. A process sees only a full disk then.
 pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_files > 0)?;
-    (disk.f_favail < MIN_FREE_INODES).then_some("its disk runs out of inodes (`df -i`)")
+    if disk.f_favail >= MIN_FREE_INODES {
+        return None;
+    }
+    Some("its disk runs out of inodes (`df -i`)")
 }
 
 /// Returns the last message in a log that did not come from the logger. The standard library aborts
 /// at once after a failed allocation or a stack overflow, so this stands in for an exit report.
 pub(super) fn abort_message(log: &Path) -> Option<String> {
-    let (mut file, mut tail) = (File::open(log).ok()?, Vec::new());
-    file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(TAIL_BYTES))).ok()?;
+    let mut file = File::open(log).ok()?;
+    let mut tail = Vec::new();
+    let length = file.metadata().ok()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES))).ok()?;
     file.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
+
     let tail = String::from_utf8_lossy(&tail);
-    let is_logged = |line: &&str| line.starts_with(|it: char| it.is_ascii_digit() || it == '{');
+    let is_logged =
+        |line: &&str| line.starts_with(|first: char| first.is_ascii_digit() || first == '{');
+
     // The first line may be incomplete.
-    let lines = tail.split_once('\n')?.1.lines().rev().filter(|line| !line.is_empty());
+    let (_, whole_lines) = tail.split_once('\n')?;
+    let lines = whole_lines.lines().rev().filter(|line| !line.is_empty());
     lines.skip_while(is_logged).take_while(|line| !is_logged(line)).last().map(str::to_owned)
 }
 
 fn search(path: &Path) -> Option<Error> {
-    inaccessible(path).or_else(|| path.read_dir().ok()?.flatten().find_map(|it| search(&it.path())))
+    if let Some(error) = inaccessible(path) {
+        return Some(error);
+    }
+    path.read_dir().ok()?.flatten().find_map(|entry| search(&entry.path()))
 }
 
 fn inaccessible(path: &Path) -> Option<Error> {
     let access = Access::READ_OK | Access::WRITE_OK;
     let cause = io::Error::from(accessat(CWD, path, access, AtFlags::empty()).err()?);
-    matches!(
-        cause.kind(),
-        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::NotADirectory
-    )
-    .then(|| Error::file("cannot be used", path, cause))
+    match cause.kind() {
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::NotADirectory => {
+            Some(Error::file("cannot be used", path, cause))
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -78,7 +91,8 @@ mod tests {
     #[test]
     fn the_reason_of_an_abort_is_found_at_the_end_of_a_log_only() {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let (logged, reason) = ("2026 INFO a\n".repeat(999), "memory allocation of 8 bytes failed");
+        let logged = "2026 INFO a\n".repeat(999);
+        let reason = "memory allocation of 8 bytes failed";
         fs::write(&log, format!("{logged}{reason}\nnote: a backtrace\n2026 INFO b\n")).unwrap();
         assert_eq!(abort_message(log.path()).as_deref(), Some(reason));
         fs::write(&log, format!("{logged}{reason}\n{logged}")).unwrap();
@@ -92,11 +106,13 @@ mod tests {
             if geteuid().is_root() {
                 rustix::thread::set_thread_uid(Uid::from_raw(65_534)).unwrap();
             }
+
             let dir = tempfile::tempdir_in("/tmp").unwrap();
             let file = dir.path().join("store/table");
             fs::create_dir(dir.path().join("store")).unwrap();
             fs::write(&file, "rows").unwrap();
             assert!(find(dir.path()).is_none());
+
             fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
             assert!(find(dir.path()).unwrap().to_string().starts_with(file.to_str().unwrap()));
         };

@@ -23,12 +23,12 @@ use crate::coordinator::Input;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit of an answer. An agent answers a watch request every second, so a silent one is gone.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two requests for the end of a host's certificate.
+/// Time between two requests for the expiry of a host's certificate.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(2);
 /// Events that wait for an agent that is not connected. Later ones are dropped.
 const MAX_WAITING_EVENTS: usize = 256;
 
-/// The connections; they end when this is dropped.
+/// The connections to all agents. They close when this is dropped.
 pub(super) struct AgentConnections {
     cluster: RpcClient,
     events: UnboundedSender<LoopEvent>,
@@ -60,11 +60,13 @@ impl AgentConnections {
             if self.connections.get(&host).is_some_and(|kept| kept.addresses == addresses) {
                 continue;
             }
+
             if self.connections.remove(&host).is_some() {
                 // Otherwise the coordinator would wait for ever for answers on the old connection.
                 let lost = Input::AgentConnection { host: host.clone(), connected: false };
                 drop(self.events.send(LoopEvent::Coordinator(lost)));
             }
+
             let (requests, queue) = unbounded_channel();
             let (log_lines, lines) = channel(MAX_WAITING_EVENTS);
             let connection_task = ConnectionTask {
@@ -86,8 +88,8 @@ impl AgentConnections {
     /// Has an agent write an event into its log, as soon as it is connected.
     pub(super) fn log_event(&self, host: &str, text: &str) {
         if let Some(connection) = self.connections.get(host) {
-            let at = humantime::format_rfc3339_seconds(SystemTime::now());
-            drop(connection.log_lines.try_send(format!("{text} at={at}")));
+            let time = humantime::format_rfc3339_seconds(SystemTime::now());
+            drop(connection.log_lines.try_send(format!("{text} at={time}")));
         }
     }
 
@@ -114,13 +116,15 @@ impl ConnectionTask {
                 Ok(connection) => {
                     // The coordinator repeats requests that were meant for an earlier connection.
                     while requests.try_recv().is_ok() {}
+
                     self.send_event(Input::AgentConnection {
                         host: self.host.clone(),
                         connected: true,
                     });
+
                     let RpcError(reason) = tokio::select! {
-                        broken = self.serve(&connection, &mut requests) => broken,
-                        Err(broken) = self.inform(&connection, &mut lines) => broken,
+                        error = self.serve(&connection, &mut requests) => error,
+                        Err(error) = self.inform(&connection, &mut lines) => error,
                     };
                     tracing::info!(host = %self.host, why = %reason, "lost the connection to an \
                         agent; reconnecting");
@@ -133,6 +137,7 @@ impl ConnectionTask {
                     tracing::debug!(host = %self.host, why = %reason, "an agent cannot be reached");
                 }
             }
+
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -145,9 +150,10 @@ impl ConnectionTask {
     ) -> Result<(), RpcError> {
         let mut request = AgentRequest::Certificate;
         loop {
-            if let AgentResponse::Certificate(Some(end)) = connection.call(&request).await? {
-                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), end)));
+            if let AgentResponse::Certificate(Some(expiry)) = connection.call(&request).await? {
+                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), expiry)));
             }
+
             request = match timeout(CERTIFICATE_INTERVAL, lines.recv()).await {
                 Ok(Some(text)) => AgentRequest::LogEvent { text },
                 Ok(None) => return Ok(()),
@@ -173,6 +179,7 @@ impl ConnectionTask {
         };
         let report =
             |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });
+
         let watching = async {
             let mut known_generation = 0;
             loop {
@@ -183,15 +190,17 @@ impl ConnectionTask {
                 report(response);
             }
         };
+
         let asking = async {
             while let Some(request) = requests.recv().await {
                 report(call(request).await?);
             }
             Err(RpcError("the coordinator has no more requests".to_owned()))
         };
+
         let Err(error): Result<Infallible, _> = tokio::select! {
-            ended = watching => ended,
-            ended = asking => ended,
+            result = watching => result,
+            result = asking => result,
         };
         error
     }
@@ -208,6 +217,7 @@ mod tests {
         for address in ["127.0.0.1:1", "127.0.0.1:1", "127.0.0.2:1"] {
             connections.set_agents(vec![("sdw1".to_owned(), vec![address.to_owned()])]);
         }
+
         let Ok(LoopEvent::Coordinator(event)) = queue.try_recv() else { panic!("no event") };
         assert!(matches!(event, Input::AgentConnection { connected: false, .. }));
         assert!(queue.try_recv().is_err());

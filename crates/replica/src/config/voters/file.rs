@@ -79,7 +79,10 @@ impl VoterFile {
 
     /// Saves a commit LSN, unless the file has that one or a higher one.
     pub(super) fn raise_commit(&mut self, commit: DurableMark) -> Result<(), Error> {
-        self.acceptor.with_commit(commit).map_or(Ok(()), |next| self.replace(next))
+        match self.acceptor.with_commit(commit) {
+            Some(next) => self.replace(next),
+            None => Ok(()),
+        }
     }
 
     fn replace(&mut self, next: Acceptor) -> Result<(), Error> {
@@ -101,6 +104,10 @@ impl VoterFile {
     /// An I/O error, as for [`Self::handle`].
     pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
         let next = self.acceptor.caught_up(others, self.rules);
+        if cfg!(debug_assertions) {
+            next.check_follows(&self.acceptor, self.rules);
+        }
+
         let is_new = next != self.acceptor;
         if is_new {
             self.replace(next)?;

@@ -58,15 +58,22 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
     if voters.is_changing() {
         return MemberStep::Wait("another change of the voters is pending");
     }
+
     let is_here = |addresses: &[String]| addresses.contains(&node.address);
     let addresses = vec![node.address.clone()];
-    let is_replaced = |it: &ReplicaInfo| is_here(&it.addresses) && it.instance != node.instance;
-    let (own, replaced) =
-        (config.replica(node.instance), config.replicas.iter().find(|it| is_replaced(it)));
+    let is_replaced =
+        |replica: &ReplicaInfo| is_here(&replica.addresses) && replica.instance != node.instance;
+    let own = config.replica(node.instance);
+    let replaced = config.replicas.iter().find(|replica| is_replaced(replica));
     let kind = own.or(replaced).map(|replica| replica.kind);
-    let old_vote = voters.iter().find(|(voter, at)| is_here(at) && *voter != node.voter);
-    let (vote, old_vote) = (voters.addresses(node.voter), old_vote.map(|(voter, _)| voter));
+
+    let vote = voters.addresses(node.voter);
+    let old_vote = voters
+        .iter()
+        .find(|(voter, addresses)| is_here(addresses) && *voter != node.voter)
+        .map(|(voter, _)| voter);
     let has_vote = vote.is_some() || old_vote.is_some();
+
     // Only a new node proves that the old one at its address is gone. Two members may merely have
     // each other's disks.
     let is_member = own.is_some() || (vote.is_some() && vote != Some(&addresses));
@@ -75,6 +82,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
             "another member has this address; move this node to a free one first",
         );
     }
+
     let kind = match (added, kind) {
         (None, None) if !has_vote => {
             return MemberStep::Refuse("it is no member of the group; add it first");
@@ -91,17 +99,23 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
         }
         _ => kind,
     };
-    if vote != Some(&addresses) && (has_vote || !kind.is_some_and(ReplicaKind::is_learner)) {
-        let remove = vote.map(|_| node.voter).or(old_vote);
+
+    let should_vote = has_vote || !kind.is_some_and(ReplicaKind::is_learner);
+    if should_vote && vote != Some(&addresses) {
+        let remove = if vote.is_some() { Some(node.voter) } else { old_vote };
         return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
     }
     if let Some(replaced) = replaced.filter(|replica| replica.in_sync) {
         return release(config, replaced.instance);
     }
+
     let mut new = config.clone();
     new.replicas.retain(|replica| !is_replaced(replica));
     match (kind, new.replicas.iter_mut().find(|replica| replica.instance == node.instance)) {
-        (Some(kind), Some(own)) => (own.addresses, own.kind) = (addresses, kind),
+        (Some(kind), Some(own)) => {
+            own.addresses = addresses;
+            own.kind = kind;
+        }
         (Some(kind), None) => new.replicas.push(ReplicaInfo {
             instance: node.instance,
             addresses,
@@ -115,6 +129,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
         }
         (None, _) => {}
     }
+
     propose(config, new)
 }
 
@@ -130,13 +145,15 @@ pub fn remove(
     if voters.is_changing() {
         return MemberStep::Wait("another change of the voters is pending");
     }
-    let is_here = |addresses: &[String]| addresses.iter().any(|at| at == address);
+
+    let is_here = |addresses: &[String]| addresses.iter().any(|known| known == address);
     let replica = config.replicas.iter().find(|replica| is_here(&replica.addresses));
     let vote = voters.iter().find(|(_, addresses)| is_here(addresses)).map(|(voter, _)| voter);
     let staying: Vec<_> = voters.iter().filter(|(voter, _)| Some(*voter) != vote).collect();
     if staying.is_empty() {
         return MemberStep::Refuse("it is the last voter");
     }
+
     // A lost voter may always go, because after a forced start that is the way back to a majority.
     let answering = staying.iter().filter(|(voter, _)| answers(*voter)).count();
     if vote.is_some_and(&answers) && answering * 2 <= staying.len() {
@@ -144,20 +161,25 @@ pub fn remove(
             "no majority of the other nodes answers; start them, or remove the lost ones first",
         );
     }
+
     let mut new = match replica {
         Some(replica) if replica.instance == config.primary => return MemberStep::SwitchOver,
         Some(replica) => config.with_kind(replica.instance, ReplicaKind::ReadReplica),
         None => config.clone(),
     };
-    let holds_data = |at: &[String]| config.replicas.iter().any(|replica| replica.addresses == at);
+
+    let holds_data =
+        |addresses: &[String]| config.replicas.iter().any(|replica| replica.addresses == addresses);
     if new.min_in_sync.copies == Copies::MajorityUnlessPair
-        && staying.iter().all(|(_, at)| holds_data(at))
+        && staying.iter().all(|(_, addresses)| holds_data(addresses))
     {
         new.min_in_sync.copies = Copies::Majority;
     }
+
     if new.missing_copies() > config.missing_copies() {
         return MemberStep::Wait("too few of the other replicas are in sync");
     }
+
     if new == *config {
         if replica.is_some_and(|replica| replica.in_sync) {
             return MemberStep::Wait("its replica is still in sync");
@@ -208,6 +230,7 @@ mod tests {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
+
         let config = ShardConfig {
             version: ConfigVersion(7),
             epoch: Epoch::NONE,
@@ -216,14 +239,16 @@ mod tests {
             min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
+
         RegisterValue {
             config,
-            voters: VoterList::new(["a", "b", "c"].map(|at| vec![at.to_owned()])),
+            voters: VoterList::new(["a", "b", "c"].map(|address| vec![address.to_owned()])),
         }
     }
 
     fn node(address: &str, instance: u128, voter: u64) -> NodeIdentity {
-        let (instance, voter) = (InstanceId(instance), VoterId(voter));
+        let instance = InstanceId(instance);
+        let voter = VoterId(voter);
         NodeIdentity { address: address.to_owned(), instance, voter }
     }
 
@@ -241,16 +266,17 @@ mod tests {
                 MemberStep::Replicas(config) => value.config = config,
                 MemberStep::Voters(change) => {
                     let pending = value.voters.change(change).unwrap();
-                    let voters = pending.iter().map(|(id, at)| (id, at.to_vec()));
+                    let voters = pending.iter().map(|(id, addresses)| (id, addresses.to_vec()));
                     value.voters = VoterList::from_iter(voters);
                 }
             }
         }
+
         Err("it never ends")
     }
 
     fn voters(value: &RegisterValue) -> Vec<(u64, String)> {
-        value.voters.iter().map(|(voter, at)| (voter.0, at.join(","))).collect()
+        value.voters.iter().map(|(voter, addresses)| (voter.0, addresses.join(","))).collect()
     }
 
     #[test]
@@ -258,7 +284,8 @@ mod tests {
         let fresh = node("b", 9, 99);
         let value = carry_out(group(), |value| admit(value, &fresh, None)).unwrap();
         assert_eq!(voters(&value), [(0, "a".into()), (2, "c".into()), (99, "b".into())]);
-        let replicas: Vec<_> = value.config.replicas.iter().map(|one| one.instance.0).collect();
+        let replicas: Vec<_> =
+            value.config.replicas.iter().map(|replica| replica.instance.0).collect();
         assert_eq!(replicas, [1, 9]);
         assert!(!value.config.is_in_sync(InstanceId(9)), "it has no data yet");
     }
@@ -282,18 +309,20 @@ mod tests {
         for kind in [MemberKind::Replica, MemberKind::ReadReplica, MemberKind::Witness] {
             let value = carry_out(group(), |value| admit(value, &stranger, Some(kind))).unwrap();
             let is_witness = kind == MemberKind::Witness;
-            assert_eq!(value.voters.len(), 3 + usize::from(is_witness));
+            assert_eq!(value.voters.len(), if is_witness { 4 } else { 3 });
             assert_eq!(value.config.replica(InstanceId(9)).is_none(), is_witness);
         }
     }
 
     #[test]
     fn a_learner_votes_and_raises_the_floor_only_after_it_has_caught_up() {
-        let (mut value, new) = (group(), node("d", 9, 99));
+        let mut value = group();
+        let new = node("d", 9, 99);
         value.config.min_in_sync.copies = Copies::MajorityUnlessPair;
         value = carry_out(value, |value| admit(value, &new, Some(MemberKind::Replica))).unwrap();
         assert_eq!(admit(&value, &new, None), MemberStep::Done);
         assert_eq!((value.voters.len(), value.config.required_copies()), (3, 1));
+
         value.config.replicas[2].kind = ReplicaKind::Full;
         value = carry_out(value, |value| admit(value, &new, None)).unwrap();
         assert_eq!((value.voters.len(), value.config.required_copies()), (4, 2));

@@ -46,25 +46,25 @@ const FORCED_STEP: u64 = 1_000_000;
 /// The proposer of one candidate.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PaxosProposer {
-    identity: ProposerIdentity,
+    pub(super) identity: ProposerIdentity,
     rules: Rules,
     /// The newest list that is known, and the key of its value.
     voters: VoterList,
-    voters_order: (u64, u64),
+    pub(super) voters_order: (u64, u64),
     /// The last id that was assigned.
     last_op: u64,
     /// Id of the current request.
     op: u64,
-    stage: Stage,
+    pub(super) stage: Stage,
     /// The highest epoch number seen.
-    highest_epoch: u64,
-    highest_version: ConfigVersion,
+    pub(super) highest_epoch: u64,
+    pub(super) highest_version: ConfigVersion,
     /// The highest epoch that a voter has missed. No older value is the newest one.
-    missed_epoch: u64,
+    pub(super) missed_epoch: u64,
     outcome: Option<ElectionOutcome>,
     /// Number of voters that suffice until a majority holds a forced value.
-    forced_quorum: Option<usize>,
-    watch_op: Option<u64>,
+    pub(super) forced_quorum: Option<usize>,
+    pub(super) watch_op: Option<u64>,
     /// The only replica of a catalog that replaces a lost one.
     sole_replica: Option<ReplicaInfo>,
     position: Option<ReplicaPosition>,
@@ -109,7 +109,11 @@ impl PaxosProposer {
     /// S6: returns the evidence, if the candidate's log lacks what it must hold as an in-sync
     /// replica of this configuration.
     pub(super) fn rolled_back(&self, config: &ShardConfig) -> Option<RolledBack> {
-        let position = self.position.filter(|_| self.rules.enforces(Rule::S6Voters))?;
+        if !self.rules.enforces(Rule::S6Voters) {
+            return None;
+        }
+
+        let position = self.position?;
         let held = position.missing(self.identity.instance, config, self.commit)?;
         Some(RolledBack { end: DurableMark { epoch: position.epoch, lsn: position.end }, held })
     }
@@ -171,8 +175,8 @@ impl PaxosProposer {
         self.highest_version = self.highest_version.max(version);
     }
 
-    /// Proposes a change within the current epoch. `heard` holds the durable marks that replicas
-    /// have reported.
+    /// Proposes a change within the current epoch. `durable_marks` holds what the replicas have
+    /// reported.
     ///
     /// # Errors
     /// [`ProposalError`]; no request is sent then.
@@ -187,6 +191,7 @@ impl PaxosProposer {
         let Stage::Accepting { value, recorded: Some(recorded), .. } = &self.stage else {
             return Err(ProposalError::NotCoordinator);
         };
+
         if value != recorded {
             let open = Register::from_parts(Some(value.config.clone()), BTreeMap::new());
             if open.is_recorded(new) {
@@ -196,10 +201,13 @@ impl PaxosProposer {
                 return Err(ProposalError::ChangePending { open: value.config.version });
             }
         }
+
         if new.epoch != recorded.config.epoch {
-            let (proposed, recorded) = (new.epoch, recorded.config.epoch);
+            let proposed = new.epoch;
+            let recorded = recorded.config.epoch;
             return Err(Conflict::StaleEpoch { proposed, recorded }.into());
         }
+
         let register = Register::from_parts(Some(recorded.config.clone()), durable_marks.clone());
         let config = register.decide(seen, new, by, self.rules)?;
         let voters = recorded.voters.clone();
@@ -222,6 +230,7 @@ impl PaxosProposer {
         if value != recorded {
             return Err(ProposalError::ChangePending { open: value.config.version });
         }
+
         let next = recorded.with_voters(recorded.voters.change(change)?);
         self.propose_next(next, out);
         Ok(())
@@ -237,14 +246,16 @@ impl PaxosProposer {
 
     /// Resends the current request, with the same id, to the voters that have not replied.
     pub fn resend(&self, out: &mut Vec<ProposerAction>) {
-        let Some(question) = self.stage.request() else { return };
+        let Some(request) = self.stage.request() else { return };
+
         // A voter may have received the missed epoch since its reply. A read that waits for days
         // must also keep showing the primary that it can be reached.
         let asks_all = self.missed_epoch().is_some()
             || matches!(self.stage, Stage::Reading { purpose: Purpose::Read, .. });
-        let voters = self.voter_ids().into_iter();
-        for voter in voters.filter(|voter| asks_all || !self.stage.has_reply_from(*voter)) {
-            out.push(ProposerAction::Send(self.request_for(voter, self.op, question.clone())));
+        for voter in self.voter_ids() {
+            if asks_all || !self.stage.has_reply_from(voter) {
+                out.push(ProposerAction::Send(self.request_for(voter, self.op, request.clone())));
+            }
         }
     }
 
@@ -252,6 +263,7 @@ impl PaxosProposer {
     /// them the commit LSN. `is_at_work` says whether the candidate's replica acts as the primary.
     pub fn watch(&mut self, is_at_work: bool, out: &mut Vec<ProposerAction>) {
         let Some(recorded) = self.recorded() else { return };
+
         // The voters must not hear a primary that cannot serve, so that another replica takes over.
         let request = match self.rolled_back(recorded) {
             None if is_at_work => PaxosRequest::Watch {
@@ -259,9 +271,11 @@ impl PaxosProposer {
             },
             _ => PaxosRequest::Read,
         };
+
         // A pending change continues under its own request id.
         let op = self.next_op();
         self.watch_op = Some(op);
+
         for voter in self.voter_ids() {
             out.push(ProposerAction::Send(self.request_for(voter, op, request.clone())));
         }
@@ -289,15 +303,18 @@ impl PaxosProposer {
             _ if cluster != self.identity.cluster || !known.contains(&voter) => return,
             _ => {}
         }
+
         self.missed_epoch = self.missed_epoch.max(missed_epoch.unwrap_or(0));
         self.highest_epoch = self.highest_epoch.max(self.missed_epoch);
         if self.rules.enforces(Rule::S6Voters) {
             self.commit = self.commit.max(commit);
         }
+
         if op != self.op {
             // On a slow link the reply to every watch arrives after the next one was sent.
             return self.check_watch_reply(voter, &reply, out);
         }
+
         self.record_reply(voter, reply, out);
         self.ask_new_voters(&known, out);
         self.advance(false, out);
@@ -319,9 +336,9 @@ impl PaxosProposer {
                 self.learn(&newest);
             }
             (
-                Stage::Preparing { epoch: mine, replies, .. },
+                Stage::Preparing { epoch: own_epoch, replies, .. },
                 PaxosReply::Promised { epoch, newest },
-            ) if *mine == epoch => {
+            ) if *own_epoch == epoch => {
                 replies.insert(voter, newest.clone());
                 self.learn(&newest);
             }
@@ -350,34 +367,48 @@ impl PaxosProposer {
     /// Enters the next phase if enough voters have replied. `stop_waiting`: no further replies are
     /// expected.
     fn advance(&mut self, stop_waiting: bool, out: &mut Vec<ProposerAction>) {
-        let (answered, enough) = (self.stage.answered(), self.has_majority());
-        let all = self.missing().next().is_none();
+        let answered = self.stage.answered();
+        let has_majority = self.has_majority();
+        let all_replied = self.missing().next().is_none();
         match &self.stage {
             Stage::Idle => {}
             Stage::Reading { purpose: Purpose::Read, .. } => {
-                self.finish_read(all || (stop_waiting && enough), out)
+                self.finish_read(all_replied || (stop_waiting && has_majority), out)
             }
             Stage::Reading { purpose, replies } => {
-                let (purpose, newest) = (*purpose, newest(replies).cloned());
+                let purpose = *purpose;
+                let newest = newest(replies).cloned();
+
                 // A forced round waits for every voter first.
-                let short = purpose.is_forced() && stop_waiting && answered > 0;
-                let goes_on = if purpose.is_forced() { all || short } else { enough };
+                let settles_for_fewer = purpose.is_forced() && stop_waiting && answered > 0;
+                let goes_on = if purpose.is_forced() {
+                    all_replied || settles_for_fewer
+                } else {
+                    has_majority
+                };
                 if goes_on {
-                    self.prepare(purpose, newest, !enough, out);
+                    self.prepare(purpose, newest, !has_majority, out);
                 }
             }
-            Stage::Preparing { purpose, epoch, short, replies } => {
-                let (purpose, epoch, newest) = (*purpose, *epoch, newest(replies).cloned());
-                let goes_on_short = purpose.is_forced() && stop_waiting && answered > 0;
-                if enough || (goes_on_short && *short) {
+            Stage::Preparing { purpose, epoch, lacks_majority, replies } => {
+                let purpose = *purpose;
+                let epoch = *epoch;
+                let newest = newest(replies).cloned();
+                let settles_for_fewer = purpose.is_forced() && stop_waiting && answered > 0;
+
+                if has_majority || (settles_for_fewer && *lacks_majority) {
                     self.propose(purpose, epoch, newest, answered, out);
-                } else if goes_on_short {
+                } else if settles_for_fewer {
                     // A majority replied a moment ago. Read again: the new epoch has to exceed
                     // every epoch that the missing voters hold.
                     self.begin(purpose, out);
                 }
             }
             Stage::Accepting { .. } => self.finish_accept(out),
+        }
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
         }
     }
 
@@ -387,6 +418,7 @@ impl PaxosProposer {
         let is_recorded = |value: &&RegisterValue| {
             value.voters.is_quorum(|voter| replies.get(&voter) == Some(*value), self.rules)
         };
+
         if is_recorded(&newest) || all_replied {
             // A majority may hold an older value. That one is recorded if nothing newer is.
             let recorded = replies.values().find(is_recorded);
@@ -405,7 +437,7 @@ impl PaxosProposer {
         &mut self,
         purpose: Purpose,
         newest: Option<RegisterValue>,
-        short: bool,
+        lacks_majority: bool,
         out: &mut Vec<ProposerAction>,
     ) {
         let Some(newest) = newest else { return };
@@ -414,15 +446,20 @@ impl PaxosProposer {
             out.push(ProposerAction::Ineligible(ineligibility));
             return;
         }
-        let step = if short { FORCED_STEP } else { 1 };
+
+        let step = if lacks_majority { FORCED_STEP } else { 1 };
         let (nonce, at_least) = match purpose {
             Purpose::Read => return,
             Purpose::Start { nonce, number, .. } => (nonce, number),
             Purpose::Activate { nonce, .. } | Purpose::Replace { nonce, .. } => (nonce, 0),
         };
+
         let epoch = Epoch { number: self.highest_epoch.saturating_add(step).max(at_least), nonce };
         self.highest_epoch = epoch.number;
-        self.enter_stage(Stage::Preparing { purpose, epoch, short, replies: BTreeMap::new() }, out);
+        self.enter_stage(
+            Stage::Preparing { purpose, epoch, lacks_majority, replies: BTreeMap::new() },
+            out,
+        );
     }
 
     /// S8: the newest value must be accepted again, with the candidate as primary, before anybody
@@ -441,19 +478,26 @@ impl PaxosProposer {
             out.push(ProposerAction::Ineligible(ineligibility));
             return;
         }
+
         let me = self.identity.instance;
-        let short = !self.has_majority();
+        let lacks_majority = !self.has_majority();
         let was_in_sync = match purpose {
             // A replacement catalog has no predecessor to be in sync with.
             Purpose::Replace { .. } => true,
             Purpose::Activate { .. } if self.rolled_back(&newest).is_some() => false,
             _ => newest.is_in_sync(me),
         };
-        let outcome =
-            ElectionOutcome { answered, voters: voters.len(), had_majority: !short, was_in_sync };
-        let step = if short { FORCED_STEP } else { 1 };
+
+        let outcome = ElectionOutcome {
+            answered,
+            voters: voters.len(),
+            had_majority: !lacks_majority,
+            was_in_sync,
+        };
+        let step = if lacks_majority { FORCED_STEP } else { 1 };
         self.observe_version(newest.version);
         self.highest_version = ConfigVersion(self.highest_version.0.saturating_add(step));
+
         let mut config =
             ShardConfig { version: self.highest_version, epoch, primary: me, ..newest };
         if let (Purpose::Replace { .. }, Some(replica)) = (purpose, &self.sole_replica) {
@@ -468,22 +512,29 @@ impl PaxosProposer {
             config.accepted_loss =
                 Some(AcceptedDataLoss { instance: me, epoch: epoch.number, end });
         }
+
         if outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. }) {
             waive_min_in_sync(&mut config);
         }
+
         raise_floors(&mut config, self.commit);
+
         // A primary is in sync by definition; only a forced one was not before. One that was about
         // to leave the set still has every commit, and counts as a copy again.
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
-            (replica.in_sync, replica.kind) = (true, ReplicaKind::Full);
+            replica.in_sync = true;
+            replica.kind = ReplicaKind::Full;
         }
+
         // An interrupted forced round has made this replica in sync, which proves nothing.
         let loss = config.accepted_loss.filter(|loss| loss.instance == me);
-        let is_unproved = loss.zip(self.position).is_some_and(|(loss, at)| at.epoch < loss.epoch);
+        let is_unproved =
+            loss.zip(self.position).is_some_and(|(loss, position)| position.epoch < loss.epoch);
         let was_in_sync = was_in_sync && !is_unproved;
         let value = RegisterValue { config, voters };
+
         self.outcome = Some(ElectionOutcome { was_in_sync, ..outcome });
-        self.forced_quorum = short.then_some(answered);
+        self.forced_quorum = lacks_majority.then_some(answered);
         if !self.rules.enforces(Rule::S8Again) {
             let recorded = Some(value.clone());
             self.op = self.next_op();
@@ -503,9 +554,11 @@ impl PaxosProposer {
             *recorded = Some(value.clone());
             out.push(ProposerAction::Recorded(value.config.clone()));
         }
+
         if has_majority && self.forced_quorum.take().is_some() {
             out.push(ProposerAction::MajorityRestored);
         }
+
         // A majority of the old voters may be lost for good, and then the change is forced, too.
         if (has_majority || is_forced) && value.voters.is_changing() {
             let next = value.with_voters(value.voters.changed());
@@ -519,13 +572,17 @@ impl PaxosProposer {
         reply: &PaxosReply,
         out: &mut Vec<ProposerAction>,
     ) {
-        let (PaxosReply::Current { promised, newest }, Some(mine)) = (reply, self.recorded())
-        else {
+        let PaxosReply::Current { promised, newest } = reply else {
             return;
         };
-        let foreign = promised.number == mine.epoch.number && *promised != mine.epoch;
-        if promised.number > mine.epoch.number || foreign {
-            let (promised, newest) = (*promised, newest.clone());
+        let Some(own) = self.recorded() else {
+            return;
+        };
+
+        let is_foreign = promised.number == own.epoch.number && *promised != own.epoch;
+        if promised.number > own.epoch.number || is_foreign {
+            let promised = *promised;
+            let newest = newest.clone();
             self.preempted(promised, newest, out);
         } else if let Stage::Accepting { value, replies, .. } = &self.stage
             && replies.contains(&voter)
@@ -593,9 +650,9 @@ impl PaxosProposer {
         self.last_op
     }
 
-    const fn request_for(&self, voter: VoterId, op: u64, question: PaxosRequest) -> VoterRequest {
+    const fn request_for(&self, voter: VoterId, op: u64, request: PaxosRequest) -> VoterRequest {
         let ProposerIdentity { cluster, instance: me } = self.identity;
-        VoterRequest { cluster, voter, from: me, op, request: question }
+        VoterRequest { cluster, voter, from: me, op, request }
     }
 
     /// Returns the value whose voters decide in the current phase, if it is known yet.
@@ -609,17 +666,19 @@ impl PaxosProposer {
 
     /// Returns the voters to ask: the newest that are known, and those that decide.
     fn voter_ids(&self) -> BTreeSet<VoterId> {
-        let deciding = self.deciding_value().map(|value| value.voters.voter_ids());
-        match (&self.stage, deciding) {
-            (Stage::Accepting { .. }, Some(deciding)) => deciding.collect(),
-            (_, deciding) => {
-                self.voters.voter_ids().chain(deciding.into_iter().flatten()).collect()
-            }
+        if let Stage::Accepting { value, .. } = &self.stage {
+            return value.voters.voter_ids().collect();
         }
+
+        let mut voters: BTreeSet<_> = self.voters.voter_ids().collect();
+        if let Some(value) = self.deciding_value() {
+            voters.extend(value.voters.voter_ids());
+        }
+        voters
     }
 
     /// Returns whether a majority has replied in the current phase.
-    fn has_majority(&self) -> bool {
+    pub(super) fn has_majority(&self) -> bool {
         let has_replied = |voter| self.stage.has_reply_from(voter);
         self.deciding_value().is_some_and(|value| value.voters.is_quorum(has_replied, self.rules))
             && self.missed_epoch().is_none()
@@ -633,7 +692,8 @@ impl PaxosProposer {
         else {
             return None;
         };
-        (newest(replies)?.config.epoch.number < self.missed_epoch).then_some(self.missed_epoch)
+        let newest_epoch = newest(replies)?.config.epoch.number;
+        (newest_epoch < self.missed_epoch).then_some(self.missed_epoch)
     }
 
     /// Returns the newest list of voters that is known, recorded or not.

@@ -24,7 +24,9 @@ pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String 
         record(state);
         let assessment = Assessment::new(state, diagnostics, Vec::new(), SystemTime::now());
         set("outrigger_cluster_needs_attention", &[], assessment.is_wrong());
-        ArchiveReport::of(diagnostics).inspect(record_archive);
+        if let Some(report) = ArchiveReport::of(diagnostics) {
+            record_archive(&report);
+        }
     });
     recorder.handle().render()
 }
@@ -34,15 +36,18 @@ fn record(state: &ClusterState) {
     let votes = state.vote_count();
     set("outrigger_cluster_voters", &[], votes.voters as u64);
     set("outrigger_cluster_votes", &[], votes.voting as u64);
+
     for host in &state.hosts {
         set("outrigger_host_up", &[("host", host.host.name.clone())], host.agent_connected);
     }
+
     for pair in pairs(state) {
         let labels = [("content", pair.shard.to_string())];
         set("outrigger_content_available", &labels, pair.is_available());
         if let Some(shard) = pair.state {
             set("outrigger_content_epoch", &labels, shard.epoch.number);
         }
+
         for replica in pair.remaining() {
             let labels = [
                 ("content", pair.shard.to_string()),
@@ -64,9 +69,10 @@ fn record_archive(report: &ArchiveReport) {
     let record_use = |archive: &str, moment, failure: Option<&Failure>| {
         let labels = [("archive", archive.to_owned())];
         gauge!("outrigger_archive_age_seconds", &labels).set(report.age(moment));
-        let since = failure.map_or(0, |it| it.since.0 / 1_000_000);
+        let since = failure.map_or(0, |failure| failure.since.0 / 1_000_000);
         set("outrigger_archive_last_error_timestamp_seconds", &labels, since);
     };
+
     if report.settings.location.is_some() {
         record_use("written", report.restorable_until(), report.archive_failure());
         set("outrigger_archive_lost_objects", &[], verified.lost_objects);
@@ -79,6 +85,7 @@ fn record_archive(report: &ArchiveReport) {
             set(name, &[], time.unwrap_or_default().0 / 1_000_000);
         }
     }
+
     if report.settings.follow.is_some() {
         record_use("followed", report.followed_until(), report.follow_failure());
     }

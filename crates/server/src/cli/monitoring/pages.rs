@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use hyper::StatusCode;
 use metrics_exporter_prometheus::PrometheusHandle;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::daemon::monitoring::{self, ClusterReport};
@@ -22,7 +23,6 @@ use crate::host_names::HostNames;
 use crate::http::{self, Pages, Response, Transport};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-const UNAVAILABLE: &str = "503 Service Unavailable";
 
 /// Where a process serves its pages.
 pub(in crate::cli) struct PageOptions<'a> {
@@ -56,17 +56,20 @@ fn start(options: &PageOptions<'_>) -> Result<(), Box<dyn std::error::Error>> {
         None if options.is_plaintext_allowed => Transport::Plaintext,
         None => Transport::Loopback,
     };
+
     let metrics = process_metrics::install()?;
     let site = Arc::new(Site { metrics, rates: Mutex::default(), port_offset, has_status_page });
     let runtime = outrigger_node::process::runtime()?;
     let names = HostNames::new([listen, options.advertise, options.names].concat());
     let page = Arc::clone(&site);
     let pages = Arc::new(Pages { names, page: Box::new(move |path| page.page(path)) });
+
     for address in listen {
         let address = page_address(address, port_offset)
             .ok_or_else(|| format!("{address} plus `metrics_port_offset` is no port; lower it"))?;
         runtime.spawn(serve_on(address, transport.clone(), Arc::clone(&pages)));
     }
+
     let run = move || runtime.block_on(site.keep_sampling());
     std::thread::Builder::new().name("pages".to_owned()).spawn(run)?;
     Ok(())
@@ -80,7 +83,8 @@ async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
                 tracing::info!(%address, "serving metrics and health");
                 return http::serve(listener, transport, pages).await;
             }
-            Err(error) if logged.replace(error.kind()) != Some(error.kind()) => {
+            Err(error) if logged != Some(error.kind()) => {
+                logged = Some(error.kind());
                 tracing::error!(
                     %address, %error,
                     "cannot serve the pages of `metrics_port_offset`; remove the cause, or choose \
@@ -89,6 +93,7 @@ async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
             }
             Err(_) => {}
         }
+
         sleep(INTERVAL).await;
     }
 }
@@ -121,11 +126,12 @@ impl Site {
 
     fn page(&self, path: &str) -> Response {
         let json = |value: Value| Response::ok("application/json", value.to_string());
-        let missing = Response::error("404 Not Found", "this process serves /metrics and /health");
+        let missing =
+            Response::error(StatusCode::NOT_FOUND, "this process serves /metrics and /health");
         match (path, monitoring::cluster().as_deref()) {
             (http::HEALTH_PATH, _) => match monitoring::health() {
                 Ok(()) => Response::ok("text/plain", "ok\n"),
-                Err(reason) => Response::error(UNAVAILABLE, reason),
+                Err(reason) => Response::error(StatusCode::SERVICE_UNAVAILABLE, reason),
             },
             ("/metrics", report) => {
                 let mut text = process_metrics::render(&self.metrics);
@@ -142,9 +148,10 @@ impl Site {
             ("/targets", Some(ClusterReport::Active { state, .. })) => json(self.targets(state)),
             ("/targets", Some(ClusterReport::Standby { .. })) => json(json!([])),
             // After an error, Prometheus keeps the targets that it knows.
-            ("/status.json" | "/targets", None) => {
-                Response::error(UNAVAILABLE, "this process is not the coordinator now")
-            }
+            ("/status.json" | "/targets", None) => Response::error(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this process is not the coordinator now",
+            ),
             _ => missing,
         }
     }
@@ -174,17 +181,19 @@ impl Site {
             let address = page_address(addresses.first()?, self.port_offset)?;
             Some(json!({ "targets": [address], "labels": labels }))
         };
-        let agents = state
-            .hosts
-            .iter()
-            .filter_map(|it| target(&it.host.agent_addresses, json!({ "host": it.host.name })));
+        let agents = state.hosts.iter().filter_map(|member| {
+            target(&member.host.agent_addresses, json!({ "host": member.host.name }))
+        });
+
         // An embedder's program has metrics of its own, or none.
-        let is_ours = state.hosts.iter().all(|it| it.host.program.is_empty());
-        let instances = state.instances.iter().filter(|it| is_ours && it.row.shard != CATALOG);
-        let instances = instances.filter_map(|it| {
-            let (content, dbid) = (it.row.shard.to_string(), it.dbid.to_string());
-            let labels = json!({ "host": it.row.host, "content": content, "dbid": dbid });
-            target(&it.row.addresses, labels)
+        let is_ours = state.hosts.iter().all(|member| member.host.program.is_empty());
+        let instances =
+            state.instances.iter().filter(|instance| is_ours && instance.row.shard != CATALOG);
+        let instances = instances.filter_map(|instance| {
+            let content = instance.row.shard.to_string();
+            let dbid = instance.dbid.to_string();
+            let labels = json!({ "host": instance.row.host, "content": content, "dbid": dbid });
+            target(&instance.row.addresses, labels)
         });
         agents.chain(instances).collect()
     }

@@ -59,6 +59,7 @@ impl Top {
         std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
             io::stdin().keys().map_while(Result::ok).try_for_each(|key| pressed.send(key))
         })?;
+
         let (answered, mut answers) = unbounded_channel();
         let mut polling = std::pin::pin!(self.poll(answered));
         let mut screen = Screen::new(Colours::of_stdout());
@@ -79,7 +80,11 @@ impl Top {
 
     async fn poll(&self, answers: UnboundedSender<Result<Overview, String>>) {
         let mut rates = Rates::default();
-        while answers.send(self.ask(&mut rates).await.map_err(|error| error.to_string())).is_ok() {
+        loop {
+            let answer = self.ask(&mut rates).await.map_err(|error| error.to_string());
+            if answers.send(answer).is_err() {
+                return;
+            }
             sleep(Duration::from_secs_f64(self.interval)).await;
         }
     }
@@ -89,11 +94,14 @@ impl Top {
         let mut rates = Rates::default();
         self.ask(&mut rates).await?;
         sleep(Duration::from_secs_f64(self.interval)).await;
+
         let overview = self.ask(&mut rates).await?;
         if self.client.json {
             return print_json(&overview);
         }
-        let (mut screen, now) = (Screen::default(), Instant::now());
+
+        let mut screen = Screen::default();
+        let now = Instant::now();
         screen.update(now, Ok(overview));
         print_line(format_args!("{}", screen.text(now)))
     }
@@ -101,25 +109,29 @@ impl Top {
     /// Asks all addresses at once, so that a silent host delays no update.
     async fn ask(&self, rates: &mut Rates) -> Result<Overview, Error> {
         let mut asked = JoinSet::new();
-        for (at, address) in self.client.address.coordinator.split(',').enumerate() {
+        for (index, address) in self.client.address.coordinator.split(',').enumerate() {
             let mut client = self.client.clone();
             client.address.coordinator = address.to_owned();
             asked.spawn(async move {
                 let diagnostics = async { Ok(client.diagnostics().await.unwrap_or_default()) };
                 let history = client.history(HISTORY_ENTRIES.into());
-                (at, tokio::try_join!(client.state(), diagnostics, history))
+                (index, tokio::try_join!(client.state(), diagnostics, history))
             });
         }
+
         let mut errors = BTreeMap::new();
-        while let Some(Ok((at, answer))) = asked.join_next().await {
+        while let Some(Ok((index, answer))) = asked.join_next().await {
             match answer {
                 Ok((state, diagnostics, history)) => {
                     rates.record(Instant::now(), &state);
                     return Ok(Overview::new(&state, &diagnostics, &history, rates));
                 }
-                Err(error) => drop(errors.insert(at, error)),
+                Err(error) => {
+                    errors.insert(index, error);
+                }
             }
         }
+
         // The standby's answer says what to do, so no address hides another one.
         let all = errors.into_values().reduce(|all, other| match (all, other) {
             (Error::Library(all), Error::Library(other)) => {

@@ -15,11 +15,14 @@ use super::{Assessment, View, assess, details};
 fn after_reboot() -> ClusterState {
     let mut state = healthy();
     for dbid in [3, 4] {
-        with_replica(&mut state, dbid, |it| {
-            (it.role, it.in_sync, it.excluded) = (Role::Mirror, false, true);
+        with_replica(&mut state, dbid, |replica| {
+            replica.role = Role::Mirror;
+            replica.in_sync = false;
+            replica.excluded = true;
         });
     }
-    with_replica(&mut state, 5, |it| it.role = Role::Primary);
+
+    with_replica(&mut state, 5, |replica| replica.role = Role::Primary);
     state
 }
 
@@ -35,7 +38,7 @@ fn a_lost_host_is_one_finding_with_its_effects() {
     state.hosts[1].agent_connected = false;
     state.votes = vec![VoteState { host: "sdw2".to_owned(), status: VoteStatus::Unreachable }];
     for dbid in [3, 4, 6] {
-        with_replica(&mut state, dbid, |it| it.is_reachable = false);
+        with_replica(&mut state, dbid, |replica| replica.is_reachable = false);
     }
     let Assessment { verdict, findings, .. } = assess(&state);
     assert_eq!(verdict, "Cluster sales needs attention: a single copy is left of contents 0, 1");
@@ -55,11 +58,15 @@ fn a_lost_host_is_one_finding_with_its_effects() {
 
 #[test]
 fn a_host_that_is_back_stays_one_finding_until_its_roles_are_restored() {
-    let steps = |state: &_| Vec::from_iter(assess(state).findings.into_iter().map(|it| it.next));
+    let steps =
+        |state: &_| Vec::from_iter(assess(state).findings.into_iter().map(|finding| finding.next));
     let mut state = after_reboot();
     assert_eq!(steps(&state), ["`outrigger recover`"]);
     for dbid in [3, 4] {
-        with_replica(&mut state, dbid, |it| (it.in_sync, it.excluded) = (true, false));
+        with_replica(&mut state, dbid, |replica| {
+            replica.in_sync = true;
+            replica.excluded = false;
+        });
     }
     assert_eq!(steps(&state), ["`outrigger recover -r`"]);
 }
@@ -69,13 +76,18 @@ fn a_host_in_maintenance_is_one_finding() {
     let mut state = after_reboot();
     for dbid in [3, 4, 6] {
         instance(&mut state, dbid).row.desired_state = DesiredState::Down;
-        with_replica(&mut state, dbid, |it| it.is_reachable = false);
+        with_replica(&mut state, dbid, |replica| replica.is_reachable = false);
     }
+
     for is_on in [true, false] {
-        state.hosts.iter_mut().for_each(|it| it.agent_connected = is_on || it.host.name != "sdw2");
-        let steps = Vec::from_iter(assess(&state).findings.into_iter().map(|it| it.next));
+        state
+            .hosts
+            .iter_mut()
+            .for_each(|member| member.agent_connected = is_on || member.host.name != "sdw2");
+        let steps = Vec::from_iter(assess(&state).findings.into_iter().map(|finding| finding.next));
         assert_eq!(steps, ["`outrigger start --host sdw2`"]);
     }
+
     // A recovery that was given up stops only its own instance, and must not hide a lost host.
     instance(&mut state, 3).row.desired_state = DesiredState::Up;
     assert_eq!(assess(&state).findings[0].what, "host sdw2 does not answer");
@@ -86,6 +98,7 @@ fn nothing_looks_healthy_while_only_the_archive_is_broken() {
     let failure = Some(Failure { cause: "denied".to_owned(), since: Time(0), is_over: false });
     let mut report = ArchiveReport { failure, ..ArchiveReport::default() };
     report.settings.location = Some(Location::new("file:///backups"));
+
     let found = with_archive(&report);
     assert_eq!(found.verdict, "Cluster sales needs attention: archiving fails or lags");
     for view in
@@ -98,7 +111,8 @@ fn nothing_looks_healthy_while_only_the_archive_is_broken() {
 
 #[test]
 fn a_second_site_says_that_it_is_read_only() {
-    let (mut report, location) = (ArchiveReport::default(), Location::new("file:///backups"));
+    let mut report = ArchiveReport::default();
+    let location = Location::new("file:///backups");
     let source = serde_json::from_str(r#"{"layout": 1, "shards": {}}"#).unwrap();
     report.settings.follow = Some(FollowSettings { location, source, mode: Default::default() });
     let found = with_archive(&report);
