@@ -4,7 +4,7 @@
 //! copy lacks. Nothing in the objects tells that from a loss. An archive therefore records where it
 //! is written, and only elsewhere may it end before its manifests say.
 
-use crate::archive::{Archive, ObjectRef, name_hash};
+use crate::archive::Archive;
 use crate::error::Result;
 use crate::health::HealthRecord;
 use crate::manifest::Manifest;
@@ -25,17 +25,17 @@ impl Archive {
     /// Forgets the newest uploads as far as they are missing, and returns whether log was among
     /// them. Holes before them stay corruption.
     pub(crate) fn end_at_copied(&self, manifest: &mut Manifest) -> Result<bool> {
-        let (listed, timeline) = (self.listing(manifest.shard)?, &mut manifest.current);
-        let is_missing = |object: &ObjectRef| !listed.contains(&name_hash(&object.name));
+        let listing = self.listing(&Manifest::directory(manifest.shard))?;
+        let timeline = &mut manifest.current;
         let end = timeline.tip.lsn;
         let first = timeline.snapshots.first().map_or(timeline.start, |it| it.at);
         while let Some(last) =
-            timeline.extents.pop_if(|it| is_missing(&it.object) && it.from >= first)
+            timeline.extents.pop_if(|it| listing.lacks(&it.object) && it.from >= first)
         {
             timeline.tip.lsn = last.from;
         }
         while let [.., _, last] = &*timeline.snapshots
-            && (last.at > timeline.tip.lsn || is_missing(&last.index))
+            && (last.at > timeline.tip.lsn || listing.lacks(&last.index))
         {
             timeline.snapshots.pop();
         }

@@ -25,6 +25,11 @@ const VERSION: u8 = 3;
 /// An envelope adds at most this to its payload.
 pub(crate) const ENVELOPE_BYTES: u64 = 64;
 
+/// The flag, the version and the checksum.
+const TRAILER_BYTES: u64 = 1 + 1 + 4;
+/// The tag, the salt and the id of the key.
+const ENCRYPTION_BYTES: u64 = 16 + 32 + 8;
+
 struct Key(Vec<u8>);
 
 impl Key {
@@ -77,6 +82,11 @@ impl Keys {
         let key = secret.expand(&[b"outrigger archive name"], hmac::HMAC_SHA256);
         let key = key.map_err(|Unspecified| ArchiveError::local("no key can be derived"))?;
         Ok(hex(hmac::sign(&key.into(), hash).as_ref()))
+    }
+
+    /// Returns how many bytes [`Self::seal`] adds to a payload.
+    pub(crate) const fn envelope_bytes(&self) -> u64 {
+        if self.0.is_empty() { TRAILER_BYTES } else { ENCRYPTION_BYTES + TRAILER_BYTES }
     }
 
     pub(crate) fn seal(&self, name: &str, mut bytes: Vec<u8>) -> Result<Bytes> {
@@ -161,6 +171,14 @@ mod tests {
                 flipped[at] ^= 1;
                 assert!(is_corrupt("a", flipped.into()) && is_corrupt("a", sealed.slice(..at)));
             }
+        }
+    }
+
+    #[test]
+    fn the_stored_size_follows_from_the_size_of_the_payload() {
+        for keys in [keys(&[]), keys(&[1])] {
+            let sealed = keys.seal("a", vec![7; 100]).unwrap();
+            assert_eq!(sealed.len() as u64, 100 + keys.envelope_bytes());
         }
     }
 

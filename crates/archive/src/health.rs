@@ -76,8 +76,8 @@ impl Archive {
         })
     }
 
-    /// Checks that every needed object exists, and asks for a snapshot of each shard whose latest
-    /// state is lost. Only the owner of the archive may call this.
+    /// Checks that every needed object exists and has its size, and asks for a snapshot of each
+    /// shard whose latest state is lost. Only the owner of the archive may call this.
     ///
     /// # Errors
     /// The archive cannot be read.

@@ -21,6 +21,7 @@ mod follow_source;
 mod follower;
 mod health;
 mod inventory;
+mod listing;
 mod log_reader;
 mod maintenance;
 mod manifest;

@@ -195,7 +195,7 @@ impl Maintenance {
         let mut garbage = Vec::new();
         for kind in ["log", "state", "index"] {
             let directory = format!("{}/{kind}", Manifest::directory(manifest.shard));
-            self.archive.objects.list(&directory, &mut |name| {
+            self.archive.objects.list(&directory, &mut |name, _| {
                 let is_old = Manifest::generation_of(&name)
                     .is_some_and(|it| spared < it && it < manifest.generation);
                 if is_old && !needed.contains(&name_hash(&name)) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::archive::{Archive, ObjectRef, Rule, name_hash};
+use crate::archive::{Archive, ObjectRef, Rule};
 use crate::clock::Uptime;
 use crate::document::{Checked, Flaw, MAX_INDEX_BYTES, encode};
 use crate::error::{ArchiveError, Result};
@@ -151,14 +151,6 @@ impl Archive {
             change(&mut manifest);
             Ok(manifest)
         })
-    }
-
-    /// Returns the hashes of the names that the store lists for a shard.
-    pub(crate) fn listing(&self, shard: i32) -> Result<BTreeSet<u64>> {
-        let mut listed = BTreeSet::new();
-        let mut add = |name: String| listed.extend([name_hash(&name)]);
-        self.objects.list(&Manifest::directory(shard), &mut add)?;
-        Ok(listed)
     }
 
     /// Names an object by its contents.

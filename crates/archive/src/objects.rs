@@ -46,9 +46,9 @@ pub trait Objects: Send + Sync {
         names.iter().map(|(name, _)| Ok(self.read(name)?.map(|(bytes, _)| bytes))).collect()
     }
 
-    /// Passes the names of all objects below a directory to `found`, possibly more than once.
-    /// Empty ones should be left out: the archive writes none, so they have lost their contents.
-    fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()>;
+    /// Passes the name and the size in bytes of every object below a directory to `found`, possibly
+    /// more than once.
+    fn list(&self, directory: &str, found: &mut dyn FnMut(String, u64)) -> Result<()>;
 
     /// Deletes objects. Missing ones are no error.
     fn delete(&self, names: Vec<String>) -> Result<()>;

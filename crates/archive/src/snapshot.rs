@@ -42,20 +42,21 @@ pub(crate) fn upload(
     let mut known: BTreeMap<_, _> =
         known.into_iter().map(|it| (it.object.hash, it.object)).collect();
     // An earlier attempt may have uploaded most of the state.
-    let mut present = BTreeSet::new();
-    archive
-        .objects
-        .list(&format!("{}/state", Manifest::directory(manifest.shard)), &mut |name| {
-            present.extend([name])
-        })?;
-    known.retain(|_, object| present.contains(&object.name));
+    let listing = archive.listing(&format!("{}/state", Manifest::directory(manifest.shard)))?;
+    known.retain(|_, object| listing.has_whole(object));
+    let mut uploaded = BTreeSet::new();
     let mut chunks = Vec::new();
     let mut add = |place, payload: Vec<u8>| {
         archive.check_running()?;
         let new = archive.hashed(manifest, "state", &payload)?;
         let object = known.get(&new.hash).cloned().unwrap_or(new);
-        if present.insert(object.name.clone()) {
-            archive.create_hashed(&object, payload)?;
+        if !listing.has_whole(&object) && uploaded.insert(object.hash) {
+            let created = archive.create_hashed(&object, payload);
+            if matches!(created, Err(ArchiveError::Corrupt { .. })) {
+                // A corrupt object has taken the name, so the next attempt needs other names.
+                archive.change(manifest.shard, Manifest::raise_generation)?;
+            }
+            created?;
         }
         chunks.push(Chunk { place, object });
         Ok::<_, ArchiveError>(())

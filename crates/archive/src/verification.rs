@@ -12,10 +12,11 @@ use std::path::Path;
 use outrigger_replica::store::KeyRange;
 use outrigger_wal::disk::plain::remove_all;
 
-use crate::archive::{Archive, name_hash};
+use crate::archive::{Archive, ObjectRef, name_hash};
 use crate::cluster_manifest::RestorePoint;
 use crate::error::{ArchiveError, Result};
 use crate::inventory::{Inventory, ShardPlan};
+use crate::listing::Listing;
 use crate::log_reader::for_each_block;
 use crate::manifest::Manifest;
 use crate::restore::{self, OpenStore};
@@ -50,8 +51,9 @@ pub fn verify(archive: &Archive, progress: &mut dyn FnMut(u64)) -> Result<Verifi
 /// Which log objects and chunks are read. Manifests and indexes always are.
 #[derive(Clone, Copy)]
 pub(crate) enum Depth<'a> {
-    /// Those that a listing lacks, and those with these hashes of their names. A store may
-    /// list what it refuses to serve, so one small, old object of each kind is read as well.
+    /// Those that a listing lacks or shows with a wrong size, and those with these hashes of their
+    /// names. A store may list what it refuses to serve, so one small, old object of each kind is
+    /// read as well.
     Existence {
         suspects: &'a BTreeSet<u64>,
     },
@@ -77,9 +79,12 @@ pub(crate) fn check(
                     found.insert(name.clone(), ArchiveError::corrupt(&name, "has lost its state"));
                 }
             }
-            let mut trusted = BTreeSet::new();
+            let mut trusted = Listing::default();
             if let Depth::Existence { suspects } = depth {
-                trusted = &archive.listing(manifest.shard)? - suspects;
+                trusted = archive.listing(&Manifest::directory(manifest.shard))?;
+                for suspect in suspects {
+                    trusted.remove(*suspect);
+                }
                 // No checksum refutes what a replay has found, so that lasts until it expires.
                 let states = manifest.windows().map(|it| state_name(it.snapshot));
                 for name in states.filter(|it| suspects.contains(&name_hash(it))) {
@@ -116,8 +121,8 @@ struct ShardCheck<'a> {
     archive: &'a Archive,
     log: u128,
     progress: &'a mut dyn FnMut(u64),
-    /// The objects that count as sound without being read.
-    trusted: BTreeSet<u64>,
+    /// The objects that count as sound without being read, if their size is right.
+    trusted: Listing,
     read: &'a mut BTreeSet<u64>,
     found: &'a mut BTreeMap<String, ArchiveError>,
     /// Whether the snapshot with each index is sound. Snapshots may share one.
@@ -135,11 +140,10 @@ impl ShardCheck<'_> {
         result.map(Some)
     }
 
-    fn is_unknown(&self, name: &str) -> bool {
-        let hash = name_hash(name);
-        !(self.trusted.contains(&hash)
-            || self.read.contains(&hash)
-            || self.found.contains_key(name))
+    fn is_unknown(&self, object: &ObjectRef) -> bool {
+        !self.trusted.has_whole(object)
+            && !self.read.contains(&name_hash(&object.name))
+            && !self.found.contains_key(&object.name)
     }
 
     /// Removes what is corrupt from a timeline.
@@ -172,9 +176,9 @@ impl ShardCheck<'_> {
     fn read_log(&mut self, extents: &[Extent], tip: &mut Tip) -> Result<()> {
         let is_first = tip.lsn == 0;
         if let Some(sample) = extents.iter().min_by_key(|it| it.object.bytes).filter(|_| is_first) {
-            self.trusted.remove(&name_hash(&sample.object.name));
+            self.trusted.remove(name_hash(&sample.object.name));
         }
-        let new: Vec<_> = extents.iter().filter(|it| self.is_unknown(&it.object.name)).collect();
+        let new: Vec<_> = extents.iter().filter(|it| self.is_unknown(&it.object)).collect();
         let payloads = self.archive.read_each(new.iter().map(|it| it.object.clone()).collect());
         for (Extent { from, object, .. }, payload) in new.into_iter().zip(payloads) {
             if tip.lsn != *from {
@@ -195,9 +199,9 @@ impl ShardCheck<'_> {
         let objects = || chunks.iter().map(|chunk| &chunk.object);
         let is_first = self.indexes.is_empty();
         if let Some(sample) = objects().min_by_key(|it| it.bytes).filter(|_| is_first) {
-            self.trusted.remove(&name_hash(&sample.name));
+            self.trusted.remove(name_hash(&sample.name));
         }
-        let new = objects().filter(|it| self.is_unknown(&it.name));
+        let new = objects().filter(|it| self.is_unknown(it));
         let new: BTreeMap<_, _> = new.map(|it| (&it.name, it)).collect();
         let new: Vec<_> = new.into_values().cloned().collect();
         for (payload, object) in archive.read_each(new.clone()).zip(new) {

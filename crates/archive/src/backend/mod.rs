@@ -258,14 +258,12 @@ impl Objects for Backend {
         all.unwrap_or_else(|error| vec![Err(error); names.len()])
     }
 
-    fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()> {
+    fn list(&self, directory: &str, found: &mut dyn FnMut(String, u64)) -> Result<()> {
         self.run(Duration::ZERO, async |Attempt { store, progress }| {
             let mut listing = store.list(Some(&directory.into()));
             while let Some(object) = listing.next().await {
                 let object = object.map_err(unavailable)?;
-                if object.size > 0 {
-                    found(object.location.into());
-                }
+                found(object.location.into(), object.size);
                 progress.notify_one();
             }
             Ok(())

@@ -33,6 +33,57 @@ fn a_lost_snapshot_is_replaced_and_reported_until_the_loss_is_accepted() {
     assert_eq!(losses(&site), 1, "another loss, in a store that takes no write");
 }
 
+/// Returns a site with several log objects, and a snapshot of several chunks.
+fn site_with_large_objects() -> Site {
+    let mut site = Site::new();
+    site.replica.store = super::rows(site.replica.end(), 0);
+    site.archive.request_snapshot(0).unwrap();
+    site.write([1010]);
+
+    site.replica.padding_bytes = 10_000;
+    site.write([1020]);
+    site
+}
+
+/// Truncates the largest object of a kind, and returns its name. The frequent check would read the
+/// smallest one anyway, as a sample.
+fn truncate_largest(site: &Site, kind: &str) -> String {
+    let mut objects = site.bucket.objects.lock();
+    let of_kind = objects.iter_mut().filter(|(name, _)| name.contains(kind));
+    let (name, bytes) = of_kind.max_by_key(|(_, bytes)| bytes.len()).unwrap();
+
+    bytes.truncate(bytes.len() - 1);
+    name.clone()
+}
+
+#[test]
+fn a_truncated_object_fails_the_frequent_check() {
+    for kind in ["/log/", "/state/"] {
+        let site = site_with_large_objects();
+        assert_eq!(losses(&site), 0);
+
+        let name = truncate_largest(&site, kind);
+        let health = site.archive.check_health().unwrap();
+        let lost: Vec<_> = health.losses.iter().filter_map(ArchiveError::object).collect();
+        assert_eq!(lost, [name]);
+    }
+}
+
+#[test]
+fn a_new_snapshot_does_not_reuse_a_truncated_chunk() {
+    let site = site_with_large_objects();
+    let truncated = truncate_largest(&site, "/state/");
+    let upload = || {
+        let manifest = site.archive.manifest(0).unwrap();
+        snapshot::upload(&site.archive, &manifest, &site.replica.store)
+    };
+
+    assert_eq!(upload().unwrap_err().object(), Some(&*truncated));
+
+    let (_, chunks) = upload().unwrap();
+    assert!(chunks.iter().all(|chunk| chunk.object.name != truncated));
+}
+
 #[test]
 fn corruption_is_found_when_reading_is_due_and_remembered_until_it_is_repaired() {
     let mut site = Site::with_options(ArchiveOptions { index_entries: 2, ..Default::default() });
@@ -42,7 +93,8 @@ fn corruption_is_found_when_reading_is_due_and_remembered_until_it_is_repaired()
     };
     read_back(2000);
     let name = site.bucket.names("/log/").pop().unwrap();
-    let sound = site.bucket.objects.lock().insert(name.clone(), Bytes::new()).unwrap();
+    let sound = site.bucket.objects.lock()[&name].clone();
+    site.bucket.objects.lock().insert(name.clone(), Bytes::from(vec![0; sound.len()]));
     assert_eq!((read_back(2060).as_secs(), losses(&site)), (40, 0));
     read_back(2100);
     assert_eq!([losses(&site), losses(&site)], [1, 1]);

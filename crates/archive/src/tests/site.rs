@@ -73,8 +73,12 @@ impl Objects for Bucket {
         Ok(self.objects.lock().get(name).map(|bytes| (bytes.clone(), version(bytes))))
     }
 
-    fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()> {
-        self.names(directory).into_iter().for_each(found);
+    fn list(&self, directory: &str, found: &mut dyn FnMut(String, u64)) -> Result<()> {
+        for (name, bytes) in self.objects.lock().iter() {
+            if name.starts_with(directory) {
+                found(name.clone(), bytes.len() as u64);
+            }
+        }
         Ok(())
     }
 

@@ -146,7 +146,7 @@ impl Objects for Relay {
         Err(failed(READ_ONLY))
     }
 
-    fn list(&self, _: &str, _: &mut dyn FnMut(String)) -> Result<()> {
+    fn list(&self, _: &str, _: &mut dyn FnMut(String, u64)) -> Result<()> {
         Err(failed(READ_ONLY))
     }
 

@@ -20,8 +20,8 @@ enum Change {
 pub(super) struct Bucket {
     objects: BTreeMap<String, (Bytes, Version)>,
     writes: u64,
-    /// The names as listings show them.
-    listed: Vec<String>,
+    /// The names and sizes as listings show them.
+    listed: BTreeMap<String, u64>,
     late: Vec<(u64, Change)>,
     fails_until: u64,
     full_until: u64,
@@ -46,7 +46,10 @@ impl Bucket {
         }
 
         if sim.chance(150) {
-            self.listed = self.objects.keys().cloned().collect();
+            self.listed.clear();
+            for (name, (bytes, _)) in &self.objects {
+                self.listed.insert(name.clone(), bytes.len() as u64);
+            }
         }
 
         let until = FAULTS_END.min(now + sim.below(180 * SECOND));
@@ -167,13 +170,17 @@ impl Objects for Client {
         Ok(self.bucket.lock().objects.get(name).cloned())
     }
 
-    fn list(&self, prefix: &str, found: &mut dyn FnMut(String)) -> Result<(), ArchiveError> {
+    fn list(&self, prefix: &str, found: &mut dyn FnMut(String, u64)) -> Result<(), ArchiveError> {
         self.send()?;
         let bucket = self.bucket.lock();
-        if !bucket.objects.keys().eq(&bucket.listed) {
+        if !bucket.objects.keys().eq(bucket.listed.keys()) {
             self.sim.count("listings that lag");
         }
-        bucket.listed.iter().filter(|name| name.starts_with(prefix)).cloned().for_each(found);
+        for (name, bytes) in &bucket.listed {
+            if name.starts_with(prefix) {
+                found(name.clone(), *bytes);
+            }
+        }
         Ok(())
     }
 
