@@ -91,7 +91,7 @@ impl Archive {
     /// request.
     ///
     /// # Errors
-    /// [`ArchiveError::Config`] if the location is not valid.
+    /// Those of [`Location::check`](crate::Location::check).
     #[cfg(feature = "directory")]
     pub fn open(location: &crate::options::Location) -> Result<Self> {
         Self::open_with_timeout(location, crate::backend::TIMEOUT)

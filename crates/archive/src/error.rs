@@ -13,6 +13,9 @@ pub enum ArchiveError {
     /// A URL, a key file or a name is not usable.
     #[error("{0}")]
     Config(String),
+    /// The URL names an object store, and this build has no clients for those.
+    #[error("{url} needs the feature `cloud`, which this program was built without")]
+    NeedsCloud { url: String },
     /// A request failed. A write may still take effect.
     #[error("the archive is not available: {0}; check its address, credentials and free space")]
     Unavailable(String),

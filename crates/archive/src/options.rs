@@ -34,7 +34,8 @@ impl Location {
     /// machine has it.
     ///
     /// # Errors
-    /// [`ArchiveError::Config`]. It never repeats a password of the URL.
+    /// [`ArchiveError::Config`], or [`ArchiveError::NeedsCloud`] if this build cannot reach the
+    /// store. Neither repeats a password of the URL.
     pub fn check(&self) -> Result<()> {
         let invalid =
             |reason| Err(ArchiveError::Config(format!("{:?} {reason}", redact::url(&self.url))));
@@ -50,6 +51,9 @@ impl Location {
                         "must not contain a user, a password, a port or a query; give \
                          credentials and the endpoint in the environment",
                     );
+                }
+                if !cfg!(feature = "cloud") {
+                    return Err(ArchiveError::NeedsCloud { url: redact::url(&self.url) });
                 }
             }
             _ => {

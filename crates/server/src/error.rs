@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use std::{fmt, io};
 
 use outrigger_archive::ArchiveError;
+use outrigger_cluster::archive::describe_error;
 use outrigger_node::Error as LibraryError;
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::lock::LockError;
@@ -217,7 +218,10 @@ impl From<LockError> for Error {
 
 impl From<ArchiveError> for Error {
     fn from(error: ArchiveError) -> Self {
-        Self::Library(error.into())
+        match error {
+            ArchiveError::NeedsCloud { .. } => Self::refused(describe_error(&error)),
+            _ => Self::Library(error.into()),
+        }
     }
 }
 

@@ -273,7 +273,7 @@ impl Drop for S3Server {
 }
 
 #[test]
-#[ignore = "needs moto and the environment that the part `s3` of .ci/soak provides"]
+#[ignore = "needs the feature `cloud`, moto, and the environment of the part `s3` of .ci/soak"]
 fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
     let dir = tempfile::tempdir().unwrap();
     let set_mode = |mode| std::fs::write(dir.path().join("mode"), mode).unwrap();

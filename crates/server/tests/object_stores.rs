@@ -13,6 +13,30 @@ use crate::support::hosts::Hosts;
 const LIST: &str = "outrigger backup list --from s3://bucket/prod";
 
 #[test]
+#[cfg(not(feature = "cloud"))]
+fn a_program_without_cloud_clients_says_how_to_get_them() {
+    let assert_advises = |hosts: &Hosts, command: &str| {
+        let error = hosts.ask(command).error(2);
+        assert!(error.contains("cargo build --release --features cloud"), "{command}: {error}");
+    };
+
+    for key in ["archive", "follow"] {
+        let hosts = Hosts::new(2, 2, &format!("{key} = 's3://bucket/prod'"));
+        assert_advises(&hosts, "init cluster.toml --dry-run");
+    }
+
+    let desk = Hosts::new(2, 2, "");
+    for url in ["s3://bucket/prod", "gs://bucket/prod", "az://container/prod"] {
+        assert_advises(&desk, &format!("backup list --from {url}"));
+        assert_advises(&desk, &format!("restore --from {url} --to latest cluster.toml -a"));
+    }
+
+    let cluster = Hosts::cluster(2, 2, "");
+    assert_advises(&cluster, "backup configure --archive s3://bucket/prod -a");
+}
+
+#[test]
+#[cfg_attr(not(feature = "cloud"), ignore = "needs the feature `cloud`")]
 fn a_private_authority_is_trusted_if_named_and_rotated_keys_are_read_again() {
     let desk = Hosts::new(1, 1, "");
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -60,6 +84,7 @@ fn a_private_authority_is_trusted_if_named_and_rotated_keys_are_read_again() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "cloud"), ignore = "needs the feature `cloud`")]
 fn a_command_gives_a_silent_store_up_after_its_timeout() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let store = format!("AWS_ENDPOINT_URL_S3=http://{}", silent.local_addr().unwrap());

@@ -51,18 +51,14 @@ fn no_key_that_other_users_can_read_is_used() {
         assert!(error.contains("chmod 600"), "{line}: {error}");
     };
     hosts.ask("cert tls --operator ann").ok();
-    let files = "printf '%064d\\n' 7 > archive.key; echo {} > google.json; \
-                 printf '[default]\\naws_access_key_id=a\\naws_secret_access_key=b\\n' > aws; \
+    let files = "printf '%064d\\n' 7 > archive.key; \
                  cp tls/operator-ann/identity.pem pages.pem; \
-                 chmod 604 archive.key google.json aws pages.pem tls/*/identity.pem";
+                 chmod 604 archive.key pages.pem tls/*/identity.pem";
     hosts.shell(files).ok();
     for line in [
         "outrigger cert tls --client app",
         "outrigger state --tls tls/operator-ann",
         "outrigger backup list --from file:///data/archive --key-file archive.key",
-        "GOOGLE_APPLICATION_CREDENTIALS=google.json outrigger backup list --from gs://a/b",
-        "env -u AWS_ACCESS_KEY_ID -u AWS_SECRET_ACCESS_KEY AWS_SHARED_CREDENTIALS_FILE=aws \
-         AWS_ENDPOINT_URL=http://127.0.0.1:1 outrigger backup list --from s3://a/b",
     ] {
         refuses(&hosts, line);
     }
@@ -73,24 +69,63 @@ fn no_key_that_other_users_can_read_is_used() {
 }
 
 #[test]
-fn no_password_in_a_url_is_printed_or_logged() {
-    let hosts = Hosts::new(1, 1, "archive = 's3://id:HUSH@bucket/prefix'");
+#[cfg_attr(not(feature = "cloud"), ignore = "needs the feature `cloud`")]
+fn no_cloud_credentials_that_other_users_can_read_are_used() {
+    let hosts = Hosts::new(1, 1, "");
+    let files = "echo {} > google.json; \
+                 printf '[default]\\naws_access_key_id=a\\naws_secret_access_key=b\\n' > aws; \
+                 chmod 604 google.json aws";
+    hosts.shell(files).ok();
+
+    for line in [
+        "GOOGLE_APPLICATION_CREDENTIALS=google.json outrigger backup list --from gs://a/b",
+        "env -u AWS_ACCESS_KEY_ID -u AWS_SECRET_ACCESS_KEY AWS_SHARED_CREDENTIALS_FILE=aws \
+         AWS_ENDPOINT_URL=http://127.0.0.1:1 outrigger backup list --from s3://a/b",
+    ] {
+        let error = hosts.shell(line).error(2);
+        assert!(error.contains("chmod 600"), "{line}: {error}");
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "cloud"), ignore = "needs the feature `cloud`")]
+fn no_password_of_an_endpoint_is_printed_or_logged() {
+    let hosts = Hosts::new(1, 1, "");
     let s3 = "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b";
     let azure = "AZURE_STORAGE_ACCOUNT_NAME=a AZURE_STORAGE_ACCOUNT_KEY=YQ== AZURE_ALLOW_HTTP=true";
     let list = "outrigger backup list --from";
+    assert_fail_without_leaks(
+        &hosts,
+        &[
+            format!("{s3} AWS_ENDPOINT_URL=http://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
+            format!("{s3} AWS_ENDPOINT_URL=http://user:a/HUSH@127.0.0.1:1 {list} s3://a/b"),
+            format!("{s3} AWS_ENDPOINT_URL_S3=https://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
+            format!("{s3} AWS_ENDPOINT_URL=user:HUSH@localhost:1 {list} s3://a/b"),
+            format!("{s3} AWS_PROXY_URL=http://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
+            format!("{azure} AZURE_STORAGE_ENDPOINT=http://user:HUSH@127.0.0.1:1 {list} az://a/b"),
+        ],
+    );
+}
+
+#[test]
+fn no_password_in_a_url_is_printed_or_logged() {
+    let hosts = Hosts::new(1, 1, "archive = 's3://id:HUSH@bucket/prefix'");
+    let list = "outrigger backup list --from";
+    assert_fail_without_leaks(
+        &hosts,
+        &[
+            format!("{list} s3://id:a/HUSH@bucket/prefix"),
+            format!("{list} 'az://container/prefix?sig=HUSH'"),
+            format!("{list} 'https://user:a HUSH@example.com/bucket'"),
+            "outrigger init cluster.toml --dry-run".to_owned(),
+        ],
+    );
+}
+
+/// Asserts that each command fails, and that none shows the password `HUSH`.
+fn assert_fail_without_leaks(hosts: &Hosts, lines: &[String]) {
     let mut leaks = Vec::new();
-    for line in [
-        format!("{s3} AWS_ENDPOINT_URL=http://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
-        format!("{s3} AWS_ENDPOINT_URL=http://user:a/HUSH@127.0.0.1:1 {list} s3://a/b"),
-        format!("{s3} AWS_ENDPOINT_URL_S3=https://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
-        format!("{s3} AWS_ENDPOINT_URL=user:HUSH@localhost:1 {list} s3://a/b"),
-        format!("{s3} AWS_PROXY_URL=http://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
-        format!("{azure} AZURE_STORAGE_ENDPOINT=http://user:HUSH@127.0.0.1:1 {list} az://a/b"),
-        format!("{list} s3://id:a/HUSH@bucket/prefix"),
-        format!("{list} 'az://container/prefix?sig=HUSH'"),
-        format!("{list} 'https://user:a HUSH@example.com/bucket'"),
-        "outrigger init cluster.toml --dry-run".to_owned(),
-    ] {
+    for line in lines {
         let ran = hosts.shell(&format!("RUST_LOG=trace {line}"));
         if ran.code != Some(2) || (ran.out + &ran.err).contains("HUSH") {
             leaks.push(format!("{line}: {:?} {}", ran.code, ran.err));

@@ -103,7 +103,7 @@ fn connect(url: &str) -> Result<Store> {
         #[cfg(feature = "cloud")]
         _ => cloud::client(scheme, url).map_err(|cause| invalid(&cause))?,
         #[cfg(not(feature = "cloud"))]
-        _ => return Err(invalid(&"build this program with the feature `cloud`")),
+        _ => return Err(ArchiveError::NeedsCloud { url: redact::url(url) }),
     };
     Ok(Arc::new(PrefixStore::new(store, prefix)))
 }
@@ -112,7 +112,7 @@ impl Backend {
     pub(crate) fn open(url: &str, timeout: Duration) -> Result<Self> {
         let (directory, owned) = (url.strip_prefix("file://").map(PathBuf::from), url.to_owned());
         // Credentials may appear later, and finding them may hang. Other errors are final.
-        if directory.is_some() || !cfg!(feature = "cloud") {
+        if directory.is_some() {
             connect(url)?;
         }
         let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build();

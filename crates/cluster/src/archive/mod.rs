@@ -17,6 +17,7 @@ mod verification;
 
 use std::path::Path;
 
+use outrigger_archive::ArchiveError;
 use outrigger_net::rpc;
 use outrigger_node::Error;
 use outrigger_replica::slot::SlotFormat;
@@ -33,6 +34,18 @@ pub use self::settings::{
 };
 
 const FILE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", version: 1 };
+
+/// Describes an error to an administrator. The library cannot know how its program is built, so
+/// that advice is added here.
+#[must_use]
+pub fn describe_error(error: &ArchiveError) -> String {
+    match error {
+        ArchiveError::NeedsCloud { .. } => {
+            format!("{error}; build it with `cargo build --release --features cloud`")
+        }
+        _ => error.to_string(),
+    }
+}
 
 /// Reads a file that [`save`] wrote. Returns `None` if it is missing or corrupt.
 pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {

@@ -160,7 +160,9 @@ impl ClusterConfig {
     }
 
     fn check_archives(&self) -> Result<(), InvalidValue> {
-        let blame = |key: &'static str| move |error: ArchiveError| (key, error.to_string());
+        let blame = |key: &'static str| {
+            move |error: ArchiveError| (key, crate::archive::describe_error(&error))
+        };
         if let Some(location) = self.archive() {
             location.check().map_err(blame("archive"))?;
         }

@@ -74,6 +74,7 @@ pub(super) struct Restore {
 impl Restore {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let from = Location { url: self.from, key_file: self.key_file };
+        from.check()?;
         self.init.run(Some(RestoreRequest {
             from,
             to: self.to,
