@@ -51,11 +51,9 @@ fn no_seed_loses_a_commit_with_compression_among_many() {
 
 fn run_with_compression(seeds: u64) {
     for seed in 0..seeds {
-        for compress in [Compress::On, Compress::Auto] {
-            let mut plan = Plan::swarm(seed);
-            plan.core.log.compress = compress;
-            let outcome = ShardSim::new(plan).run();
-            assert_eq!(outcome.violation, None, "seed {seed}, {compress:?}");
-        }
+        let mut plan = Plan::swarm(seed);
+        plan.core.log.compress = Compress::On;
+        let outcome = ShardSim::new(plan).run();
+        assert_eq!(outcome.violation, None, "seed {seed}");
     }
 }

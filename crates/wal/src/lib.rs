@@ -25,7 +25,7 @@ pub use buffer_pool::BufferPool;
 pub use create::{CreateOptions, create};
 pub use error::Error;
 pub use index::BlockIndex;
-pub use log::{Compress, Fetch, LoadHints, Log, LogOptions, ZSTD_BYTES_PER_MICRO};
+pub use log::{Compress, Fetch, Log, LogOptions};
 pub use lsn::{
     ClusterId, Epoch, InstanceId, InvalidLsn, LogId, Lsn, Micros, PAGE_BYTES, RunningHash, ShardId,
 };

@@ -65,24 +65,22 @@ fn acked_records_survive_a_crash_at_every_operation() {
 
 #[test]
 fn a_compressed_backlog_that_nobody_waits_for_becomes_durable() {
-    for compress in [Compress::On, Compress::Auto] {
-        let mut story = Story::new(2);
-        let mut options = LogOptions::default();
-        (options.standalone, options.compress) = (true, compress);
-        story.reopened_with(options);
-        story.awaited = Some(Lsn::ZERO);
-        for _ in 0..500 {
-            // If too much is pending, time passes instead.
-            let is_taken = story.log.appender().append(&[7; 50_000]).is_ok();
-            story.step(if is_taken { 10 } else { 1_000 });
-        }
-        let drained = (0..10_000).any(|_| {
-            story.step(100);
-            story.log.is_drained()
-        });
-        assert!(drained, "{compress:?}: {} of {}", story.log.durable(), story.log.end());
-        assert!(story.log.end().0 > 4 << 20);
+    let mut story = Story::new(2);
+    let mut options = LogOptions::default();
+    (options.standalone, options.compress) = (true, Compress::On);
+    story.reopened_with(options);
+    story.awaited = Some(Lsn::ZERO);
+    for _ in 0..500 {
+        // If too much is pending, time passes instead.
+        let is_taken = story.log.appender().append(&[7; 50_000]).is_ok();
+        story.step(if is_taken { 10 } else { 1_000 });
     }
+    let drained = (0..10_000).any(|_| {
+        story.step(100);
+        story.log.is_drained()
+    });
+    assert!(drained, "{} of {}", story.log.durable(), story.log.end());
+    assert!(story.log.end().0 > 4 << 20);
 }
 
 /// Appends these records and waits for every tenth, so that blocks of all sizes are written.
@@ -124,7 +122,7 @@ fn logs_with_mixed_compression_are_read_truncated_and_verified() {
     // The records are read from memory and from the files, each time with another setting than they
     // were written with.
     for (n, (compress, tail_bytes)) in
-        [(Compress::On, 0), (Compress::Off, 8 << 20), (Compress::On, 8 << 20), (Compress::Auto, 0)]
+        [(Compress::On, 0), (Compress::Off, 8 << 20), (Compress::On, 8 << 20), (Compress::Off, 0)]
             .into_iter()
             .enumerate()
     {
@@ -233,41 +231,33 @@ impl SlowDiskHarness {
 }
 
 #[test]
-fn full_blocks_are_compressed_while_a_slow_disk_is_busy_and_only_then() {
+fn full_blocks_are_compressed_while_the_disk_is_busy() {
     let mut options = LogOptions::default();
-    options.compress = Compress::Auto;
-    options.standalone = true;
+    options.compress = Compress::On;
     let full = [7; 250_000];
-    for (micros_a_write, pays) in [(100, false), (20_000, true)] {
-        let mut harness = SlowDiskHarness::new(options.clone());
-        harness.step();
-        harness.complete_write(100);
-        // One uncompressed write of a full block measures the disk.
+    let mut harness = SlowDiskHarness::new(options);
+    harness.step();
+    harness.complete_write(100);
+
+    // The third block may still grow, so it waits for a write slot.
+    for _ in 0..3 {
         harness.append(&full);
         harness.step();
-        assert_eq!((harness.writes.len(), harness.compressed()), (1, 0));
-        harness.complete_write(micros_a_write);
-        for _ in 0..2 {
-            harness.append(&full);
-            harness.step();
-        }
-        assert_eq!((harness.writes.len(), harness.compressed()), (2, 0), "a write slot was free");
-        // A block that may still grow waits for its slot.
-        harness.append(&full);
-        harness.step();
-        assert_eq!(harness.compressed(), 0);
-        for _ in 0..5 {
-            harness.append(&full);
-        }
-        harness.step();
-        assert_eq!(harness.compressed() >= 4, pays, "{} blocks", harness.compressed());
-        while !harness.writes.is_empty() {
-            harness.complete_write(micros_a_write);
-            harness.step();
-        }
-        assert_eq!(harness.log.durable(), harness.log.end());
-        assert!(verify(&mut harness.disk, &VerifyOptions::default()).unwrap().is_sound());
     }
+    assert_eq!((harness.writes.len(), harness.compressed()), (2, 2));
+
+    for _ in 0..5 {
+        harness.append(&full);
+    }
+    harness.step();
+    assert_eq!((harness.writes.len(), harness.compressed()), (2, 7));
+
+    while !harness.writes.is_empty() {
+        harness.complete_write(20_000);
+        harness.step();
+    }
+    assert_eq!(harness.log.durable(), harness.log.end());
+    assert!(verify(&mut harness.disk, &VerifyOptions::default()).unwrap().is_sound());
 }
 
 #[test]

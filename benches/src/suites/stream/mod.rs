@@ -100,7 +100,6 @@ enum CompressArg {
     #[default]
     Off,
     On,
-    Auto,
 }
 
 impl Options {
@@ -196,7 +195,6 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let compress = match options.compress {
         CompressArg::Off => Compress::Off,
         CompressArg::On => Compress::On,
-        CompressArg::Auto => Compress::Auto,
     };
     let link = LinkOptions { tls: None, compress, multipath: options.multipath };
     let remote = options.side.connect.as_deref();

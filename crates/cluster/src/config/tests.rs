@@ -75,9 +75,9 @@ fn documented_agent_defaults_are_the_defaults() {
 
 #[test]
 fn a_cluster_file_takes_every_setting_of_a_replica() {
-    let config = cluster("compress = \"auto\"\nslot_max_age = \"1h\"", "").unwrap();
+    let config = cluster("compress = \"on\"\nslot_max_age = \"1h\"", "").unwrap();
     let replica: outrigger_node::settings::ReplicaSettings = settings::listed(&config.settings());
-    assert_eq!(replica.compress, outrigger_wal::Compress::Auto);
+    assert_eq!(replica.compress, outrigger_wal::Compress::On);
     assert_eq!(replica.slot_max_age.as_secs(), 3_600);
 }
 

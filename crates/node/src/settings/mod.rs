@@ -32,8 +32,7 @@ crate::settings! {
         /// The log space between two checkpoints of the store. A restart replays up to twice as
         /// much.
         checkpoint_bytes: u64 = 64 << 20, in 1 << 20..=64 << 30;
-        /// Whether a primary compresses blocks before it writes and sends them. With `auto` it
-        /// does while the disk or the network is slower than compression.
+        /// Whether a primary compresses blocks before it writes and sends them.
         compress: Compress = Compress::Off;
         /// The level of zstd, from 1 (fastest) to 9.
         compress_level: u8 = 1, in 1..=9;
@@ -112,7 +111,7 @@ mod tests {
     #[test]
     fn settings_survive_a_file() {
         let settings = ReplicaSettings {
-            compress: Compress::Auto,
+            compress: Compress::On,
             replica_grace: Duration::from_millis(1_500),
             retain_bytes: u64::MAX,
             slot_at_limit: AtLimit::PauseWrites,
@@ -120,7 +119,7 @@ mod tests {
         };
 
         let text = toml::to_string(&File { settings }).unwrap();
-        assert!(text.contains("compress = \"auto\"\n"), "{text}");
+        assert!(text.contains("compress = \"on\"\n"), "{text}");
         assert_eq!(read(&text), Ok(settings));
         assert_eq!(ReplicaSettings::default().check(), Ok(()));
     }

@@ -109,5 +109,5 @@ macro_rules! setting_words {
     };
 }
 
-setting_words!(Compress { Off = ("off", 0), On = ("on", 1), Auto = ("auto", 2) });
+setting_words!(Compress { Off = ("off", 0), On = ("on", 1) });
 setting_words!(AtLimit { Drop = ("drop", 0), PauseWrites = ("pause_writes", 1) });

@@ -45,7 +45,6 @@
 mod apply_queue;
 mod backup_grant;
 mod commit;
-mod compression_hints;
 mod configuration;
 mod connections;
 mod control_writer;
@@ -82,7 +81,7 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::disk::{DiskError, DiskOutput, OpId};
 use outrigger_wal::format::Block;
 use outrigger_wal::recover::RecoveredLog;
-use outrigger_wal::{Compress, Epoch, InstanceId, LoadHints, Log, Lsn, Micros};
+use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros};
 
 pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
 pub use commit::PauseAt;
@@ -144,7 +143,6 @@ pub struct ReplicaCore {
     reads: LogReads,
     ops: OpIds,
     sealed_blocks: Vec<Block>,
-    is_cpu_idle: bool,
 
     /// The commit LSN as far as this replica knows it and holds the log durably.
     commit: Lsn,
@@ -233,7 +231,6 @@ impl ReplicaCore {
             reads: LogReads::default(),
             ops: OpIds::new(),
             sealed_blocks: Vec::new(),
-            is_cpu_idle: true,
             commit,
             primary_marks: PrimaryMarks { commit, retain_from: control.retain_from },
             // If the log no longer reaches back to the store's state, the first read there fails
@@ -381,11 +378,6 @@ impl ReplicaCore {
     /// Sets whether the next steps seal only full blocks, because more records are about to come.
     pub const fn hold_open_block(&mut self, is_held: bool) {
         self.log.hold_open_block(is_held);
-    }
-
-    /// Sets whether a CPU is idle. The default is true.
-    pub const fn set_cpu_idle(&mut self, is_idle: bool) {
-        self.is_cpu_idle = is_idle;
     }
 
     /// Marks the store as corrupt, with the cause. From now on this replica follows no primary, and
@@ -572,19 +564,6 @@ impl ReplicaCore {
 
     /// Seals pending records and starts the writes of the log.
     fn poll_log(&mut self, out: &mut Vec<Action>) {
-        if self.options.log.compress == Compress::Auto {
-            let now = self.now;
-            let window = self.options.window_bytes;
-            let is_replica_slow = match (&mut self.phase, &self.config) {
-                (Phase::Primary(primary), Some(config)) => {
-                    primary.peers.is_any_slow(config, now, window)
-                }
-                _ => false,
-            };
-            let is_cpu_idle = self.is_cpu_idle;
-            self.log.set_load_hints(LoadHints { is_replica_slow, is_cpu_idle });
-        }
-
         if self.are_writes_paused() {
             return;
         }

@@ -36,7 +36,6 @@ pub(super) use log_streams::SHIP_BYTES;
 pub(super) use membership::OwnProgress;
 pub use status::{StreamState, StreamStatus};
 
-use super::compression_hints::Pace;
 use super::event::{Action, LinkId};
 use super::levels::Levels;
 use super::links::Links;
@@ -140,8 +139,6 @@ pub(super) struct ConnectedPeer {
     last_progress: Micros,
     /// Whether it answers at this address.
     path: PathMonitor,
-    /// How fast it takes the blocks it is sent.
-    pace: Pace,
 }
 
 impl Peers {

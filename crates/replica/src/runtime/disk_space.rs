@@ -1,4 +1,4 @@
-//! Thread that monitors the log's disk space and the CPU load, and reports the slots as metrics.
+//! Thread that monitors the log's disk space, and reports the slots as metrics.
 //!
 //! It has its own thread because a hanging file system may never answer. It exits with the replica.
 
@@ -9,18 +9,15 @@ use std::time::Duration;
 use metrics::{Label, counter, gauge};
 use outrigger_wal::disk::plain::free_bytes;
 
-use super::cpu_idle::CpuMonitor;
 use super::driver::Shared;
 use super::{Role, Status};
 
 /// Interval of the checks. A fast log writes a quarter of a gigabyte in this time.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Starts the thread. `wants_cpu_load`: whether to monitor the CPUs, which is expensive on machines
-/// with many of them.
-pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> std::io::Result<()> {
+/// Starts the thread.
+pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>) -> std::io::Result<()> {
     let run = move || {
-        let mut cpu = CpuMonitor::default();
         loop {
             let free_bytes = free_bytes(&dir);
 
@@ -28,9 +25,6 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> s
             let Some(shared) = weak.upgrade() else { return };
             if let Some(free) = free_bytes {
                 shared.set_free_bytes(free);
-            }
-            if wants_cpu_load {
-                shared.set_cpu_idle(cpu.is_idle());
             }
 
             report_status(&shared.status(), &shared.metrics.labels);

@@ -20,7 +20,6 @@ mod config_store;
 mod connections;
 mod convoy;
 mod corruption;
-mod cpu_idle;
 mod disk_space;
 mod driver;
 mod error;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use outrigger_wal::disk::{Dir, DiskExt, FileId, MethodConstraints, select_method_cached};
-use outrigger_wal::{ClusterId, Compress, CreateOptions, Error, Lsn, Micros, create};
+use outrigger_wal::{ClusterId, CreateOptions, Error, Lsn, Micros, create};
 
 use super::apply_thread::Applier;
 use super::config_store::{ConfigSink, ConfigStore};
@@ -196,7 +196,6 @@ pub(super) fn open(
         shard = %identity.shard, instance = %identity.instance, end = %recovered.end,
         applied = %applied, torn = recovered.torn_tail.is_some(), method = %disk.method(), "opened"
     );
-    let wants_cpu_load = options.core.log.compress == Compress::Auto;
     let mut core = ReplicaCore::new(
         recovered,
         (generation, control),
@@ -255,11 +254,9 @@ pub(super) fn open(
     }));
     shared_cell.set(weak.clone()).ok();
     shared.links.start_timer(weak.clone());
-    disk_space::watch(log_dir(&data_dir), weak.clone(), wants_cpu_load).map_err(|error| {
-        ReplicaError::System {
-            doing: "starting the thread that monitors the disk space".to_owned(),
-            cause: error.to_string(),
-        }
+    disk_space::watch(log_dir(&data_dir), weak.clone()).map_err(|error| ReplicaError::System {
+        doing: "starting the thread that monitors the disk space".to_owned(),
+        cause: error.to_string(),
     })?;
 
     attached_store.attach(ConfigSink(weak));

@@ -13,9 +13,9 @@
 //! - There is one sync at a time, and writes continue meanwhile.
 //! - Nothing stays unsynced once the log is idle.
 
-use super::{CompletedWrite, Log, WriteInFlight, next_op_id};
+use super::{Log, WriteInFlight, next_op_id};
 use crate::disk::{DiskOp, FileId, OpId};
-use crate::lsn::{Lsn, Micros, RunningHash};
+use crate::lsn::{Lsn, RunningHash};
 
 /// Bytes that may be written without a sync. This is a fraction of what may wait to become durable.
 const UNSYNCED_BYTES: u64 = 8 << 20;
@@ -32,20 +32,6 @@ pub(super) struct UnsyncedWrites {
     /// Syncs in flight, one for each segment, and what they make durable.
     syncs: Vec<OpId>,
     covered: Option<(Lsn, RunningHash)>,
-    /// Totals of the writes since the last sync was started, and of those that it covers.
-    written_since_sync: WriteTotals,
-    covered_totals: WriteTotals,
-    /// Completion time of the last sync.
-    last_sync_at: Micros,
-}
-
-/// Totals of several writes.
-#[derive(Clone, Copy, Default, Debug)]
-struct WriteTotals {
-    /// Start time of the first write.
-    started_at: Option<Micros>,
-    plain: u64,
-    stored: u64,
 }
 
 impl UnsyncedWrites {
@@ -63,12 +49,6 @@ impl UnsyncedWrites {
             self.segments.push(flight.segment);
         }
         (self.end, self.hash) = (flight.end, flight.hash);
-        let WriteTotals { started_at: since, plain, stored } = self.written_since_sync;
-        self.written_since_sync = WriteTotals {
-            started_at: since.or(Some(flight.started_at)),
-            plain: plain.saturating_add(flight.plain_bytes),
-            stored: stored.saturating_add(flight.stored_bytes),
-        };
     }
 
     /// Processes the completion of a sync. Returns `false` if it was not started here.
@@ -87,18 +67,6 @@ impl UnsyncedWrites {
     /// Returns what has become durable, once all syncs have completed.
     pub(super) fn take_synced(&mut self) -> Option<(Lsn, RunningHash)> {
         if self.syncs.is_empty() { self.covered.take() } else { None }
-    }
-
-    /// Returns how long the device took for the covered writes, converted to one write among
-    /// `slots` concurrent ones.
-    pub(super) fn take_timing(&mut self, now: Micros, slots: usize) -> CompletedWrite {
-        let WriteTotals { started_at: since, plain, stored } =
-            std::mem::take(&mut self.covered_totals);
-        // Writes made during the previous sync had to wait for that sync.
-        let began = since.unwrap_or(now).max(self.last_sync_at);
-        self.last_sync_at = now;
-        let took = Micros(now.since(began).saturating_mul(slots as u64));
-        CompletedWrite { plain_bytes: plain, stored_bytes: stored, took }
     }
 }
 
@@ -135,7 +103,6 @@ impl Log {
             return;
         }
         self.unsynced.covered = Some((end, self.unsynced.hash));
-        self.unsynced.covered_totals = std::mem::take(&mut self.unsynced.written_since_sync);
         for segment in std::mem::take(&mut self.unsynced.segments) {
             let op = next_op_id(&mut self.next_op);
             self.unsynced.syncs.push(op);

@@ -12,7 +12,7 @@
 //!
 //! [`mod@crate::recover`] recovers a log, and [`Appender`] collects the records.
 
-mod compression_policy;
+mod compression;
 mod deferred_sync;
 mod fetch;
 #[cfg(feature = "model")]
@@ -32,8 +32,8 @@ use crate::format::{Block, EpochBegin, EpochEntry, OpenMark, max_record_bytes};
 use crate::index::BlockIndex;
 use crate::lsn::{Epoch, InstanceId, LogId, Lsn, Micros, RunningHash, ShardId};
 use crate::recover::RecoveredLog;
-use compression_policy::{CompletedWrite, CompressionPolicy};
-pub use compression_policy::{Compress, LoadHints, ZSTD_BYTES_PER_MICRO};
+pub use compression::Compress;
+use compression::Compression;
 use deferred_sync::UnsyncedWrites;
 pub use fetch::Fetch;
 pub(crate) use fetch::decode_blocks;
@@ -101,9 +101,6 @@ struct WriteInFlight {
     hash: RunningHash,
     /// Size of its blocks as written.
     stored_bytes: u64,
-    /// Size of its blocks without compression.
-    plain_bytes: u64,
-    started_at: Micros,
     is_done: bool,
 }
 
@@ -146,7 +143,7 @@ pub struct Log {
     busy_since: Option<Micros>,
     wall_micros: u64,
     pending: Vec<PendingBlock>,
-    compression: CompressionPolicy,
+    compression: Compression,
     /// Time at which a step ended although more blocks were to be compressed.
     more_to_compress_since: Option<Micros>,
 }
@@ -201,11 +198,7 @@ impl Log {
             busy_since: None,
             wall_micros: 0,
             pending: Vec::new(),
-            compression: CompressionPolicy::new(
-                options.compress,
-                options.compress_level,
-                options.max_writes_in_flight,
-            ),
+            compression: Compression::new(options.compress, options.compress_level),
             more_to_compress_since: None,
             options,
         }
@@ -449,7 +442,7 @@ impl Log {
             return;
         }
         self.seal_idle_watermark(now);
-        self.write(now, out);
+        self.write(out);
         self.seal_due(now, sealed, out);
         self.start_sync(out);
         let next = self.waiting.front().map_or(self.end, Block::lsn);
@@ -486,7 +479,7 @@ impl Log {
         }
         if self.unsynced.complete(op) {
             match result {
-                Ok(_) => self.complete_sync(now),
+                Ok(_) => self.complete_sync(),
                 Err(fault) => self.fail(fault.clone()),
             }
             return true;
@@ -501,14 +494,6 @@ impl Log {
             return true;
         }
         flight.is_done = true;
-        if flight.dsync {
-            // The duration of another write may only measure the page cache.
-            self.compression.record_write(CompletedWrite {
-                plain_bytes: flight.plain_bytes,
-                stored_bytes: flight.stored_bytes,
-                took: Micros(now.since(flight.started_at)),
-            });
-        }
         if self.poison.is_some() {
             self.in_flight.retain(|flight| !flight.is_done);
             return true;
@@ -526,13 +511,11 @@ impl Log {
         true
     }
 
-    fn complete_sync(&mut self, now: Micros) {
+    fn complete_sync(&mut self) {
         if self.poison.is_some() {
             return;
         }
         if let Some(synced) = self.unsynced.take_synced() {
-            let took = self.unsynced.take_timing(now, self.options.max_writes_in_flight);
-            self.compression.record_write(took);
             (self.durable, self.durable_hash) = synced;
             self.on_durable_advanced();
         }
@@ -541,11 +524,6 @@ impl Log {
     fn on_durable_advanced(&mut self) {
         self.appender.set_durable(self.durable);
         self.tail.evict(self.durable);
-    }
-
-    /// Sets the input to [`Compress::Auto`] from outside the log.
-    pub const fn set_load_hints(&mut self, hints: LoadHints) {
-        self.compression.set_load_hints(hints);
     }
 
     /// Returns the next moment at which [`Log::poll`] must be called even if nothing else happens.

@@ -37,7 +37,7 @@ impl Log {
             if is_empty {
                 return;
             }
-            self.write(now, out);
+            self.write(out);
             if self.compression.take_has_compressed() {
                 // Completions wait while this thread compresses. Return now; the deadline brings
                 // the caller back for the next block.
@@ -53,7 +53,7 @@ impl Log {
     /// what lies before it.
     fn take_due(&self, pending: &mut Vec<PendingBlock>) {
         let is_due = self.is_due();
-        if is_due && !self.compression.seals_one_block_at_a_time() {
+        if is_due && !self.compression.is_on() {
             self.appender.take(self.options.max_write_bytes, self.is_block_held, pending);
             return;
         }
@@ -81,7 +81,7 @@ impl Log {
     fn should_seal_ahead(&self) -> bool {
         let waiting = || self.waiting.iter().map(|block| block.stored().len() as u64).sum::<u64>();
         self.is_sealing
-            && self.compression.seals_ahead(self.has_slot())
+            && self.compression.is_on()
             && self.appender.has_full_block()
             && waiting() < self.options.max_write_bytes
     }
@@ -104,8 +104,8 @@ impl Log {
         }
         match pending {
             PendingBlock::Data { lsn, body } => {
-                let (seal, has_slot) = (seal(self, lsn), self.has_slot());
-                self.compression.seal(body, &seal, has_slot)
+                let seal = seal(self, lsn);
+                self.compression.seal(body, &seal)
             }
             PendingBlock::Pad { lsn, extent } => Block::pad(extent, &seal(self, lsn)),
             PendingBlock::SegmentHead { lsn } => {
@@ -158,7 +158,7 @@ impl Log {
     }
 
     /// Starts writes while there are slots. Each write holds consecutive blocks.
-    pub(super) fn write(&mut self, now: Micros, out: &mut Vec<(OpId, DiskOp)>) {
+    pub(super) fn write(&mut self, out: &mut Vec<(OpId, DiskOp)>) {
         while self.has_slot() {
             let Some(first) = self.waiting.front() else { return };
             let segment = first.lsn().0 / self.segment_bytes;
@@ -168,7 +168,7 @@ impl Log {
             let at = first.lsn().0 % self.segment_bytes;
             let mut parts = Vec::new();
             let mut bytes = 0u64;
-            let (mut stored_bytes, mut plain_bytes) = (0u64, 0u64);
+            let mut stored_bytes = 0u64;
             let mut end = first.lsn();
             let mut hash = RunningHash::default();
             while let Some(block) = self.waiting.front() {
@@ -191,7 +191,6 @@ impl Log {
                 }
                 bytes = bytes.saturating_add(length);
                 stored_bytes = stored_bytes.saturating_add(block.stored().len() as u64);
-                plain_bytes = plain_bytes.saturating_add(u64::from(block.header().plain_len()));
                 end = block.end();
                 hash = block.hash_after();
                 self.waiting.pop_front();
@@ -212,8 +211,6 @@ impl Log {
                 end,
                 hash,
                 stored_bytes,
-                plain_bytes,
-                started_at: now,
                 is_done: false,
             });
             self.writes = self.writes.saturating_add(u64::from(dsync));
@@ -238,7 +235,7 @@ mod tests {
     /// deadline. All write slots are filled nevertheless.
     #[test]
     fn appends_fill_free_write_slots_with_and_without_compression() {
-        for compress in [Compress::Off, Compress::On, Compress::Auto] {
+        for compress in [Compress::Off, Compress::On] {
             let mut disk = MemoryDisk::new();
             let (log, shard, segment_bytes) = (LogId(7), ShardId(0), 1 << 20);
             create(&mut disk, &CreateOptions { log, shard, segment_bytes }).expect("a log");

@@ -73,7 +73,7 @@ pub(crate) fn options(rng: &mut Rng) -> LogOptions {
     options.max_write_bytes = rng.range(4096..(256 << 10));
     options.tail_bytes = rng.range(0..(256 << 10));
     options.idle_micros = 3_000;
-    options.compress = [Compress::Off, Compress::On, Compress::Auto][rng.below(3) as usize];
+    options.compress = if rng.below(3) == 1 { Compress::On } else { Compress::Off };
     options
 }
 

@@ -11,7 +11,6 @@ use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::membership::reaches_durable_floor;
 use super::{ConnectedPeer, Peer, PeerConnection, Peers, may_connect};
-use crate::core::compression_hints::Pace;
 use crate::core::event::{Action, LinkId};
 use crate::core::levels::Levels;
 use crate::core::links::Links;
@@ -52,7 +51,6 @@ impl Peers {
             pending_read_index: None,
             last_progress: now,
             path: PathMonitor::new(now, replica.is_some_and(|replica| replica.addresses.len() > 1)),
-            pace: Pace::default(),
         }));
         Some(instance)
     }

@@ -3,7 +3,7 @@
 use outrigger_net::message::Message;
 use outrigger_net::sender::Stage;
 use outrigger_net::shard_config::ShardConfig;
-use outrigger_wal::{Lsn, Micros};
+use outrigger_wal::Lsn;
 
 use super::membership::{is_copy, may_join};
 use super::{ConnectedPeer, Peer, Peers, others};
@@ -151,24 +151,6 @@ impl Peers {
         }
 
         confirmed_by_all
-    }
-
-    /// Measures how fast the in-sync replicas take blocks. Returns whether one of them is slow.
-    pub(in crate::core) fn is_any_slow(
-        &mut self,
-        config: &ShardConfig,
-        now: Micros,
-        window: u64,
-    ) -> bool {
-        let mut is_any_slow = false;
-        for (instance, peer) in &mut self.by_instance {
-            if let Some(connection) = peer.connected().filter(|_| config.is_in_sync(*instance)) {
-                let in_flight = connection.sender.unacked_bytes();
-                let acked = connection.sender.shipped_bytes().saturating_sub(in_flight);
-                is_any_slow |= connection.pace.measure(now, acked, in_flight, window);
-            }
-        }
-        is_any_slow
     }
 }
 

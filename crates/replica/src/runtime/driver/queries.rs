@@ -57,10 +57,6 @@ impl Shared {
         self.with_state(|state| state.core.set_free_bytes(free_bytes));
     }
 
-    pub(in crate::runtime) fn set_cpu_idle(self: &Arc<Self>, is_idle: bool) {
-        self.with_state(|state| state.core.set_cpu_idle(is_idle));
-    }
-
     pub(in crate::runtime) fn grant_backup(
         self: &Arc<Self>,
         to: InstanceId,
