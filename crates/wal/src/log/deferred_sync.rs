@@ -43,6 +43,11 @@ impl UnsyncedWrites {
         !self.syncs.is_empty()
     }
 
+    /// Returns the end of the writes that await a sync, if there are any.
+    pub(super) const fn end(&self) -> Option<Lsn> {
+        if self.is_empty() { None } else { Some(self.end) }
+    }
+
     /// Adds a completed write. All writes before it have completed too.
     pub(super) fn add(&mut self, flight: &WriteInFlight) {
         if self.segments.last() != Some(&flight.segment) {

@@ -15,6 +15,7 @@
 mod compression;
 mod deferred_sync;
 mod fetch;
+mod invariants;
 #[cfg(feature = "model")]
 mod model_check;
 mod seal;
@@ -376,7 +377,9 @@ impl Log {
         // two heads of different epochs could lie at the same position, before the divergence
         // point.
         self.next_epoch = Some(EpochEntry { epoch, start: self.end, instance });
-        Ok(self.appender.append_control(ControlBlock::EpochBegin(begin)))
+        let lsn = self.appender.append_control(ControlBlock::EpochBegin(begin));
+        self.debug_check_invariants();
+        Ok(lsn)
     }
 
     /// Accepts appends again in the current epoch, and seals an `OpenMark` block. This is for a
@@ -388,9 +391,10 @@ impl Log {
         self.check()?;
         self.appender.open_at(self.end);
         self.is_sealing = true;
-        Ok(self
-            .appender
-            .append_control(ControlBlock::Open(OpenMark { epoch: self.epoch, instance })))
+        let mark = OpenMark { epoch: self.epoch, instance };
+        let lsn = self.appender.append_control(ControlBlock::Open(mark));
+        self.debug_check_invariants();
+        Ok(lsn)
     }
 
     /// Refuses appends for now. Records that were already appended are still sealed.
@@ -410,6 +414,7 @@ impl Log {
         self.is_sealing = false;
         self.next_epoch = None;
         self.busy_since = None;
+        self.debug_check_invariants();
     }
 
     /// Appends a block received from the primary. The block must continue the log exactly.
@@ -432,6 +437,7 @@ impl Log {
         };
         end.check(&block).map_err(|error| refuse(error.to_string()))?;
         self.accept(now, block);
+        self.debug_check_invariants();
         Ok(())
     }
 
@@ -454,11 +460,31 @@ impl Log {
             || next_op_id(next_op),
             out,
         );
+        self.debug_check_invariants();
     }
 
     /// Processes the completion of an operation. Returns `false` if this log did not start the
     /// operation.
     pub fn complete(
+        &mut self,
+        now: Micros,
+        op: OpId,
+        result: &Result<DiskOutput, DiskError>,
+        out: &mut Vec<(OpId, DiskOp)>,
+    ) -> bool {
+        let durable_before = self.durable;
+        let is_own = self.process_completion(now, op, result, out);
+
+        debug_assert!(self.durable >= durable_before, "the durable LSN went back");
+        debug_assert!(
+            self.poison.is_none() || self.durable == durable_before,
+            "the durable LSN advanced after a disk error"
+        );
+        self.debug_check_invariants();
+        is_own
+    }
+
+    fn process_completion(
         &mut self,
         now: Micros,
         op: OpId,
@@ -555,6 +581,7 @@ impl Log {
             self.start = self.start.max(start);
             self.index.drop_below(self.start);
         }
+        self.debug_check_invariants();
         self.start
     }
 

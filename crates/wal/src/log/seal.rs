@@ -133,6 +133,9 @@ impl Log {
 
     /// Appends a block to the log.
     pub(super) fn accept(&mut self, now: Micros, block: Block) {
+        debug_assert_eq!(block.lsn(), self.end, "a block does not start at the end of the log");
+        debug_assert_eq!(block.hash_before(), self.hash, "a block breaks the running hash");
+
         let begins = match block.kind() {
             Kind::SegmentHead => {
                 block.segment_head_entry().and_then(|head| head.starting_epoch().copied())

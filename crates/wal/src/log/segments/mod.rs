@@ -78,6 +78,12 @@ impl Segments {
         }
     }
 
+    pub(crate) fn check_invariants(&self) {
+        if let (Some(retired), Some(first)) = (self.retired.last(), self.ready.first()) {
+            assert!(retired < first, "segment {retired} is recycled, but {first} is still in use");
+        }
+    }
+
     pub(crate) fn is_ready(&self, segment: u64) -> bool {
         self.ready.contains(&segment)
     }
