@@ -194,7 +194,8 @@ impl Appender {
     /// As [`Appender::append`]. The size limit applies to the whole batch, and an empty batch is an
     /// error.
     pub fn append_batch(&self, records: &[&[u8]]) -> Result<LsnRange, Error> {
-        Ok(self.append_in(None, FlushHint::OnFirstAppend, records)?.0)
+        let (range, _) = self.append_in(None, FlushHint::OnFirstAppend, records)?;
+        Ok(range)
     }
 
     /// As [`Appender::append_batch`], for a caller that does not wait, or not yet. If the returned
@@ -245,7 +246,8 @@ impl Appender {
         epoch: AppendEpoch,
         records: &[&[u8]],
     ) -> Result<LsnRange, Error> {
-        Ok(self.append_in(Some(epoch), FlushHint::OnFirstAppend, records)?.0)
+        let (range, _) = self.append_in(Some(epoch), FlushHint::OnFirstAppend, records)?;
+        Ok(range)
     }
 
     fn append_in(
@@ -273,7 +275,7 @@ impl Appender {
         }
 
         let mut inner = self.inner.lock();
-        inner.check()?;
+        inner.check_open()?;
         if epoch.is_some_and(|epoch| epoch != inner.epoch) {
             return Err(Error::NotPrimary);
         }
@@ -281,10 +283,8 @@ impl Appender {
         if pending > self.max_pending_bytes {
             return Err(Error::Full { pending, limit: self.max_pending_bytes });
         }
-        let room = u64::from(self.target_block_bytes);
-        if !inner.open_block.is_empty()
-            && u64::from(inner.open_block.true_len()).saturating_add(framed) > room
-        {
+        let grown_bytes = u64::from(inner.open_block.true_len()).saturating_add(framed);
+        if !inner.open_block.is_empty() && grown_bytes > u64::from(self.target_block_bytes) {
             if self.is_plain {
                 inner.open_block.compute_checksum();
             }
@@ -303,20 +303,8 @@ impl Appender {
             start: block.saturating_add(u64::from(start)),
             end: block.saturating_add(u64::from(end)),
         };
-        let is_due = match hint {
-            FlushHint::OnFirstAppend => inner.flush_duty == FlushDuty::Unclaimed,
-            FlushHint::WhenBlockFull => {
-                inner.flush_duty != FlushDuty::InFlight && !inner.pending.is_empty()
-            }
-        };
-        if is_due {
-            inner.flush_duty = if hint == FlushHint::OnFirstAppend {
-                FlushDuty::Scheduled
-            } else {
-                FlushDuty::InFlight
-            };
-        }
-        Ok((appended, is_due))
+        let must_poll = inner.assign_flush_duty(hint);
+        Ok((appended, must_poll))
     }
 
     /// Returns the LSN after the last appended record.
@@ -433,6 +421,7 @@ impl Appender {
         let mut inner = self.inner.lock();
         inner.close_block();
         inner.reserve_in_segment(0, self.segment_bytes);
+
         let lsn = inner.start;
         let block = match control {
             ControlBlock::EpochBegin(begin) => PendingBlock::EpochBegin { lsn, begin },
@@ -453,9 +442,11 @@ impl Appender {
             if inner.pending.is_empty() && !is_held {
                 inner.close_block();
             }
+
             let extent = inner.pending.front().map(PendingBlock::extent);
             let is_empty = extent.is_none() && taken.is_empty();
             inner.flush_duty = if is_empty { FlushDuty::Unclaimed } else { FlushDuty::InFlight };
+
             let Some(extent) = extent else { return };
             bytes = bytes.saturating_add(extent);
             if bytes > max_bytes && bytes > extent {
@@ -467,7 +458,7 @@ impl Appender {
 }
 
 impl Inner {
-    fn check(&self) -> Result<(), Error> {
+    fn check_open(&self) -> Result<(), Error> {
         match &self.gate {
             Gate::Open => Ok(()),
             Gate::Frozen | Gate::Inactive => Err(Error::NotPrimary),
@@ -480,6 +471,18 @@ impl Inner {
         let open =
             if self.open_block.is_empty() { 0 } else { u64::from(self.open_block.true_len()) };
         self.start.saturating_add(open)
+    }
+
+    /// Returns whether the appending caller must poll the log, and records that it will.
+    #[inline]
+    fn assign_flush_duty(&mut self, hint: FlushHint) -> bool {
+        self.flush_duty = match (hint, self.flush_duty) {
+            (_, FlushDuty::InFlight) => return false,
+            (FlushHint::OnFirstAppend, FlushDuty::Unclaimed) => FlushDuty::Scheduled,
+            (FlushHint::WhenBlockFull, _) if !self.pending.is_empty() => FlushDuty::InFlight,
+            _ => return false,
+        };
+        true
     }
 
     fn push(&mut self, block: PendingBlock) {
@@ -503,10 +506,11 @@ impl Inner {
             if self.open_block.has_space_for(framed) {
                 return;
             }
+
             self.close_block();
             let need = usize::try_from(framed).unwrap_or(usize::MAX).saturating_add(HEADER_BYTES);
-            let room = BlockBuilder::in_buffer(self.buffers.acquire(need));
-            let rest = std::mem::replace(&mut self.open_block, room).into_buffer();
+            let empty_block = BlockBuilder::in_buffer(self.buffers.acquire(need));
+            let rest = std::mem::replace(&mut self.open_block, empty_block).into_buffer();
             self.buffers.release(rest);
         }
     }
@@ -517,13 +521,16 @@ impl Inner {
         if self.start.0.is_multiple_of(segment_bytes) && self.open_block.is_empty() {
             self.push(PendingBlock::SegmentHead { lsn: self.start });
         }
+
         let left = segment_bytes.saturating_sub(self.start.0 % segment_bytes);
         let fill = u64::from(self.open_block.true_len()).max(HEADER_BYTES as u64);
         if fill.saturating_add(framed) <= left {
             return;
         }
+
         self.close_block();
         let left = segment_bytes.saturating_sub(self.start.0 % segment_bytes);
+
         // A block that ended exactly at the segment's end leaves nothing to pad.
         if left < segment_bytes {
             let extent = u32::try_from(left).unwrap_or(u32::MAX);
@@ -546,17 +553,21 @@ mod tests {
             matches!(appender.append(b"shut"), Err(Error::NotPrimary)),
             "the appender was never opened"
         );
+
         appender.open_at(Lsn(4096));
         let epoch = appender.append_epoch();
         assert!(appender.append_batch_in(epoch, &[b"first"]).is_ok());
+
         let end = appender.end();
         appender.freeze();
         let refused = appender.append_batch_in(epoch, &[b"frozen"]);
         assert!(matches!(refused, Err(Error::NotPrimary)), "{refused:?}");
         assert_eq!(appender.end(), end);
+
         let mut taken = Vec::new();
         appender.take(u64::MAX, false, &mut taken);
         assert_eq!(taken.len(), 1, "records appended before the freeze are still taken");
+
         appender.thaw();
         assert!(appender.append_batch_in(epoch, &[b"second"]).is_ok());
         appender.freeze();
@@ -571,9 +582,11 @@ mod tests {
         appender.open_at(Lsn(4096));
         let epoch = appender.append_epoch();
         assert!(appender.append_batch_in(epoch, &[b"first"]).is_ok());
+
         appender.deactivate();
         let refused = appender.append_batch_in(epoch, &[b"late"]);
         assert!(matches!(refused, Err(Error::NotPrimary)), "{refused:?}");
+
         appender.open_at(Lsn(4096));
         let refused = appender.append_batch_in(epoch, &[b"late"]);
         assert!(matches!(refused, Err(Error::NotPrimary)), "{refused:?}");

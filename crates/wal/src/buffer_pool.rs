@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::lsn::PAGE_BYTES;
+use crate::lsn::PAGE;
 
 mod huge_pages;
 
@@ -28,8 +28,6 @@ const MAX_SHARED_BLOCK_BYTES: usize = BUFFER_BYTES / 4;
 const _: () = assert!(MAX_SHARED_BLOCK_BYTES <= FIRST_BUFFER_BYTES);
 /// Number of used-up buffers that are remembered until their blocks were dropped.
 const MAX_RETIRED_BUFFERS: usize = 6;
-const PAGE: usize = 4096;
-const _: () = assert!(PAGE as u64 == PAGE_BYTES);
 
 /// Pool of page-aligned buffers, each shared by several blocks. Used-up buffers are kept oldest
 /// first, because their blocks are dropped in about that order.
@@ -59,22 +57,24 @@ impl BufferPool {
     /// rest of the previous buffer to [`BufferPool::release`].
     #[must_use]
     pub fn acquire(&mut self, bytes: usize) -> BytesMut {
-        self.was_dedicated =
-            std::mem::replace(&mut self.is_dedicated, bytes > MAX_SHARED_BLOCK_BYTES);
+        self.was_dedicated = self.is_dedicated;
+        self.is_dedicated = bytes > MAX_SHARED_BLOCK_BYTES;
         if self.is_dedicated {
             // One spare page holds the header of the next block until the size of that block is
             // known.
             let bytes = bytes.next_multiple_of(PAGE).saturating_add(2 * PAGE);
             return align_to_page(BytesMut::with_capacity(bytes));
         }
+
         if let Some(rest) = self.shared_rest.take() {
             if rest.capacity() >= bytes.next_multiple_of(PAGE) {
                 return rest;
             }
             self.retire(rest);
         }
-        let has_begun = std::mem::replace(&mut self.has_shared, true);
-        if !has_begun {
+
+        if !self.has_shared {
+            self.has_shared = true;
             return align_to_page(BytesMut::with_capacity(FIRST_BUFFER_BYTES + PAGE));
         }
         align_to_page(self.reuse().unwrap_or_else(|| allocate(BUFFER_BYTES + PAGE)))
@@ -87,6 +87,7 @@ impl BufferPool {
             // block.
             return;
         }
+
         if self.is_dedicated {
             self.shared_rest = Some(rest);
         } else {
@@ -107,8 +108,8 @@ impl BufferPool {
         let mut buffer = self.retired.remove(at)?.try_into_mut().ok()?;
         buffer.clear();
         // The small first buffer is reused only if it is the only one.
-        let least = if self.retired.is_empty() { FIRST_BUFFER_BYTES } else { BUFFER_BYTES };
-        buffer.try_reclaim(least + PAGE).then_some(buffer)
+        let min_bytes = if self.retired.is_empty() { FIRST_BUFFER_BYTES } else { BUFFER_BYTES };
+        buffer.try_reclaim(min_bytes + PAGE).then_some(buffer)
     }
 }
 
@@ -155,11 +156,14 @@ mod tests {
         let mut pool = BufferPool::default();
         let mut shared = pool.acquire(0);
         shared.extend_from_slice(&[7; PAGE]);
+
         let rest = shared.split_off(PAGE);
-        let (left, there) = (rest.capacity(), address(&rest));
+        let left = rest.capacity();
+        let there = address(&rest);
         let mut large = pool.acquire(MAX_SHARED_BLOCK_BYTES + 1);
         pool.release(rest);
         assert!(large.capacity() <= MAX_SHARED_BLOCK_BYTES + 3 * PAGE, "no more than it needs");
+
         large.extend_from_slice(&[7; MAX_SHARED_BLOCK_BYTES + 1]);
         let rest = large.split_off(MAX_SHARED_BLOCK_BYTES + PAGE);
         let again = pool.acquire(0);
@@ -174,11 +178,13 @@ mod tests {
         let mut buffer = pool.acquire(0);
         let first = address(&buffer);
         buffer.extend_from_slice(&[7; 2 * PAGE]);
+
         let rest = buffer.split_off(2 * PAGE);
         let block = buffer.freeze();
         pool.release(rest);
         assert_ne!(address(&pool.acquire(0)), first, "its block is still in use");
         assert_eq!(block, [7; 2 * PAGE][..]);
+
         drop(block);
         assert_eq!(address(&pool.acquire(0)), first);
     }
@@ -195,13 +201,16 @@ mod tests {
                 assert!(
                     buffer.capacity() >= if is_first { FIRST_BUFFER_BYTES } else { BUFFER_BYTES }
                 );
+
                 buffer.extend_from_slice(&[7; PAGE]);
                 let rest = buffer.split_off(PAGE);
                 held.push((address(&buffer), buffer.freeze()));
                 pool.release(rest);
             }
+
             places.push(held.iter().map(|(place, _)| *place).collect::<Vec<_>>());
         }
+
         assert_eq!(places[1], places[2]);
     }
 

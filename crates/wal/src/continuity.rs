@@ -80,10 +80,12 @@ impl ChainTip<'_> {
         if block.lsn() != at {
             return Err(ContinuityError::WrongPosition);
         }
+
         let offset = at.0 % identity.segment_bytes;
         if block.end().since(at) > identity.segment_bytes.saturating_sub(offset) {
             return Err(ContinuityError::CrossesSegment);
         }
+
         let head = block.segment_head_entry();
         match &head {
             None if offset == 0 => return Err(ContinuityError::MissingHead),
@@ -93,12 +95,14 @@ impl ChainTip<'_> {
             }
             _ => {}
         }
+
         if block.hash_before() != self.hash {
             return Err(ContinuityError::HashMismatch {
                 found: block.hash_before(),
                 expected: self.hash,
             });
         }
+
         if !block.header().has_valid_watermarks() {
             return Err(ContinuityError::WatermarkAhead);
         }
@@ -120,6 +124,7 @@ impl ChainTip<'_> {
         let Some(begin) = block.epoch_begin_entry() else {
             return if block.epoch() == self.epoch { Ok(None) } else { Err(mismatch) };
         };
+
         let entry = EpochEntry { epoch: begin.epoch, start: begin.from, instance: begin.instance };
         if begin.from == block.lsn() {
             let is_newer = begin.epoch.number > self.epoch && begin.previous.number <= self.epoch;

@@ -41,34 +41,35 @@ pub(crate) fn create_with_blocks(
     options: &CreateOptions,
     first: &[Block],
 ) -> Result<(), Error> {
-    let CreateOptions { segment_bytes, .. } = *options;
+    let segment_bytes = options.segment_bytes;
     if !is_segment_bytes(segment_bytes) {
         return Err(Error::Config {
             setting: "segment_bytes",
             cause: format!("{segment_bytes} is not a power of two from 1 MiB to 1 GiB"),
         });
     }
+
     let mut disk = disk.blocking();
     let (ours, _) = disk.list(Dir::Log)?;
     for file in ours {
-        match file {
-            // Left over from an interrupted creation.
-            FileId::Prepared(_) => {}
-            file => {
-                return Err(Error::Foreign {
-                    name: file.name(),
-                    cause: "the directory of a new log must be empty".to_owned(),
-                });
-            }
+        // A prepared file is left over from an interrupted creation.
+        if !matches!(file, FileId::Prepared(_)) {
+            return Err(Error::Foreign {
+                name: file.name(),
+                cause: "the directory of a new log must be empty".to_owned(),
+            });
         }
     }
+
     let prepared = FileId::Prepared(0);
     disk.run(DiskOp::Create(prepared))?;
     disk.run(DiskOp::Zero { file: prepared, at: 0, len: segment_bytes })?;
+
     for block in first {
         let parts = vec![block.stored().clone()];
         disk.run(DiskOp::Write { file: prepared, at: block.lsn().0, parts, dsync: false })?;
     }
+
     // ORDER: the zeros and the file length are durable before the name marks the file as a segment.
     disk.publish(prepared, FileId::Segment(0))?;
     tracing::info!(log = %options.log, shard = %options.shard, segment_bytes, "created a log");

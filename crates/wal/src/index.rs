@@ -65,6 +65,7 @@ mod tests {
         for start in (0..40).map(|n| Lsn(n * 100 * 4096)) {
             index.insert(start);
         }
+
         for at in (0..4_000).map(|n| Lsn(n * 4096)) {
             let found = index.at_or_before(at).expect("the first block starts at 0");
             assert!(found <= at && found.0.is_multiple_of(100 * 4096));
@@ -78,9 +79,11 @@ mod tests {
         for start in (0..40).map(|n| Lsn(n * 100 * 4096)) {
             index.insert(start);
         }
+
         index.truncate(Lsn(30 * 100 * 4096));
         index.drop_below(Lsn(10 * 100 * 4096));
         assert_eq!(index.at_or_before(Lsn(5 * 100 * 4096)), None);
+
         let last = index.at_or_before(Lsn(u64::MAX)).expect("twenty are left");
         assert!(last < Lsn(30 * 100 * 4096) && last >= Lsn(27 * 100 * 4096));
     }

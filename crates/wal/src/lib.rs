@@ -1,4 +1,36 @@
-//! Durable write-ahead log: append, group commit, read, recover, verify.
+//! A write-ahead log in segment files.
+//!
+//! Open a [`Wal`], append records from any number of threads, and read them back with a
+//! [`Reader`]. Records that arrive while a sync is running share the next one, so throughput
+//! grows with the number of writers, and a lone writer waits for a single sync.
+//!
+//! ```
+//! use outrigger_wal::{Wal, WalOptions};
+//!
+//! # let dir = tempfile::tempdir()?;
+//! let options = WalOptions { create: true, ..WalOptions::default() };
+//! let wal = Wal::open(&dir, &options)?;
+//!
+//! // The record is durable when this returns.
+//! let written = wal.append_durable(b"hello")?;
+//!
+//! let mut reader = wal.reader(written.start)?;
+//! assert_eq!(reader.next_blocking()?.body, "hello");
+//!
+//! wal.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! A position in the log is an [`Lsn`]. The log grows until you call [`Wal::recycle_below`] with
+//! the oldest position that you still need.
+//!
+//! After a crash, [`Wal::open`] removes a write that was cut short. If bytes that were already
+//! durable fail their checksum, it returns an error instead, because truncating there would
+//! silently drop acknowledged records. [`Wal::read_only`] can still verify such a log, and salvage
+//! what is left of it.
+//!
+//! [`Log`] is the same logic without threads or I/O. You need it only to write your own driver.
+
 // Only modules that share memory with the kernel may contain unsafe code.
 #![deny(unsafe_code)]
 

@@ -6,7 +6,10 @@
 use std::fmt;
 
 /// Alignment of every block start: 4096 bytes, a constant of the format.
-pub const PAGE_BYTES: u64 = 4096;
+pub const PAGE_BYTES: u64 = PAGE as u64;
+
+/// [`PAGE_BYTES`] as a length in memory.
+pub(crate) const PAGE: usize = 4096;
 
 /// Log sequence number: a byte position in the log of one shard.
 ///
@@ -79,7 +82,7 @@ impl fmt::Debug for Lsn {
     }
 }
 
-/// Text that is no [`Lsn`].
+/// The error for text that cannot be parsed as an [`Lsn`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("give an integer, or X/Y in hexadecimal")]
 pub struct InvalidLsn;
@@ -89,18 +92,19 @@ impl std::str::FromStr for Lsn {
     type Err = InvalidLsn;
 
     fn from_str(text: &str) -> Result<Self, InvalidLsn> {
-        let found = match text.split_once('/') {
-            None => text.parse().ok(),
-            Some((high, low)) => {
-                let part = |hex: &str| {
-                    let plain = hex.bytes().all(|byte| byte.is_ascii_hexdigit());
-                    plain.then(|| u32::from_str_radix(hex, 16).ok()).flatten().map(u64::from)
-                };
-                part(high).zip(part(low)).map(|(high, low)| high << 32 | low)
-            }
-        };
-        found.map(Self).ok_or(InvalidLsn)
+        match text.split_once('/') {
+            Some((high, low)) => Ok(Self(parse_half(high)? << 32 | parse_half(low)?)),
+            None => text.parse().map(Self).map_err(|_| InvalidLsn),
+        }
     }
+}
+
+fn parse_half(hex: &str) -> Result<u64, InvalidLsn> {
+    // `from_str_radix` would also accept a sign.
+    if !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(InvalidLsn);
+    }
+    u32::from_str_radix(hex, 16).map(u64::from).map_err(|_| InvalidLsn)
 }
 
 /// Term of one primary, comparable to a term in Raft.
@@ -193,7 +197,7 @@ id128!(
     ClusterId
 );
 
-/// Running hash of a log up to a block boundary. It covers all history that matters.
+/// Running hash of a log up to a block boundary. Equal hashes mean equal logs up to there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RunningHash(pub u128);

@@ -94,7 +94,8 @@ pub struct Scrub {
 struct SuspectCheck {
     at: Lsn,
     /// Position at which the pass resumes afterwards, and the running hash there.
-    resume_at: (Lsn, Option<RunningHash>),
+    resume_at: Lsn,
+    resume_hash: Option<RunningHash>,
 }
 
 /// Reason why a block was not accepted.
@@ -157,26 +158,28 @@ impl Scrub {
         if now < self.next_read_at {
             return ScrubStep::Wait { until: self.next_read_at };
         }
+
         self.select_suspect(sealed);
         if self.suspect.is_none() && now < self.next_pass_at {
             return ScrubStep::Wait { until: self.next_pass_at };
         }
+
         if self.at >= sealed.end {
-            let again = self.pass_started_at.map_or(now, |began| began.plus(PASS_INTERVAL_MICROS));
-            if now < again || sealed.is_empty() {
-                self.next_pass_at = if now < again {
-                    again.min(now.plus(POLL_MICROS))
-                } else {
-                    now.plus(POLL_MICROS)
-                };
+            let due_at = self.pass_started_at.map_or(now, |began| began.plus(PASS_INTERVAL_MICROS));
+            if now < due_at || sealed.is_empty() {
+                let next_look = now.plus(POLL_MICROS);
+                self.next_pass_at = if now < due_at { due_at.min(next_look) } else { next_look };
                 return ScrubStep::Wait { until: self.next_pass_at };
             }
+
             self.pass_started_at = None;
             self.seek(sealed.start);
         }
+
         self.pass_started_at.get_or_insert(now);
         let at = self.at.0 % self.segment_bytes;
         let len = self.read_bytes.min(self.segment_bytes - at);
+
         // A segment has at most 1 GiB.
         let len = u32::try_from(len).unwrap_or(u32::MAX);
         ScrubStep::Read { file: self.file(self.at), at, len }
@@ -188,12 +191,14 @@ impl Scrub {
         let asked = self.read_bytes.min(self.segment_end().since(self.at));
         self.next_read_at =
             now.plus(asked.saturating_mul(1_000_000).div_ceil(self.bytes_per_second.max(1)));
+
         if self.at < start {
             // The segment was recycled and its file may hold later blocks, so the bytes prove
             // nothing.
             self.skip_recycled(start);
             return;
         }
+
         match read {
             Ok(bytes) => self.check_blocks(bytes, asked),
             // The log is being closed, which says nothing about its bytes.
@@ -225,24 +230,29 @@ impl Scrub {
         if self.is_retry || self.corruption.is_some() {
             return;
         }
-        let back = match self.suspect.take() {
+
+        // The suspect's block has not been read completely yet.
+        if self.suspect.is_some_and(|suspect| suspect.at == self.at) {
+            return;
+        }
+
+        let (resume_at, resume_hash) = match self.suspect.take() {
             None => (self.at, self.hash),
-            // Less than one block was read so far.
-            suspect @ Some(SuspectCheck { at, .. }) if at == self.at => {
-                self.suspect = suspect;
+            Some(checked) if checked.resume_at < sealed.start => (sealed.start, None),
+            Some(checked) => (checked.resume_at, checked.resume_hash),
+        };
+
+        while let Some(at) = self.suspects.pop_first() {
+            if sealed.contains(&at) {
+                self.suspect = Some(SuspectCheck { at, resume_at, resume_hash });
+                self.seek(at);
                 return;
             }
-            Some(SuspectCheck { resume_at: (at, hash), .. }) => {
-                (at.max(sealed.start), hash.filter(|_| at >= sealed.start))
-            }
-        };
-        let next = std::iter::from_fn(|| self.suspects.pop_first()).find(|at| sealed.contains(at));
-        if let Some(at) = next {
-            self.suspect = Some(SuspectCheck { at, resume_at: back });
-            self.seek(at);
-        } else if back.0 != self.at {
-            self.seek(back.0);
-            self.hash = back.1;
+        }
+
+        if resume_at != self.at {
+            self.seek(resume_at);
+            self.hash = resume_hash;
         }
     }
 
@@ -260,11 +270,15 @@ impl Scrub {
         let end = self.segment_end();
         while self.at < end {
             let offset = usize::try_from(self.at.since(from)).unwrap_or(usize::MAX);
-            let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) else { break };
+            let rest = bytes.get(offset..).unwrap_or_default();
+            if rest.is_empty() {
+                break;
+            }
             if self.corruption.is_some() && !self.is_block_start(rest) {
                 self.skip(PAGE_BYTES);
                 continue;
             }
+
             self.finish_corrupt_range();
             match self.check_block(bytes.slice(offset..)) {
                 Ok(block) => {
@@ -273,6 +287,7 @@ impl Scrub {
                     self.read_bytes = READ_BYTES;
                     self.is_retry = false;
                 }
+
                 // The read ended within this block; the next read begins with it.
                 Err(BlockFailure::TooShort(_)) if offset > 0 => return,
                 Err(BlockFailure::TooShort(need)) if need > asked && need <= end.since(from) => {
@@ -287,6 +302,7 @@ impl Scrub {
                 Err(BlockFailure::Corrupt(cause)) => return self.suspect_corruption(cause),
             }
         }
+
         if bytes.is_empty() {
             match self.corruption {
                 Some(_) => self.skip(asked),
@@ -309,11 +325,13 @@ impl Scrub {
             }
             Err(error) => return Err(BlockFailure::Corrupt(error.to_string())),
         };
+
         let stored = block.stored().len();
         let pages = (stored as u64).next_multiple_of(PAGE_BYTES);
         if found < pages {
             return Err(BlockFailure::TooShort(pages));
         }
+
         let padding = bytes.get(stored..stored.saturating_add(block.padding_bytes()));
         let cause = if block.end() > self.segment_end() {
             "the block crosses the end of its segment"
@@ -334,6 +352,7 @@ impl Scrub {
             self.is_retry = true;
             return;
         }
+
         let from = self.at;
         self.seek(from);
         self.corruption = Some((from, cause));
@@ -356,6 +375,7 @@ impl Scrub {
         if self.corrupt_ranges.contains(&found) {
             return;
         }
+
         let CorruptRange { file, to, cause, .. } = &found;
         tracing::error!(
             %file, %from, %to, %cause,

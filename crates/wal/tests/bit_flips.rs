@@ -34,6 +34,7 @@ fn reference() -> Sealer {
     batch.push(b"its last one", RecordFlag::Record);
     batch.push(b"claimed, never filled", RecordFlag::Void);
     batch.push(b"", RecordFlag::Record);
+
     let seal = log.seal();
     log.push(batch.seal(&seal));
     let block = compressed(&log, 9_000);
@@ -82,6 +83,7 @@ impl FileBytes {
         };
         let from = usize::try_from(at).unwrap().min(bytes.len());
         let to = from.saturating_add(usize::try_from(len).unwrap()).min(bytes.len());
+
         match flip {
             Some((byte, bit)) if (from..to).contains(byte) => {
                 let mut flipped = BytesMut::from(&bytes[from..to]);
@@ -98,6 +100,7 @@ impl FileBytes {
             put(&mut sparse, 0, &self.read(0, self.len()));
             *self = Self::Modified(sparse);
         }
+
         match self {
             Self::Modified(bytes) => bytes,
             Self::Original(..) => unreachable!("it was just replaced"),
@@ -126,11 +129,11 @@ struct Files {
 }
 
 impl Files {
-    fn with(&self, wrong: Corruption) -> Self {
+    fn with(&self, corruption: Corruption) -> Self {
         let mut files = self.clone();
-        let (Corruption::FlippedBit(file, ..) | Corruption::ShortFile(file, _)) = wrong;
+        let (Corruption::FlippedBit(file, ..) | Corruption::ShortFile(file, _)) = corruption;
         if let Some(FileBytes::Original(bytes, flip)) = files.files.get_mut(&file) {
-            match wrong {
+            match corruption {
                 Corruption::FlippedBit(_, byte, bit) => *flip = Some((byte, bit)),
                 Corruption::ShortFile(_, len) => bytes.truncate(len),
             }
@@ -175,6 +178,7 @@ impl Files {
             // A sync of a file or directory.
             _ => return Ok(DiskOutput::Done),
         }
+
         self.is_changed = true;
         Ok(DiskOutput::Done)
     }
@@ -207,12 +211,14 @@ impl Reference {
         let log = reference();
         let mut disk = MemoryDisk::new();
         prepare(&mut disk, 0..=1);
+
         for block in &log.blocks {
             write_block(&mut disk, block);
         }
         if is_closed {
             log.close(&mut disk);
         }
+
         let made = snapshot(&mut disk).into_iter();
         let files = made.map(|(file, bytes)| (file, FileBytes::Original(bytes, None))).collect();
         Self { log, files: Files { files, ..Files::default() }, is_closed }
@@ -224,11 +230,11 @@ impl Reference {
     }
 
     /// Returns the first block that the corruption touches, if there is one.
-    fn first_corrupt_block(&self, wrong: Corruption) -> Option<&Block> {
+    fn first_corrupt_block(&self, corruption: Corruption) -> Option<&Block> {
         self.log.blocks.iter().find(|block| {
             let (in_file, from) = self.position(block);
             let stored = from..from + block.stored().len();
-            match wrong {
+            match corruption {
                 Corruption::FlippedBit(file, byte, _) => file == in_file && stored.contains(&byte),
                 Corruption::ShortFile(file, len) => file == in_file && len < stored.end,
             }
@@ -237,74 +243,82 @@ impl Reference {
 
     /// Reads the blocks from the start of the log and compares them with the written ones. Returns
     /// where they end.
-    fn check_prefix(&self, disk: &mut Files, wrong: Corruption) -> (Lsn, Option<Error>) {
+    fn check_prefix(&self, disk: &mut Files, corruption: Corruption) -> (Lsn, Option<Error>) {
         let mut end = Lsn::ZERO;
         let mut written = self.log.blocks.iter();
         let found = match blocks(disk, Lsn::ZERO) {
             Ok(found) => found,
             Err(error) => return (end, Some(error)),
         };
+
         for block in found {
             match block {
                 Ok(block) => {
                     let expected = written.next().map(Block::stored);
-                    assert_eq!(expected, Some(block.stored()), "{wrong:?}: at {end}");
+                    assert_eq!(expected, Some(block.stored()), "{corruption:?}: at {end}");
                     end = block.end();
                 }
                 Err(error) => return (end, Some(error)),
             }
         }
+
         (end, None)
     }
 
     /// Opens the log. A durable record may be missing only if that is reported, and then nothing
     /// was changed.
-    fn check_recovery(&self, wrong: Corruption) {
-        let mut files = self.files.with(wrong);
-        let corrupt_block = self.first_corrupt_block(wrong);
+    fn check_recovery(&self, corruption: Corruption) {
+        let mut files = self.files.with(corruption);
+        let corrupt_block = self.first_corrupt_block(corruption);
         let end = corrupt_block.map_or(self.log.at, Block::lsn);
         let is_promised = self.is_closed
-            && !matches!(wrong, Corruption::FlippedBit(FileId::CleanMark, ..))
+            && !matches!(corruption, Corruption::FlippedBit(FileId::CleanMark, ..))
             || corrupt_block.is_some_and(|block| block.lsn() < self.log.durable);
         let mut evidence = self.log.control();
-        if let Corruption::ShortFile(..) = wrong {
+
+        if let Corruption::ShortFile(..) = corruption {
             // The blocks that record the durability of earlier ones are missing too, but a control
             // file is not.
             evidence.durable = durable_mark(2, self.log.durable);
         }
+
         match recover(&mut files, &options(HERE, evidence)) {
             Err(error) => {
-                assert!(corrupt_block.is_some() && is_promised, "{wrong:?}: {error}");
-                assert_eq!(corrupt_lsn(&error), end, "{wrong:?}");
-                assert!(!files.is_changed, "{wrong:?}: a refusal changed something");
+                assert!(corrupt_block.is_some() && is_promised, "{corruption:?}: {error}");
+                assert_eq!(corrupt_lsn(&error), end, "{corruption:?}");
+                assert!(!files.is_changed, "{corruption:?}: a refusal changed something");
             }
             Ok(found) => {
                 let found = found.expect("there is a log");
                 assert!(
                     corrupt_block.is_none() || !is_promised,
-                    "{wrong:?}: silently truncated at {end}"
+                    "{corruption:?}: silently truncated at {end}"
                 );
-                assert_eq!(found.end, end, "{wrong:?}");
-                assert_eq!(self.check_prefix(&mut files, wrong), (end, None), "{wrong:?}");
+                assert_eq!(found.end, end, "{corruption:?}");
+                assert_eq!(
+                    self.check_prefix(&mut files, corruption),
+                    (end, None),
+                    "{corruption:?}"
+                );
             }
         }
     }
 
     /// Reads the log as it is, and expects the written blocks up to the first corrupt one.
-    fn check_reads(&self, wrong: Corruption) {
-        let (end, error) = self.check_prefix(&mut self.files.with(wrong), wrong);
-        let corrupt_block = self.first_corrupt_block(wrong);
-        assert_eq!(end, corrupt_block.map_or(self.log.at, Block::lsn), "{wrong:?}");
+    fn check_reads(&self, corruption: Corruption) {
+        let (end, error) = self.check_prefix(&mut self.files.with(corruption), corruption);
+        let corrupt_block = self.first_corrupt_block(corruption);
+        assert_eq!(end, corrupt_block.map_or(self.log.at, Block::lsn), "{corruption:?}");
         assert_eq!(
             error.is_some(),
             self.is_closed && corrupt_block.is_some(),
-            "{wrong:?}: {error:?}"
+            "{corruption:?}: {error:?}"
         );
     }
 
-    fn is_sound(&self, wrong: Corruption) -> bool {
-        let report = verify(&mut self.files.with(wrong), &VerifyOptions::default());
-        report.unwrap_or_else(|error| panic!("{wrong:?}: {error}")).is_sound()
+    fn is_sound(&self, corruption: Corruption) -> bool {
+        let report = verify(&mut self.files.with(corruption), &VerifyOptions::default());
+        report.unwrap_or_else(|error| panic!("{corruption:?}: {error}")).is_sound()
     }
 
     /// Returns every bit of every stored byte.
@@ -351,8 +365,8 @@ fn check_all(all: &[Corruption], check: impl Fn(Corruption) + Sync) {
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
-                while let Some(wrong) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    check(*wrong);
+                while let Some(corruption) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    check(*corruption);
                 }
             });
         }
@@ -373,6 +387,7 @@ fn the_reference_log_has_every_kind_of_block() {
             .any(|block| block.kind() == Kind::Data
                 && block.header().compression == COMPRESSION_ZSTD)
     );
+
     for is_closed in [false, true] {
         let log = Reference::new(is_closed);
         assert!(log.is_sound(Corruption::ShortFile(FileId::Segment(0), PAGE * 256)));
@@ -383,46 +398,48 @@ fn the_reference_log_has_every_kind_of_block() {
 fn every_flipped_bit_in_a_closed_log_is_detected() {
     let log = Reference::new(true);
     let mut all = log.stored_bits();
-    check_all(&all, |wrong| {
-        assert!(!log.is_sound(wrong), "{wrong:?}");
-        log.check_reads(wrong);
-        log.check_recovery(wrong);
+    check_all(&all, |corruption| {
+        assert!(!log.is_sound(corruption), "{corruption:?}");
+        log.check_reads(corruption);
+        log.check_recovery(corruption);
     });
     all = (0..64 * 8)
         .map(|bit| Corruption::FlippedBit(FileId::CleanMark, bit / 8, bit % 8))
         .collect();
-    check_all(&all, |wrong| {
-        assert!(!log.is_sound(wrong), "{wrong:?}");
-        log.check_recovery(wrong);
+    check_all(&all, |corruption| {
+        assert!(!log.is_sound(corruption), "{corruption:?}");
+        log.check_recovery(corruption);
     });
 }
 
 #[test]
 fn flipped_bit_in_an_unclosed_log_is_corruption_only_below_the_durable_floor() {
     let log = Reference::new(false);
-    check_all(&log.stored_bits(), |wrong| {
-        log.check_reads(wrong);
-        log.check_recovery(wrong);
+    check_all(&log.stored_bits(), |corruption| {
+        log.check_reads(corruption);
+        log.check_recovery(corruption);
     });
 }
 
 #[test]
 fn flipped_bit_in_block_padding_is_detected_and_changes_no_record() {
-    let (closed, killed) = (Reference::new(true), Reference::new(false));
+    let closed = Reference::new(true);
+    let killed = Reference::new(false);
     let paddings = closed
         .paddings()
         .flat_map(|(file, bytes)| bytes.map(move |at| Corruption::FlippedBit(file, at, at % 8)));
+
     // Flip every bit in the padding of one page, which shows that the choice of the bit does not
     // matter.
     let (file, first) = closed.paddings().next().unwrap();
     let first = first.flat_map(|at| (0..8).map(move |bit| Corruption::FlippedBit(file, at, bit)));
-    check_all(&paddings.chain(first).collect::<Vec<_>>(), |wrong| {
-        assert!(!closed.is_sound(wrong), "{wrong:?}");
-        let Corruption::FlippedBit(_, at, _) = wrong else { return };
+    check_all(&paddings.chain(first).collect::<Vec<_>>(), |corruption| {
+        assert!(!closed.is_sound(corruption), "{corruption:?}");
+        let Corruption::FlippedBit(_, at, _) = corruption else { return };
         if at % 256 == 255 {
             for log in [&closed, &killed] {
-                log.check_reads(wrong);
-                log.check_recovery(wrong);
+                log.check_reads(corruption);
+                log.check_recovery(corruption);
             }
         }
     });
@@ -430,30 +447,33 @@ fn flipped_bit_in_block_padding_is_detected_and_changes_no_record() {
 
 #[test]
 fn flipped_bit_in_unused_space_changes_nothing() {
-    let (closed, killed) = (Reference::new(true), Reference::new(false));
+    let closed = Reference::new(true);
+    let killed = Reference::new(false);
     let pages = closed.unused_pages();
     let mut all: Vec<_> = pages
         .iter()
         .map(|(file, at)| Corruption::FlippedBit(*file, at + at / PAGE * 37 % PAGE, 3))
         .collect();
+
     // The place in the page does not matter either, even where a header would be.
     let (file, last) = *pages.last().unwrap();
     all.extend((0..PAGE).map(|byte| Corruption::FlippedBit(file, last + byte, byte % 8)));
     all.extend(
         (0..HEADER_BYTES * 8).map(|bit| Corruption::FlippedBit(file, last + bit / 8, bit % 8)),
     );
-    check_all(&all, |wrong| {
-        assert!(closed.is_sound(wrong), "{wrong:?}");
+    check_all(&all, |corruption| {
+        assert!(closed.is_sound(corruption), "{corruption:?}");
         for log in [&closed, &killed] {
-            log.check_reads(wrong);
-            log.check_recovery(wrong);
+            log.check_reads(corruption);
+            log.check_recovery(corruption);
         }
     });
 }
 
 #[test]
 fn short_file_never_loses_a_durable_record_silently() {
-    let (closed, killed) = (Reference::new(true), Reference::new(false));
+    let closed = Reference::new(true);
+    let killed = Reference::new(false);
     let mut all = Vec::new();
     for block in &closed.log.blocks {
         let (file, from) = closed.position(block);
@@ -461,20 +481,24 @@ fn short_file_never_loses_a_durable_record_silently() {
             (from..=from + block.stored().len()).map(|len| Corruption::ShortFile(file, len)),
         );
     }
+
     // In zeros, the file ends at and next to the end of each page, and at each byte of one page.
     for (file, at) in
         (0..2).flat_map(|n| (1..=256).map(move |n_th| (FileId::Segment(n), n_th * PAGE)))
     {
         all.extend([at - 1, at, at + 1].map(|len| Corruption::ShortFile(file, len)));
     }
+
     let (file, padding) = closed.paddings().next().unwrap();
     all.extend(padding.map(|len| Corruption::ShortFile(file, len)));
-    all.retain(|wrong| matches!(wrong, Corruption::ShortFile(_, len) if *len < 256 * PAGE));
-    check_all(&all, |wrong| {
-        assert!(!closed.is_sound(wrong), "{wrong:?}");
+    all.retain(
+        |corruption| matches!(corruption, Corruption::ShortFile(_, len) if *len < 256 * PAGE),
+    );
+    check_all(&all, |corruption| {
+        assert!(!closed.is_sound(corruption), "{corruption:?}");
         for log in [&closed, &killed] {
-            log.check_reads(wrong);
-            log.check_recovery(wrong);
+            log.check_reads(corruption);
+            log.check_recovery(corruption);
         }
     });
 }

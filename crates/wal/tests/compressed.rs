@@ -10,20 +10,19 @@ use outrigger_wal::{
     Compress, CreateOptions, Error, Log, LogOptions, Lsn, LsnRange, Micros, Wal, WalOptions, create,
 };
 
-use crate::wal_support::{CONTENT, HERE, Known, LOG, SEGMENT, Story, recover_options};
+use crate::wal_support::{HERE, Known, LOG, SEGMENT, SHARD, Story, recover_options};
 
 /// Returns records of all sizes, of which about half can be compressed.
 fn body(n: u64) -> Vec<u8> {
     let len: usize =
         [20, 90_000, 7_000, 0, 40_000, 200_000, 9_000][usize::try_from(n % 7).unwrap()];
-    let mut state = n | 1 << 40;
-    let mut next = || {
-        state = state.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(n);
-        state.to_le_bytes()[7]
-    };
-    (0..len)
-        .map(|at| if n.is_multiple_of(2) { next() } else { (at / 16 % 251).to_le_bytes()[0] })
-        .collect()
+    if n.is_multiple_of(2) {
+        let mut noise = vec![0; len];
+        fastrand::Rng::with_seed(n).fill(&mut noise);
+        noise
+    } else {
+        (0..len).map(|at| (at / 16 % 251).to_le_bytes()[0]).collect()
+    }
 }
 
 fn is_compressed(block: &Block) -> bool {
@@ -32,7 +31,9 @@ fn is_compressed(block: &Block) -> bool {
 
 #[test]
 fn acked_records_survive_a_crash_at_every_operation() {
-    let (mut compressed, mut ends, mut torn) = (0, 0, 0);
+    let mut compressed = 0;
+    let mut ends = 0;
+    let mut torn = 0;
     for seed in 0..5 {
         for n in 0.. {
             let mut story = Story::new(seed);
@@ -41,6 +42,7 @@ fn acked_records_survive_a_crash_at_every_operation() {
             options.compress = Compress::On;
             story.reopened_with(options);
             story.disk.crash_after(n);
+
             for turn in 0..40 {
                 if story.disk.is_crashed() || story.log.poison().is_some() {
                     break;
@@ -50,16 +52,19 @@ fn acked_records_survive_a_crash_at_every_operation() {
                 story.known.push_back(Known { at, body, batch: at.start });
                 story.step(150);
             }
+
             let is_over = !story.disk.is_crashed();
             story.crash();
             compressed += story.compressed;
             torn += story.torn;
             ends += 1;
+
             if is_over {
                 break;
             }
         }
     }
+
     assert!(compressed > 300 && ends > 80 && torn > 10, "{compressed}, {ends}, {torn}");
 }
 
@@ -67,14 +72,17 @@ fn acked_records_survive_a_crash_at_every_operation() {
 fn a_compressed_backlog_that_nobody_waits_for_becomes_durable() {
     let mut story = Story::new(2);
     let mut options = LogOptions::default();
-    (options.standalone, options.compress) = (true, Compress::On);
+    options.standalone = true;
+    options.compress = Compress::On;
     story.reopened_with(options);
     story.awaited = Some(Lsn::ZERO);
+
     for _ in 0..500 {
         // If too much is pending, time passes instead.
         let is_taken = story.log.appender().append(&[7; 50_000]).is_ok();
         story.step(if is_taken { 10 } else { 1_000 });
     }
+
     let drained = (0..10_000).any(|_| {
         story.step(100);
         story.log.is_drained()
@@ -94,6 +102,7 @@ fn append(wal: &Wal, numbers: std::ops::Range<u64>) -> Vec<(LsnRange, Vec<u8>)> 
         }
         appended.push((at, body));
     }
+
     wal.wait_durable(appended.last().unwrap().0.end).blocking().unwrap();
     appended
 }
@@ -131,6 +140,7 @@ fn logs_with_mixed_compression_are_read_truncated_and_verified() {
         let from = n as u64 * 50;
         known.extend(append(&wal, from..from + 50));
         assert_records(&wal, Lsn::ZERO, &known);
+
         // Reading also starts in the middle of a block.
         let at = known.len() / 2;
         assert_records(&wal, known[at].0.start, &known[at..]);
@@ -144,8 +154,8 @@ fn logs_with_mixed_compression_are_read_truncated_and_verified() {
     assert!(report.bytes < report.plain_bytes);
     let all: Vec<Block> = blocks(&mut disk, Lsn::ZERO).unwrap().map(Result::unwrap).collect();
     let data = || all.iter().filter(|block| block.kind() == Kind::Data);
-    let (small, large) =
-        (data().filter(|b| !is_compressed(b)), data().filter(|b| is_compressed(b)));
+    let small = data().filter(|b| !is_compressed(b));
+    let large = data().filter(|b| is_compressed(b));
     assert!(small.count() > 10 && large.clone().count() > 10);
     let truncate_at = large.clone().nth(large.count() / 2).unwrap().lsn();
 
@@ -174,8 +184,9 @@ struct SlowDiskHarness {
 impl SlowDiskHarness {
     fn new(options: LogOptions) -> Self {
         let mut disk = MemoryDisk::new();
-        let made = CreateOptions { log: LOG, shard: CONTENT, segment_bytes: SEGMENT };
+        let made = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT };
         create(&mut disk, &made).unwrap();
+
         let recovered = recover(&mut disk, &recover_options(None)).unwrap().unwrap();
         let log = Log::new(recovered, options, OpId(0));
         let mut harness = Self { disk, log, now: 0, writes: Vec::new(), sealed: Vec::new() };
@@ -199,6 +210,7 @@ impl SlowDiskHarness {
                     io => self.disk.submit(op, io),
                 }
             }
+
             if !self.reap() && self.log.deadline().is_none_or(|at| at.0 > self.now) {
                 return;
             }
@@ -206,11 +218,14 @@ impl SlowDiskHarness {
     }
 
     fn reap(&mut self) -> bool {
-        let (mut done, mut out) = (Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut out = Vec::new();
         self.disk.reap(None, &mut done);
+
         for (op, result) in &done {
             assert!(self.log.complete(Micros(self.now), *op, result, &mut out));
         }
+
         for (op, io) in out {
             self.disk.submit(op, io);
         }
@@ -267,10 +282,13 @@ fn a_step_compresses_one_block_and_asks_to_be_called_again() {
     let mut harness = SlowDiskHarness::new(options);
     harness.step();
     harness.complete_write(100);
+
     for _ in 0..6 {
         harness.append(&[7; 250_000]);
     }
-    let (mut steps, mut out) = (0, Vec::new());
+
+    let mut steps = 0;
+    let mut out = Vec::new();
     while harness.log.deadline() == Some(Micros(harness.now)) || steps == 0 {
         let before = harness.compressed();
         harness.log.poll(Micros(harness.now), &mut harness.sealed, &mut out);
@@ -288,16 +306,17 @@ fn ended_epoch_seals_no_pending_blocks() {
     for _ in 0..6 {
         harness.append(&[7; 250_000]);
     }
+
     let mut out = Vec::new();
     harness.log.poll(Micros(0), &mut harness.sealed, &mut out);
     harness.log.end_epoch();
+
     let end = harness.log.end();
     harness.log.poll(Micros(0), &mut harness.sealed, &mut out);
     assert_eq!(harness.log.end(), end);
     assert!(
         harness.log.deadline().is_none_or(|at| at.0 > 0),
-        "the log asks to be polled without \
-                                                            need"
+        "the log asks to be polled without need"
     );
     assert!(matches!(harness.log.appender().append(b"late"), Err(Error::NotPrimary)));
 }

@@ -81,9 +81,11 @@ impl DiskHook for FaultInjector {
             disk.submit(op, io);
             return Ok(());
         }
+
         self.can_recover |= is_asking
             || matches!(io, DiskOp::Read { .. })
             || was_comparing && matches!(io, DiskOp::Sync(_));
+
         match io {
             DiskOp::Write { file, at, parts, .. } if self.fault == Fault::Short => {
                 let whole = parts.concat();
@@ -99,6 +101,7 @@ impl DiskHook for FaultInjector {
                 disk.submit(op, io);
             }
         }
+
         self.answers.insert(op, self.fault.answer());
         Ok(())
     }
@@ -124,18 +127,19 @@ impl DiskHook for FaultInjector {
 }
 
 /// Runs the script with this fault. Returns `false` if the script ended before the fault.
-fn run_with_fault(fault: Fault, at: u64, stays: bool) -> bool {
+fn run_with_fault(fault: Fault, at: u64, is_permanent: bool) -> bool {
     let mut options = SimDiskOptions::new(at);
     options.writeback_per_mille = 0;
     let faulty = FaultInjector {
         fault,
         at,
-        is_permanent: stays,
+        is_permanent,
         reported: 0,
         answers: BTreeMap::new(),
         is_comparing: false,
         can_recover: false,
     };
+
     let mut disk = WatchedDisk::new(SimDisk::new(options), faulty);
     let ended = run(&mut disk);
     let WatchedDisk { disk, hook, expected, operations, .. } = disk;
@@ -143,10 +147,11 @@ fn run_with_fault(fault: Fault, at: u64, stays: bool) -> bool {
         assert_eq!(ended, Ok(()));
         return operations > at;
     }
-    let at = format!("{fault:?} at operation {at}{}", if stays { " and later" } else { "" });
+
+    let at = format!("{fault:?} at operation {at}{}", if is_permanent { " and later" } else { "" });
     match &ended {
         Ok(()) => {
-            let is_recovered = fault == Fault::NoSpace || hook.can_recover && !stays;
+            let is_recovered = fault == Fault::NoSpace || hook.can_recover && !is_permanent;
             assert!(is_recovered, "{at}: the error was not reported");
         }
         Err(Error::Io(found) | Error::Poisoned { cause: found }) => {
@@ -154,12 +159,14 @@ fn run_with_fault(fault: Fault, at: u64, stays: bool) -> bool {
         }
         Err(other) => panic!("{at}: {other}"),
     }
+
     // The next process finds a working disk, with and without a power cut before it.
     for seed in 0..2 {
         let killed = disk.duplicate(seed);
         killed.kill();
         expected.check(&killed, &format!("{at}, then a kill"));
     }
+
     for survive in [0, 0xFF] {
         for names in [false, true] {
             let cut = disk.duplicate(0);
@@ -174,17 +181,17 @@ fn run_with_fault(fault: Fault, at: u64, stays: bool) -> bool {
 #[test]
 fn acked_records_survive_a_disk_error_at_every_operation() {
     for fault in [Fault::Error, Fault::NoSpace, Fault::Short] {
-        for stays in [false, true] {
+        for is_permanent in [false, true] {
             let next = AtomicU64::new(0);
+            let take_next = || next.fetch_add(1, Ordering::Relaxed);
             thread::scope(|scope| {
                 for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
-                    scope.spawn(|| {
-                        while run_with_fault(fault, next.fetch_add(1, Ordering::Relaxed), stays) {}
-                    });
+                    scope.spawn(|| while run_with_fault(fault, take_next(), is_permanent) {});
                 }
             });
+
             let runs = next.into_inner();
-            println!("{fault:?}, permanent: {stays}: {runs} runs");
+            println!("{fault:?}, permanent: {is_permanent}: {runs} runs");
             assert!(runs > 100, "{runs}");
         }
     }

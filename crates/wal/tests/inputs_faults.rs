@@ -41,6 +41,7 @@ fn appends_wait_on_a_full_disk_and_resume_when_space_is_freed() {
             Err(error) => break error,
         }
     };
+
     // The last accepted record may have had to pad its segment by almost its own size.
     assert!(
         matches!(full, Error::Full { pending, limit } if pending <= limit + 2 * 60_000),
@@ -48,14 +49,14 @@ fn appends_wait_on_a_full_disk_and_resume_when_space_is_freed() {
     );
     assert!(full.is_retryable());
 
-    let (has_room, waits) = (Arc::new(AtomicBool::new(false)), wal.clone());
+    let has_room = Arc::new(AtomicBool::new(false));
+    let waits = wal.clone();
     let seen = Arc::clone(&has_room);
     let waiting = std::thread::spawn(move || {
         let at = waits.append_durable(record(appended, 50_000)).unwrap();
         assert!(
             seen.load(Ordering::SeqCst),
-            "an append was accepted although too much was \
-                                              pending"
+            "an append was accepted although too much was pending"
         );
         at.end
     });
@@ -77,21 +78,26 @@ fn crashed_log_on_a_full_disk_opens_once_space_is_freed() {
     for n in 0..10 {
         put(&wal, &record(n, 50_000));
     }
+
     drop(wal);
+
     // Recovery would use the room of an empty segment.
     for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
         if fs::read(&path).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0)) {
             fs::remove_file(path).unwrap();
         }
     }
+
     let filler = place.path().join("filler");
     // Fill the file system completely.
     let mut filling = fs::File::create(&filler).unwrap();
     while std::io::Write::write(&mut filling, &[1; 4096]).is_ok_and(|written| written > 0) {}
+
     for _ in 0..3 {
         let refused = Wal::open(&dir, &options()).unwrap_err();
         assert!(refused.is_retryable(), "{refused}");
     }
+
     fs::remove_file(filler).unwrap();
     drop(filling);
     let again = Wal::open(&dir, &options()).unwrap();
@@ -101,7 +107,8 @@ fn crashed_log_on_a_full_disk_opens_once_space_is_freed() {
 #[test]
 fn every_call_returns_the_first_error_until_the_log_is_reopened() {
     let home = tempfile::tempdir().unwrap();
-    let (dir, away) = (home.path().join("log"), home.path().join("away"));
+    let dir = home.path().join("log");
+    let away = home.path().join("away");
     let wal = Wal::open(&dir, &options()).unwrap();
     let mut reader = wal.reader(Lsn::ZERO).unwrap();
     put(&wal, &record(0, 50_000));
@@ -162,15 +169,18 @@ fn dropping_a_log_answers_every_waiter_and_keeps_acked_records() {
                 wal.wait_durable(at.end)
             })
             .collect();
+
         drop(wal);
         let answers = must_finish("waits for a dropped log", move || {
             waits.into_iter().map(outrigger_wal::Wait::blocking).collect::<Vec<_>>()
         });
         let acked = answers.iter().take_while(|answer| answer.is_ok()).count();
         assert!(answers[acked..].iter().all(|answer| *answer == Err(Error::Closed)));
+
         let wal = Wal::open(dir.path(), &options()).unwrap();
         let found = all(&wal);
         assert!(found.len() >= kept.len() + acked, "round {round}: an acknowledged record is lost");
+
         kept.extend(bodies);
         assert!(kept.starts_with(&found), "round {round}");
         kept = found;
@@ -194,6 +204,7 @@ fn dropped_wait_is_forgotten_and_its_record_is_kept() {
     let woken = Arc::new(WakeCounter::default());
     let waker = Waker::from(Arc::clone(&woken));
     let own = Arc::strong_count(&woken);
+
     for n in 0..200 {
         // This LSN is after the end of the log, so the wait is pending whatever the disk does.
         let beyond = wal.end().page_up().unwrap().saturating_add(1);
@@ -204,17 +215,21 @@ fn dropped_wait_is_forgotten_and_its_record_is_kept() {
                 assert!(matches!(poll, Poll::Pending), "{poll:?}");
             }
         }
+
         assert_eq!(Arc::strong_count(&woken), own, "a dropped wait still holds its waker");
         let at = wal.append(record(n, 100)).unwrap();
+
         // The wait is dropped while its record is being written.
         drop(pin!(wal.wait_durable(at.end)).poll(&mut Context::from_waker(Waker::noop())));
         if n % 10 == 0 {
-            let (wal, end) = (wal.clone(), at.end);
+            let wal = wal.clone();
+            let end = at.end;
             must_finish("another wait for the same record", move || {
                 wal.wait_durable(end).blocking().unwrap()
             });
         }
     }
+
     assert_eq!(woken.0.load(Ordering::SeqCst), 0, "a dropped wait was woken");
     wal.close().unwrap();
     assert_eq!(all(&Wal::open(dir.path(), &options()).unwrap()).len(), 200);
@@ -230,13 +245,17 @@ fn wall_clock_jumps_change_nothing() {
                 story.log.set_wall_clock(clock(life * 200 + step));
                 story.live(1);
             }
+
             places.push((story.log.end(), story.log.durable()));
+
             // This compares every record.
             story.crash();
             places.push((story.log.end(), story.log.durable()));
         }
+
         (places, story.known.len(), story.disk.operations())
     };
+
     for seed in 0..20 {
         let steady = run(seed, &|step| 1_700_000_000_000_000 + step);
         let back = run(seed, &|step| u64::MAX / (step + 1));

@@ -61,17 +61,22 @@ struct StalledLog {
 impl StalledLog {
     fn new(options: LogOptions) -> Self {
         let mut disk = MemoryDisk::new();
-        let (log, shard, segment_bytes) = (LogId(7), ShardId(0), SEGMENT);
+        let log = LogId(7);
+        let shard = ShardId(0);
+        let segment_bytes = SEGMENT;
         create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+
         let known = RecoverOptions {
             log: Some(log),
             shard: Some(shard),
             segment_bytes: Some(segment_bytes),
             ..RecoverOptions::default()
         };
+
         let recovered = recover(&mut disk, &known).unwrap().unwrap();
         let mut log = Log::new(recovered, options, OpId(0));
         log.begin_epoch(Epoch { number: 1, nonce: 1 }, InstanceId(1)).unwrap();
+
         let mut stalled = Self { log, disk, held_writes: Vec::new(), ios: Vec::new(), now: 0 };
         for _ in 0..10 {
             stalled.step();
@@ -83,6 +88,7 @@ impl StalledLog {
         self.now += 1;
         let mut sealed = Vec::new();
         self.log.poll(Micros(self.now), &mut sealed, &mut self.ios);
+
         for (op, io) in std::mem::take(&mut self.ios) {
             if matches!(io, DiskOp::Write { file: FileId::Segment(_), .. }) {
                 self.held_writes.push((op, io));
@@ -90,6 +96,7 @@ impl StalledLog {
                 self.disk.submit(op, io);
             }
         }
+
         let mut done = Vec::new();
         self.disk.reap(None, &mut done);
         for (op, result) in done {
@@ -119,7 +126,9 @@ fn peak_memory(options: &LogOptions, len: usize) -> usize {
     let mut stalled = StalledLog::new(options.clone());
     let before = IN_USE.load(Ordering::Relaxed);
     PEAK.store(before, Ordering::Relaxed);
-    let (mut taken, mut refused) = (0_u64, 0);
+
+    let mut taken = 0_u64;
+    let mut refused = 0;
     while refused < 150 {
         match stalled.log.appender().append(&body) {
             Ok(_) => taken += 1,
@@ -133,10 +142,12 @@ fn peak_memory(options: &LogOptions, len: usize) -> usize {
             }
             Err(error) => panic!("{error}"),
         }
+
         if taken % 64 == 0 || len > 10_000 {
             stalled.step();
         }
     }
+
     assert!(taken * (len as u64 + 2) >= options.max_pending_bytes / 2, "only {taken} of {len}");
     PEAK.load(Ordering::Relaxed) - before
 }
@@ -150,16 +161,19 @@ fn memory_use_stays_within_the_configured_limits() {
         {
             let mut options = LogOptions::default();
             options.standalone = true;
-            (options.max_pending_bytes, options.tail_bytes) = (max_pending, tail);
+            options.max_pending_bytes = max_pending;
+            options.tail_bytes = tail;
+
             // Blocks share buffers, of which a quarter may stay empty. One record more than the
             // limit is accepted. The buffer of the last large record exists until the next one has
             // its own.
-            let may = (max_pending + tail) as usize / 3 * 4 + 2 * len + OVERHEAD_BYTES;
-            let most = peak_memory(&options, len);
-            if most > may {
-                over.push(format!("records of {len}: {most} bytes, {may} are allowed"));
+            let allowed = (max_pending + tail) as usize / 3 * 4 + 2 * len + OVERHEAD_BYTES;
+            let peak = peak_memory(&options, len);
+            if peak > allowed {
+                over.push(format!("records of {len}: {peak} bytes, {allowed} are allowed"));
             }
         }
     }
+
     assert!(over.is_empty(), "{over:#?}");
 }

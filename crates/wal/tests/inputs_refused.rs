@@ -16,17 +16,21 @@ fn a_record_over_the_limit_is_refused_and_those_around_it_are_kept() {
     let wal = Wal::open(dir.path(), &options()).unwrap();
     let limit = wal.max_record_bytes() as usize;
     assert_eq!(limit, 1 << 18, "a quarter of a segment");
+
     let largest = record(1, limit);
     let over = record(2, limit + 1);
     put(&wal, &largest);
+
     let end = wal.end();
     let refused = Error::RecordTooLarge { found: limit as u64 + 1, limit: limit as u64 };
     assert_eq!(wal.append(&over), Err(refused.clone()));
     assert_eq!(wal.try_append(&over), Err(refused.clone()));
     assert_eq!(wal.append_durable(&over), Err(refused));
+
     let batch = wal.append_batch(&[&largest[..], b"one more"]);
     assert!(matches!(batch, Err(Error::RecordTooLarge { .. })), "{batch:?}");
     assert_eq!(wal.end(), end, "a refused record changed the end of the log");
+
     put(&wal, b"after");
     drop(wal);
     let again = Wal::open(dir.path(), &options()).unwrap();
@@ -46,11 +50,13 @@ fn long_log(dir: &Path, shard: ShardId) -> u128 {
 #[test]
 fn files_of_another_log_are_refused_by_name() {
     for foreign in [FileId::Segment(1), FileId::CleanMark] {
-        let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let ours = tempfile::tempdir().unwrap();
+        let theirs = tempfile::tempdir().unwrap();
         let id = long_log(ours.path(), ShardId(0));
         let other = long_log(theirs.path(), ShardId(0));
         let name = foreign.name();
         let kept = fs::read(ours.path().join(&name)).unwrap();
+
         fs::copy(theirs.path().join(&name), ours.path().join(&name)).unwrap();
         for _ in 0..2 {
             let refused = Wal::open(ours.path(), &options()).unwrap_err();
@@ -59,6 +65,7 @@ fn files_of_another_log_are_refused_by_name() {
             };
             assert_eq!((file, expected.0, found.0), (foreign, id, other));
         }
+
         fs::write(ours.path().join(&name), kept).unwrap();
         assert_eq!(all(&Wal::open(ours.path(), &options()).unwrap()).len(), 12);
     }
@@ -70,6 +77,7 @@ fn log_of_another_shard_is_refused_and_left_unchanged() {
     long_log(dir.path(), ShardId(7));
     let refused = Wal::open(dir.path(), &options()).unwrap_err();
     assert_eq!(refused, Error::WrongShard { expected: ShardId(0), found: ShardId(7) });
+
     let own = WalOptions { shard: ShardId(7), ..options() };
     let wal = Wal::open(dir.path(), &own).unwrap();
     assert!(wal.recovered().was_clean, "the refusal changed the log");
@@ -82,6 +90,7 @@ fn read_only_directory_is_refused_until_it_is_writable() {
     let dir = place.path().join("log");
     put(&Wal::open(&dir, &options()).unwrap(), b"kept");
     place.remount("ro");
+
     for path in [dir.clone(), place.path().join("new")] {
         let refused = Wal::open(&path, &options()).unwrap_err();
         assert!(matches!(refused, Error::Io(_)), "{refused}");
@@ -91,6 +100,7 @@ fn read_only_directory_is_refused_until_it_is_writable() {
             "{message}"
         );
     }
+
     place.remount("rw");
     assert_eq!(all(&Wal::open(&dir, &options()).unwrap()), [b"kept"]);
 }

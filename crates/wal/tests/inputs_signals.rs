@@ -33,6 +33,7 @@ extern "C" fn count_signal(_: c_int) {
 #[test]
 fn signals_during_writes_lose_no_record() {
     let dir = tempfile::tempdir().unwrap();
+
     // SAFETY: the handler only counts, which a signal handler may do. Interrupted calls are not
     // restarted automatically.
     let began = unsafe {
@@ -40,9 +41,11 @@ fn signals_during_writes_lose_no_record() {
         siginterrupt(SIGALRM, 1)
     };
     assert_eq!(began, 0);
+
     // SAFETY: the function takes only numbers. A signal comes every 15 microseconds. With one every
     // 200, only one run in many had a write that was cancelled.
     unsafe { ualarm(15, 15) };
+
     let path = dir.path().to_owned();
     must_finish("a log under signals", move || {
         let mut kept = 0;
@@ -58,13 +61,16 @@ fn signals_during_writes_lose_no_record() {
                     });
                 }
             });
+
             kept += 600;
+
             // The log ends cleanly every other time. Otherwise the next opening recovers it.
             if kept % 1_200 == 0 {
                 wal.close().unwrap();
             }
         }
     });
+
     // SAFETY: as above; this stops the signals.
     unsafe { ualarm(0, 0) };
 }

@@ -45,10 +45,12 @@ fn recovery_waits_for_writes_of_a_killed_process() {
                 DiskOp::Write { file: FILE, at: n * WRITE_BYTES, parts, dsync: true },
             );
         }
+
         let own = rustix::process::getpid();
         rustix::process::kill_process(own, rustix::process::Signal::KILL).unwrap();
         return;
     }
+
     // A file system in memory would not do, because no write is ever in flight there.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     for _ in 0..5 {
@@ -56,14 +58,17 @@ fn recovery_waits_for_writes_of_a_killed_process() {
         disk.blocking().run(DiskOp::Create(FILE)).unwrap();
         disk.blocking().run(DiskOp::Zero { file: FILE, at: 0, len: WRITES * WRITE_BYTES }).unwrap();
         disk.blocking().run(DiskOp::Sync(FILE)).unwrap();
+
         let status = Command::new(std::env::current_exe().unwrap())
             .env(DIRECTORY, dir.path())
             .output()
             .unwrap()
             .status;
         assert_eq!(status.signal(), Some(9));
+
         disk.wait_for_orphaned_writes(FILE).unwrap();
         let found = last_pages(&mut disk);
+
         // Truncating a file waits for such writes too, in another way.
         let path = dir.path().join(FILE.name());
         let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();

@@ -14,26 +14,36 @@ use outrigger_wal::{
 #[test]
 fn unwritten_bytes_counts_stored_bytes() {
     let mut disk = MemoryDisk::new();
-    let (log, shard, segment_bytes) = (LogId(7), ShardId(0), 1 << 20);
+    let log = LogId(7);
+    let shard = ShardId(0);
+    let segment_bytes = 1 << 20;
     create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+
     let options = RecoverOptions {
         log: Some(log),
         shard: Some(shard),
         segment_bytes: Some(segment_bytes),
         ..RecoverOptions::default()
     };
+
     let recovered = recover(&mut disk, &options).unwrap().unwrap();
     let mut log = Log::new(recovered, LogOptions::default(), OpId(0));
-    let (mut blocks, mut ios, mut held) = (Vec::new(), Vec::new(), Vec::new());
+    let mut blocks = Vec::new();
+    let mut ios = Vec::new();
+    let mut held = Vec::new();
+
     log.begin_epoch(Epoch { number: 1, nonce: 1 }, InstanceId(1)).unwrap();
     for _ in 0..5 {
         assert!(log.appender().append_batch(&[&[7; 230_000]]).is_ok());
     }
-    let (mut stored, mut padded) = (0, false);
+
+    let mut stored = 0;
+    let mut padded = false;
     for now in 0..200 {
         log.poll(Micros(now), &mut blocks, &mut ios);
         stored += blocks.drain(..).map(|block| block.stored().len() as u64).sum::<u64>();
         assert_eq!(log.unwritten_bytes(), stored);
+
         padded |= log.end().since(log.durable()) > stored + 100_000;
         for (op, io) in ios.drain(..) {
             // Execute everything except the block writes, so that the next segment is created.
@@ -43,16 +53,19 @@ fn unwritten_bytes_counts_stored_bytes() {
                 disk.submit(op, io);
             }
         }
+
         let mut done = Vec::new();
         disk.reap(None, &mut done);
         for (op, result) in done.drain(..) {
             log.complete(Micros(now), op, &result, &mut ios);
         }
+
         // The log writes block by block, with two writes in flight. Complete one now and then.
         if now > 100 && !held.is_empty() {
             let (op, io) = held.remove(0);
             disk.submit(op, io);
             disk.reap(None, &mut done);
+
             let before = log.unwritten_bytes();
             for (op, result) in done.drain(..) {
                 log.complete(Micros(now), op, &result, &mut ios);
@@ -60,6 +73,7 @@ fn unwritten_bytes_counts_stored_bytes() {
             stored -= before - log.unwritten_bytes();
         }
     }
+
     assert!(padded, "log space and stored bytes never differed");
     assert_eq!((log.durable(), log.unwritten_bytes()), (log.end(), 0));
 }

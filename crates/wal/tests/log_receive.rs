@@ -15,7 +15,7 @@ type Case = (&'static str, Sealer, Block, bool);
 fn head_of(log: &Sealer) -> SegmentHead {
     SegmentHead {
         log: LOG,
-        shard: CONTENT,
+        shard: SHARD,
         segment_bytes: SEGMENT,
         start: log.at,
         predecessor_end: log.at,
@@ -37,6 +37,7 @@ fn within_a_segment() -> Vec<Case> {
     let mut log = Sealer::begun_by(THERE);
     log.data(5_000);
     log.mark_all_durable();
+
     let seal = log.seal();
     let beyond = log.at.saturating_add(4096);
     let watermark = |seal: Seal| Block::watermark(&seal);
@@ -143,16 +144,21 @@ fn sealed_header_claims_nothing_past_its_own_lsn() {
     // invalid.
     let mut log = Sealer::begun_by(THERE);
     log.data(5_000);
+
     let mut disk = MemoryDisk::new();
     log.write(&mut disk);
     let mut control = log.control();
     control.commit = durable_mark(1, log.at.saturating_add(100_000));
+
     let recovered = recover(&mut disk, &options(HERE, control)).unwrap().unwrap();
     assert!(recovered.commit > recovered.end);
     let mut mirror = Log::new(recovered, LogOptions::default(), OpId(0));
     mirror.begin_epoch(Epoch { number: 2, nonce: 2 }, InstanceId(1)).unwrap();
-    let (mut sealed, mut out) = (Vec::new(), Vec::new());
+
+    let mut sealed = Vec::new();
+    let mut out = Vec::new();
     mirror.poll(Micros(0), &mut sealed, &mut out);
+
     for block in &sealed {
         assert!(Block::open(block.stored().clone(), block.lsn(), LOG).is_ok());
         assert_eq!((block.durable(), block.commit()), (log.at, block.lsn()));

@@ -59,10 +59,12 @@ fn name_subsets(count: u32) -> Vec<Vec<bool>> {
     if count <= FEW_NAMES {
         return (0..1_u32 << count).map(|set| bits(set, count)).collect();
     }
+
     let all = 0..count;
-    let beginnings = all.clone().chain([count]).map(|end| all.clone().map(|n| n < end).collect());
-    let but_one = all.clone().map(|lost| all.clone().map(|n| n != lost).collect());
-    let one = all.clone().map(|kept| all.clone().map(|n| n == kept).collect());
+    let beginnings =
+        all.clone().chain([count]).map(|end| all.clone().map(|index| index < end).collect());
+    let but_one = all.clone().map(|lost| all.clone().map(|index| index != lost).collect());
+    let one = all.clone().map(|kept| all.clone().map(|index| index == kept).collect());
     beginnings.chain(but_one).chain(one).collect()
 }
 
@@ -70,24 +72,25 @@ fn name_subsets(count: u32) -> Vec<Vec<bool>> {
 fn page_subsets(count: u32) -> Vec<Vec<u8>> {
     let all = 0..count;
     let whole = |kept: &dyn Fn(u32) -> bool| -> Vec<u8> {
-        all.clone().map(|n| if kept(n) { 0xFF } else { 0 }).collect()
+        all.clone().map(|index| if kept(index) { 0xFF } else { 0 }).collect()
     };
     let mut tried: Vec<Vec<u8>> = if count <= FEW_PAGES {
-        (0..1_u32 << count).map(|set| whole(&|n| set & 1 << n != 0)).collect()
+        (0..1_u32 << count).map(|set| whole(&|index| set & 1 << index != 0)).collect()
     } else {
         let half = count / 2;
         vec![
             whole(&|_| false),
             whole(&|_| true),
-            whole(&|n| n < half),
-            whole(&|n| n >= half),
-            whole(&|n| n > 0),
-            whole(&|n| n + 1 < count),
-            whole(&|n| n == 0),
-            whole(&|n| n + 1 == count),
-            whole(&|n| n % 2 == 1),
+            whole(&|index| index < half),
+            whole(&|index| index >= half),
+            whole(&|index| index > 0),
+            whole(&|index| index + 1 < count),
+            whole(&|index| index == 0),
+            whole(&|index| index + 1 == count),
+            whole(&|index| index % 2 == 1),
         ]
     };
+
     // One page is torn: only its beginning survives, only its end, or all but its first sector.
     let torn = if count <= FEW_PAGES { all.collect() } else { vec![0, count / 2, count - 1] };
     for page in torn {
@@ -103,7 +106,7 @@ fn page_subsets(count: u32) -> Vec<Vec<u8>> {
 }
 
 fn bits(set: u32, count: u32) -> Vec<bool> {
-    (0..count).map(|n| set & 1 << n != 0).collect()
+    (0..count).map(|index| set & 1 << index != 0).collect()
 }
 
 fn nth<T: Copy + Default>(chosen: &[T], nth: u64) -> T {
@@ -115,14 +118,15 @@ fn cut_power_in_every_way(disk: &SimDisk, expected: &ExpectedLog, doing: &str) -
     let mut cuts = 0;
     let report = disk.duplicate(0).power_cut_to(|_| true, |_| 0);
     for names in name_subsets(u32::try_from(report.names_kept).unwrap()) {
-        let report = disk.duplicate(0).power_cut_to(|n| nth(&names, n), |_| 0);
+        let report = disk.duplicate(0).power_cut_to(|index| nth(&names, index), |_| 0);
         for pages in page_subsets(u32::try_from(report.pages_lost).unwrap()) {
             let disk = disk.duplicate(0);
-            disk.power_cut_to(|n| nth(&names, n), |n| nth(&pages, n));
+            disk.power_cut_to(|index| nth(&names, index), |index| nth(&pages, index));
             expected.check(&disk, &format!("{doing}; names {names:?}, pages {pages:02X?}"));
             cuts += 1;
         }
     }
+
     // A kill is tried too. Recovery then finds bytes that exist only in the page cache, and must
     // make them durable.
     for seed in 0..3 {
@@ -146,7 +150,8 @@ fn acknowledged_records_survive_a_power_cut_at_every_operation() {
     moments.push((disk, expected, "at the end".to_owned()));
     assert!(moments.len() > 100, "{} of {operations} operations", moments.len());
 
-    let (next, cuts) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let next = AtomicUsize::new(0);
+    let cuts = AtomicUsize::new(0);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {

@@ -36,12 +36,15 @@ fn log_shorter_than_its_clean_mark_is_corrupt() {
     let (log, mut disk) = closed();
     let last = log.blocks.last().unwrap().lsn();
     zero(&mut disk, last, log.at);
+
     let error = refused(&mut disk, &options(HERE, DurabilityEvidence::default()));
     assert_eq!(corrupt_lsn(&error), last);
     assert!(error.to_string().contains("clean-close mark"), "{error}");
+
     for number in [0, 1] {
         run(&mut disk, DiskOp::Remove(FileId::Segment(number)));
     }
+
     let error = refused(&mut disk, &options(HERE, DurabilityEvidence::default()));
     assert_eq!(corrupt_lsn(&error), Lsn::ZERO);
 }
@@ -67,6 +70,7 @@ fn a_clean_mark_with_another_hash_or_of_another_log_is_refused() {
     let mut mark = log.mark();
     mark.hash = RunningHash(1);
     write_mark(&mut disk, &mark.encode());
+
     let error = refused(&mut disk, &options(HERE, DurabilityEvidence::default()));
     assert!(error.is_corruption() && error.to_string().contains("hash"), "{error}");
     let mark = CleanMark { log: LogId(9), ..log.mark() };
@@ -82,6 +86,7 @@ fn unreadable_clean_mark_is_ignored() {
     let whole = log.mark().encode();
     let mut flipped = whole;
     flipped[30] ^= 4;
+
     for bytes in [&[][..], &whole[..40], &flipped] {
         write_mark(&mut disk, bytes);
         let found = recovered(&mut disk, &options(HERE, log.control()));
@@ -101,18 +106,22 @@ fn only_a_clean_log_keeps_its_complete_prepared_files() {
         (FileId::Prepared(7), 0),
         (FileId::NEW_CLEAN_MARK, 64),
     ];
+
     for is_clean in [true, false] {
         let (log, mut disk) = closed();
         if !is_clean {
             run(&mut disk, DiskOp::Remove(FileId::CleanMark));
         }
+
         for (file, len) in files {
             run(&mut disk, DiskOp::Create(file));
             run(&mut disk, DiskOp::Zero { file, at: 0, len });
         }
+
         write_at(&mut disk, FileId::Prepared(3), 5_000, &[1]);
         let found = recovered(&mut disk, &options(HERE, log.control()));
         assert_eq!((found.end, found.was_clean), (log.at, is_clean));
+
         let kept: &[u32] = if is_clean { &[3] } else { &[] };
         assert_eq!(found.spares, kept);
         let left = snapshot(&mut disk);

@@ -16,6 +16,7 @@ fn durable_log() -> (Sealer, MemoryDisk, DurabilityEvidence) {
     log.data(100);
     log.open(THERE);
     log.data(300);
+
     let mut disk = MemoryDisk::new();
     log.write(&mut disk);
     let mut control = log.control();
@@ -50,6 +51,7 @@ fn flipped_bit_is_corruption_only_below_the_durable_floor() {
         ("sealed", 88, 8),
         ("payload", 96, 300),
     ];
+
     let known = options(HERE, control);
     let unknown = options(HERE, DurabilityEvidence::default());
     for (field, from, len) in fields {
@@ -57,17 +59,20 @@ fn flipped_bit_is_corruption_only_below_the_durable_floor() {
             let at = last.lsn().saturating_add(at);
             let bit = (at.0 % 8) as u8;
             flip(&mut disk, at, bit);
+
             let error = refused(&mut disk, &known);
             assert_eq!(corrupt_lsn(&error), last.lsn(), "{field}: {error}");
             let mut other_disk = MemoryDisk::new();
             log.write(&mut other_disk);
             flip(&mut other_disk, at, bit);
+
             let found = recover(&mut other_disk, &unknown).unwrap().unwrap();
             assert_eq!(found.end, last.lsn(), "{field}");
             assert!(found.torn_tail.is_some(), "{field}");
             flip(&mut disk, at, bit);
         }
     }
+
     assert_eq!(recovered(&mut disk, &known).end, log.at);
 }
 
@@ -111,6 +116,7 @@ fn commit_lsn_in_the_control_file_binds_only_in_sync_replicas() {
     let last = log.blocks.last().unwrap().lsn();
     flip(&mut disk, last, 0);
     control.in_sync = true;
+
     let error = refused(&mut disk, &options(HERE, control.clone()));
     assert_eq!(corrupt_lsn(&error), last);
     control.in_sync = false;
@@ -125,6 +131,7 @@ fn misplaced_durable_block_is_corruption() {
     let [.., from, to] = log.blocks.as_slice() else {
         panic!("two blocks");
     };
+
     write_bytes(&mut disk, to.lsn(), from.stored());
     let error = refused(&mut disk, &options(HERE, control));
     assert_eq!(corrupt_lsn(&error), to.lsn());
@@ -157,9 +164,11 @@ fn missing_last_segments_are_corruption_below_the_durable_floor() {
     let (log, mut disk) = three_segments();
     let mut control = log.control();
     control.durable = durable_mark(1, log.at);
+
     for number in [3, 2, 1] {
         run(&mut disk, DiskOp::Remove(FileId::Segment(number)));
     }
+
     let error = refused(&mut disk, &options(HERE, control.clone()));
     assert_eq!(corrupt_lsn(&error), Lsn(SEGMENT));
     run(&mut disk, DiskOp::Remove(FileId::Segment(0)));
@@ -195,17 +204,20 @@ fn short_segment_is_corrupt_if_durable_and_rewritten_otherwise() {
         run(disk, DiskOp::Create(FileId::Segment(1)));
         write_at(disk, FileId::Segment(1), 0, &bytes[..bytes.len() - by]);
     };
+
     // A file that ends within a Pad has lost nothing.
     shorten(&mut disk, 8192);
     let found = recovered(&mut disk, &options(HERE, log.control()));
     assert_eq!((found.end, found.torn_tail), (log.at, None));
     assert_eq!(snapshot(&mut disk)[&FileId::Segment(1)], bytes);
+
     shorten(&mut disk, 300_000);
     let short = Lsn(2 * SEGMENT - 300_000);
     let mut blocks = log.blocks.iter();
     let torn = blocks.rfind(|block| block.lsn() < short).unwrap();
     let mut control = log.control();
     control.durable = durable_mark(1, log.at);
+
     let error = refused(&mut disk, &options(HERE, control));
     assert_eq!(corrupt_lsn(&error), torn.lsn());
     let found = recovered(&mut disk, &options(HERE, log.control()));
@@ -238,12 +250,14 @@ fn segment_of_another_log_shard_or_size_is_refused() {
     let (log, mut disk) = three_segments();
     let mut known = options(HERE, log.control());
     known.log = Some(outrigger_wal::LogId(9));
+
     let error = refused(&mut disk, &known);
     assert!(matches!(error, Error::WrongLog { found, .. } if found == LOG));
     known = options(HERE, log.control());
     known.shard = Some(outrigger_wal::ShardId(9));
+
     let error = refused(&mut disk, &known);
-    assert!(matches!(error, Error::WrongShard { found, .. } if found == CONTENT));
+    assert!(matches!(error, Error::WrongShard { found, .. } if found == SHARD));
     known = options(HERE, log.control());
     known.segment_bytes = Some(2 * SEGMENT);
     assert!(matches!(refused(&mut disk, &known), Error::Config { .. }));
@@ -257,9 +271,11 @@ fn segment_of_another_log_is_refused_even_after_the_end() {
     let mut theirs = head.segment_head_entry().unwrap();
     theirs.log = outrigger_wal::LogId(9);
     theirs.start = Lsn(3 * SEGMENT);
+
     let mut seal = log.seal();
     seal.log = theirs.log;
     seal.lsn = theirs.start;
+
     let theirs = Block::segment_head(&theirs, &seal);
     write_block(&mut disk, &theirs);
     let error = refused(&mut disk, &options(HERE, log.control()));
@@ -282,10 +298,12 @@ fn segment_number_past_the_last_lsn_is_refused() {
             assert_eq!(recovered(&mut disk, &known).segments, [0, 1, 2]);
             continue;
         }
+
         let error = refused(&mut disk, &known);
         let Error::Foreign { name, cause } = &error else {
             panic!("{number}: expected a refusal, not: {error}");
         };
+
         assert_eq!(*name, FileId::Segment(number).name());
         assert!(cause.contains("past the last possible LSN"), "{cause}");
     }
@@ -315,12 +333,14 @@ fn newer_format_is_refused_at_and_after_the_end() {
                 outrigger_wal::format::Seal { lsn: log.at.saturating_add(after), ..log.seal() };
             let mut bytes = Block::watermark(&seal).stored().to_vec();
             bytes[offset] = value;
+
             let mut crc = crc32fast::Hasher::new();
             bytes[20..24].fill(0);
             crc.update(&LOG.0.to_le_bytes());
             crc.update(&bytes[..HEADER_BYTES]);
             bytes[20..24].copy_from_slice(&crc.finalize().to_le_bytes());
             write_bytes(&mut disk, seal.lsn, &bytes);
+
             let error = refused(&mut disk, &options(HERE, log.control()));
             assert!(
                 matches!(error, Error::NewerFormat { lsn, .. } | Error::UnknownFeature { lsn, .. } if lsn == seal.lsn),

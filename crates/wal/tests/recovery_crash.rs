@@ -20,15 +20,18 @@ fn log_with_unsynced_tail(seed: u64) -> (Sealer, SimDisk) {
     while log.at.0 < SEGMENT - 200_000 {
         log.data(90_000);
     }
+
     log.data(20_000);
     log.mark_all_durable();
     let mut disk = disk(seed);
     log.write(&mut disk);
     prepare(&mut disk, [2]);
+
     let durable = log.blocks.len();
     for bytes in [100, 30_000, 70_000, 5_000, 50_000, 9_000, 300, 40_000] {
         log.data(bytes);
     }
+
     for block in &log.blocks[durable..] {
         write_block(&mut disk, block);
     }
@@ -78,13 +81,18 @@ fn recovered_log_survives_a_power_cut() {
         let found = recover(&mut disk, &known(&log)).unwrap().unwrap();
         assert_prefix(&found, &log);
         assert_eq!(found.end, log.at, "the page cache survived");
-        beyond += u32::from(found.end > log.durable);
+
+        if found.end > log.durable {
+            beyond += 1;
+        }
+
         let mut disk = crash(&disk, Crash::PowerCut);
         let mut options = known(&log);
         options.evidence.durable = durable_mark(1, found.end);
         let again = recover(&mut disk, &options).unwrap().unwrap();
         assert_eq!((again.end, again.hash, again.torn_tail), (found.end, found.hash, None));
     }
+
     assert!(beyond > 30);
 }
 
@@ -99,9 +107,11 @@ fn bytes_whose_sync_failed_are_rewritten() {
             let file = FileId::Segment(number);
             disk.blocking().run(DiskOp::Sync(file)).expect_err("the sync fails");
         }
+
         let mut disk = crash(&disk, Crash::Kill);
         let found = recover(&mut disk, &known(&log)).unwrap().unwrap();
         assert_eq!(found.end, log.at);
+
         let mut disk = crash(&disk, Crash::PowerCut);
         let mut options = known(&log);
         options.evidence.durable = durable_mark(1, found.end);
@@ -118,7 +128,9 @@ fn power_cut_never_turns_unsynced_bytes_into_corruption() {
         let mut disk = crash(&disk, Crash::PowerCut);
         let found = recover(&mut disk, &known(&log)).unwrap().unwrap();
         assert_prefix(&found, &log);
-        torn += u32::from(found.torn_tail.is_some());
+        if found.torn_tail.is_some() {
+            torn += 1;
+        }
     }
     assert!(torn > 100, "only {torn} tails were torn");
 }
@@ -140,33 +152,38 @@ fn interrupt_everywhere(
             disk.crash_after(n);
             let outcome = recover(&mut disk.reopen(), options);
             let complete = !disk.is_crashed();
+
             match outcome {
                 Ok(_) => assert!(complete),
                 Err(Error::Io(DiskError::Closed)) => assert!(!complete),
                 Err(other) => panic!("seed {seed}, step {n}: {other}"),
             }
+
             let mut disk = crash(&disk, how);
             let again = recover(&mut disk, options).unwrap().unwrap();
             check(&again);
+
             // A kill leaves the same visible bytes. So does a power cut if there was one before.
             if complete || matches!((first, how), (Crash::PowerCut, _) | (_, Crash::Kill)) {
                 assert_eq!(again.end, expected.end, "seed {seed}, {how:?} at step {n}");
             }
+
             let mut disk = crash(&disk, Crash::PowerCut);
             let last = recover(&mut disk, options).unwrap().unwrap();
             assert_eq!((last.end, last.hash), (again.end, again.hash), "seed {seed}, step {n}");
             assert_eq!(
                 (last.torn_tail, last.truncated),
                 (None, None),
-                "seed {seed}, step {n}: removed \
-                bytes reappeared"
+                "seed {seed}, step {n}: removed bytes reappeared"
             );
+
             interruptions += 1;
             if complete {
                 break;
             }
         }
     }
+
     interruptions
 }
 
@@ -183,10 +200,12 @@ fn interrupted_recovery_of_a_torn_tail_reaches_the_same_end() {
                 let at = log.blocks[log.blocks.len() - 4].lsn();
                 write_bytes(&mut disk, at.saturating_add(1_000), &[0; 600]);
             }
+
             let check = |found: &RecoveredLog| assert_prefix(found, &log);
             interruptions += interrupt_everywhere(seed, &disk, &known(&log), first, check);
         }
     }
+
     assert!(interruptions > 300, "only {interruptions}");
 }
 
@@ -196,11 +215,13 @@ fn interrupted_truncation_reaches_the_same_end() {
     let mut log = Sealer::begun_by(HERE);
     log.data(5_000);
     log.mark_all_durable();
+
     let truncate_at = log.data(100).end();
     while log.at.0 < 2 * SEGMENT {
         log.data(200_000);
         log.durable = log.at;
     }
+
     let mut options = known(&log);
     options.truncate_at = Some(truncate_at);
     for (seed, closed) in [(0, false), (1, true), (2, false)] {
@@ -209,6 +230,7 @@ fn interrupted_truncation_reaches_the_same_end() {
         if closed {
             log.close(&mut disk);
         }
+
         let check = |found: &RecoveredLog| {
             assert_eq!((found.end, found.hash), (truncate_at, hash_at(&log, truncate_at)));
         };
@@ -223,10 +245,12 @@ fn truncated_bytes_are_saved_before_they_are_removed() {
     let truncate_at = log.at;
     let lost = log.data(5_000);
     let options = RecoverOptions { truncate_at: Some(truncate_at), ..options(HERE, log.control()) };
+
     for n in 0.. {
         let mut first = disk(n);
         log.write(&mut first);
         first.crash_after(n);
+
         let outcome = recover(&mut first.reopen(), &options);
         let mut disk = crash(&first, Crash::PowerCut);
         let segment = disk.file_bytes(FileId::Segment(0)).unwrap();
@@ -235,6 +259,7 @@ fn truncated_bytes_are_saved_before_they_are_removed() {
         let aside = disk.blocking().list(Dir::Saved).unwrap().0;
         let aside = aside.iter().any(|file| disk.file_bytes(*file).unwrap() == lost.stored());
         assert!(there || aside, "step {n}: the truncated bytes are lost");
+
         if outcome.is_ok() {
             assert!(!there && aside);
             break;
@@ -252,16 +277,20 @@ fn failed_operation_does_not_change_where_recovery_ends() {
             let expected = recover(&mut disk.duplicate(1).reopen(), &known(&log));
             let expected = expected.unwrap().unwrap().end;
             disk.fail_nth(kind, nth);
+
             // Recovery handles some errors itself.
             if let Err(error) = recover(&mut disk, &known(&log)) {
                 assert!(matches!(error, Error::Io(_)), "{error}");
             }
+
             if disk.clear_scripted_faults() {
                 break;
             }
+
             let mut disk = crash(&disk, Crash::Kill);
             let again = recover(&mut disk, &known(&log)).unwrap().unwrap();
             assert_eq!(again.end, expected, "{kind:?} {nth}");
+
             let mut disk = crash(&disk, Crash::PowerCut);
             let last = recover(&mut disk, &known(&log)).unwrap().unwrap();
             assert_eq!((last.end, last.torn_tail), (expected, None), "{kind:?} {nth}");
@@ -275,15 +304,18 @@ fn recovery_on_a_full_disk_is_retryable_and_loses_nothing() {
     let (log, first) = log_with_unsynced_tail(3);
     let mut disk = crash(&first, Crash::PowerCut);
     disk.blocking().remove(FileId::Segment(2)).unwrap();
+
     let before = snapshot(&mut disk);
     disk.set_capacity(Some(disk.used_bytes() + 100_000));
     for _ in 0..3 {
         let error = recover(&mut disk, &known(&log)).unwrap_err();
         assert!(error.is_retryable(), "{error}");
     }
+
     for (file, bytes) in &before {
         assert_eq!(disk.file_bytes(*file).as_ref(), Some(bytes), "{file}");
     }
+
     disk.set_capacity(None);
     assert_prefix(&recover(&mut disk, &known(&log)).unwrap().unwrap(), &log);
 }

@@ -46,6 +46,7 @@ impl Disk for WatchedDisk {
         {
             self.disk.drop_clean_pages();
         }
+
         match &io {
             DiskOp::Create(FileId::RewrittenSegment(number)) => self.rewritten.push(*number),
             DiskOp::ReadDevice { .. } if self.is_device_unreadable => return self.refused.push(op),
@@ -74,6 +75,7 @@ fn half_synced_log(seed: u64) -> (Sealer, SimDisk) {
     log.data(90_000);
     log.data(200);
     log.mark_all_durable();
+
     let mut disk = SimDisk::new(SimDiskOptions::immediate(seed));
     log.write(&mut disk);
     let synced = log.blocks.len();
@@ -81,6 +83,7 @@ fn half_synced_log(seed: u64) -> (Sealer, SimDisk) {
         let block = log.data(bytes);
         write_block(&mut disk, &block);
     }
+
     assert_eq!(log.blocks.len(), synced + 4);
     (log, disk)
 }
@@ -122,11 +125,14 @@ fn stale_bytes_after_a_valid_block_are_zeroed() {
         let from = torn.lsn().saturating_add(torn.stored().len() as u64);
         write_bytes(&mut disk, from, &vec![7; torn.padding_bytes()]);
         sync(&mut disk);
+
         let mut watched = WatchedDisk::after_a_kill(&disk);
         let found = watched.recover(&known(&log));
         assert_eq!((found.end, watched.rewritten.as_slice()), (log.at, [0].as_slice()));
+
         let bytes = watched.disk.file_bytes(FileId::Segment(0)).unwrap();
-        let (from, to) = (usize::try_from(from.0).unwrap(), usize::try_from(torn.end().0).unwrap());
+        let from = usize::try_from(from.0).unwrap();
+        let to = usize::try_from(torn.end().0).unwrap();
         assert!(from < to && bytes[from..to].iter().all(|byte| *byte == 0));
     }
 }
@@ -153,9 +159,11 @@ fn bytes_evicted_from_the_page_cache_are_not_accepted() {
         let (log, mut disk) = half_synced_log(seed);
         disk.fail_nth(OpKind::Sync, 1);
         assert!(disk.blocking().run(DiskOp::Sync(FileId::Segment(0))).is_err());
+
         let mut watched = WatchedDisk::after_a_kill(&disk);
         watched.drops_clean_pages = true;
         watched.is_device_unreadable = seed % 2 == 0;
+
         let found = match recover(&mut watched, &known(&log)) {
             Ok(found) => found.unwrap(),
             Err(error) => {
@@ -167,6 +175,7 @@ fn bytes_evicted_from_the_page_cache_are_not_accepted() {
         assert!(found.end >= log.durable);
         assert_eq!(after_a_power_cut(&watched.disk, &log, &found).end, found.end);
     }
+
     assert!(caught > 0);
 }
 
@@ -196,6 +205,7 @@ fn block_hidden_by_the_page_cache_does_not_reappear() {
         zero(&mut disk, hidden.lsn(), hidden.end());
         disk.fail_nth(OpKind::Sync, 1);
         assert!(disk.blocking().run(DiskOp::Sync(FileId::Segment(0))).is_err());
+
         let mut watched = WatchedDisk::after_a_kill(&disk);
         let found = watched.recover(&known(&log));
         assert_eq!((found.end, found.torn_tail), (end, None), "the page cache shows zeros there");
@@ -214,9 +224,11 @@ fn unsynced_segment_name_is_made_durable() {
         run(&mut disk, DiskOp::Sync(next));
         disk.fail_nth(OpKind::Sync, 1);
         assert!(disk.blocking().run(DiskOp::SyncDir(Dir::Log)).is_err());
+
         let mut watched = WatchedDisk::after_a_kill(&disk);
         let found = watched.recover(&known(&log));
         assert_eq!(found.segments, [0, 1, 2]);
+
         watched.disk.power_cut();
         let files = watched.disk.reopen().files();
         let segments = [0, 1, 2].map(FileId::Segment);
@@ -231,11 +243,13 @@ fn unsynced_name_of_an_empty_log_is_made_durable() {
         let mut disk = SimDisk::new(SimDiskOptions::immediate(seed));
         // The first sync is that of the file, the second that of the directory.
         disk.fail_nth(OpKind::Sync, 2);
-        let made = CreateOptions { log: LOG, shard: CONTENT, segment_bytes: SEGMENT };
+
+        let made = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT };
         assert!(create(&mut disk, &made).is_err());
         let mut watched = WatchedDisk::after_a_kill(&disk);
         let options = options(HERE, Sealer::new().control());
         assert_eq!(watched.recover(&options).end, Lsn::ZERO);
+
         watched.disk.power_cut();
         assert!(watched.disk.reopen().files().contains(&FileId::Segment(0)));
     }
@@ -250,16 +264,17 @@ fn recovery_with_a_failed_directory_sync_is_repeated_in_full() {
             write_bytes(&mut disk, log.at, b"torn");
             let mut watched = WatchedDisk::after_a_kill(&disk);
             watched.disk.fail_nth(OpKind::Sync, nth);
+
             // Whether recovery handles the error or not, the next one must not trust what it left.
             drop(recover(&mut watched, &known(&log)));
             if watched.disk.clear_scripted_faults() {
                 assert!(
                     nth > 4,
-                    "recovery syncs the saved bytes, the rewritten segment, and \
-                                  both names"
+                    "recovery syncs the saved bytes, the rewritten segment, and both names"
                 );
                 break;
             }
+
             let mut watched = WatchedDisk::after_a_kill(&watched.disk);
             let found = watched.recover(&known(&log));
             let again = after_a_power_cut(&watched.disk, &log, &found);

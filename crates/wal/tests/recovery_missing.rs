@@ -15,11 +15,13 @@ fn log_without_segments(missing: &[u64], keep: Lsn) -> (Sealer, MemoryDisk, Reco
     while log.at.0 < 5 * SEGMENT + 100_000 {
         log.data(200_000);
     }
+
     let mut disk = MemoryDisk::new();
     log.write(&mut disk);
     for number in missing {
         run(&mut disk, DiskOp::Remove(FileId::Segment(*number)));
     }
+
     let mut control = log.control();
     control.durable = durable_mark(1, log.at);
     let options = RecoverOptions { retain_from: keep, ..options(HERE, control) };

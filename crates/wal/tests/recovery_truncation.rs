@@ -17,11 +17,13 @@ fn log_to_truncate() -> (Sealer, Lsn) {
     log.data(5_000);
     log.mark_all_durable();
     log.begin(2, HERE);
+
     let truncate_at = log.at;
     while log.at.0 < 2 * SEGMENT {
         log.data(200_000);
         log.durable = log.at;
     }
+
     log.begin(3, HERE);
     log.data(100);
     (log, truncate_at)
@@ -57,6 +59,7 @@ fn truncation_removes_and_saves_everything_after_it() {
     assert_truncated(&found, &log, truncate_at);
     assert_eq!(found.segments, [0]);
     assert_eq!(found.torn_tail, None);
+
     let saved = found.truncated.expect("three segments were removed");
     assert_eq!((saved.from, saved.file), (truncate_at, FileId::Saved(truncate_at, 0)));
     let kept = snapshot(&mut disk)[&saved.file].clone();
@@ -64,6 +67,7 @@ fn truncation_removes_and_saves_everything_after_it() {
         let at = usize::try_from(block.lsn().since(truncate_at)).unwrap();
         assert_eq!(kept[at..at + block.stored().len()], block.stored()[..]);
     }
+
     // Without the pending truncation, nothing counts as missing, because the durable mark in the
     // control file was lowered with it.
     let mut known = options(HERE, log.control());
@@ -105,6 +109,7 @@ fn truncation_inside_a_block_or_below_the_commit_lsn_is_refused() {
     let mut disk = on_disk(&log);
     let error = refused(&mut disk, &truncate_options(&log, truncate_at.saturating_add(8192)));
     assert!(matches!(error, Error::NotABoundary { .. }), "{error}");
+
     let below = log.blocks[1].lsn();
     let error = refused(&mut disk, &truncate_options(&log, below));
     let Error::BelowCommit { to, commit } = error else {
@@ -162,10 +167,12 @@ fn pending_truncation_after_a_torn_tail_removes_nothing() {
     let torn = log.data(5_000).lsn();
     let truncate_at = log.data(5_000).end();
     log.data(5_000);
+
     let mut disk = on_disk(&log);
     flip(&mut disk, torn, 0);
     let mut known = options(HERE, log.control());
     known.truncate_at = Some(truncate_at);
+
     let found = recover(&mut disk, &known).unwrap().unwrap();
     assert_eq!((found.end, found.truncated), (torn, None));
     assert_eq!(found.torn_tail.map(|saved| saved.from), Some(torn));
@@ -191,26 +198,32 @@ fn forgotten_truncation_removes_only_a_suffix() {
     let (log, truncate_at) = log_to_truncate();
     let lone = options(HERE, DurabilityEvidence::default());
     let told = RecoverOptions { truncate_at: Some(truncate_at), ..lone.clone() };
+
     let mut ends = BTreeSet::new();
     for n in 0.. {
         let mut disk = SimDisk::new(SimDiskOptions::immediate(n));
         log.write(&mut disk);
         disk.crash_after(n);
+
         let outcome = recover(&mut disk.reopen(), &told);
         disk.power_cut();
         let found = recovered(&mut disk.reopen(), &lone);
         assert!(found.end >= truncate_at, "step {n}: too much was truncated");
+
         let last = log.blocks.iter().rfind(|block| block.end() == found.end);
         let last =
             last.unwrap_or_else(|| panic!("step {n}: {} is not a block boundary", found.end));
         assert_eq!(found.hash, last.hash_after(), "step {n}");
+
         disk.power_cut();
         assert_eq!(recovered(&mut disk.reopen(), &lone).end, found.end, "step {n}");
         ends.insert(found.end);
+
         if outcome.is_ok() {
             assert_eq!(found.end, truncate_at);
             break;
         }
     }
+
     assert!(ends.contains(&log.at) && ends.len() > 2, "{ends:?}");
 }

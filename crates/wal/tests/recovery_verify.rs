@@ -7,7 +7,7 @@ use bytes::Bytes;
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
 use outrigger_wal::format::{Block, BlockHeader, CleanMark, HEADER_BYTES, Kind};
-use outrigger_wal::verify::{VerifyOptions, VerifyReport, blocks, verify};
+use outrigger_wal::verify::{Finding, VerifyOptions, VerifyReport, blocks, verify};
 use outrigger_wal::{Error, LogId, Lsn, Micros};
 
 use crate::support::*;
@@ -17,11 +17,10 @@ fn report(disk: &mut dyn Disk) -> VerifyReport {
 }
 
 /// Returns the only finding.
-fn finding(disk: &mut dyn Disk) -> (FileId, Lsn, String) {
+fn finding(disk: &mut dyn Disk) -> Finding {
     let mut findings = report(disk).findings;
     assert_eq!(findings.len(), 1, "{findings:?}");
-    let finding = findings.remove(0);
-    (finding.file, finding.lsn, finding.cause)
+    findings.remove(0)
 }
 
 /// Returns a closed log over two segments, with every kind of block.
@@ -36,6 +35,7 @@ fn closed() -> (Sealer, MemoryDisk) {
     log.begin(2, THERE);
     log.data(3);
     log.watermark();
+
     let mut disk = MemoryDisk::new();
     log.write(&mut disk);
     log.close(&mut disk);
@@ -49,12 +49,13 @@ fn verify_counts_a_sound_log_and_changes_nothing() {
     let before = snapshot(&mut disk);
     let found = report(&mut disk);
     assert_eq!(snapshot(&mut disk), before);
+
     let stored: usize = log.blocks.iter().map(|block| block.stored().len()).sum();
     assert!(found.is_sound() && found.clean && found.tail.is_none());
     assert_eq!((found.blocks, found.records), (log.blocks.len() as u64, 3));
     assert_eq!(found.bytes, stored as u64);
     assert_eq!((found.start, found.end, found.hash), (Lsn::ZERO, log.at, log.hash));
-    assert_eq!((found.log, found.shard), (Some(LOG), Some(CONTENT)));
+    assert_eq!((found.log, found.shard), (Some(LOG), Some(SHARD)));
     assert_eq!((found.epochs, found.segments), (log.epochs, vec![0, 1, 2]));
 }
 
@@ -185,8 +186,9 @@ fn one_finding_does_not_hide_the_next() {
     for number in flips {
         flip(&mut disk, log.blocks[number].lsn().saturating_add(99), 1);
     }
+
     flip(&mut disk, log.blocks[4].lsn().saturating_add(2_000), 1);
-    let found: Vec<_> = report(&mut disk).findings.iter().map(|f| f.lsn).collect();
+    let found: Vec<_> = report(&mut disk).findings.iter().map(|finding| finding.lsn).collect();
     let padding = log.blocks[4].lsn().saturating_add(log.blocks[4].stored().len() as u64);
     let expected = [log.blocks[2].lsn(), padding, log.blocks[8].lsn()];
     assert_eq!(found, expected);
@@ -199,24 +201,26 @@ fn clean_mark_that_contradicts_the_log_is_found() {
     let right = log.mark();
     let mark = CleanMark { log: LogId(9), ..right };
     write_mark(&mut disk, &mark.encode());
-    assert_eq!(finding(&mut disk).0, FileId::CleanMark);
+    assert_eq!(finding(&mut disk).file, FileId::CleanMark);
+
     write_mark(&mut disk, &right.encode()[..20]);
-    assert_eq!(finding(&mut disk).0, FileId::CleanMark);
+    assert_eq!(finding(&mut disk).file, FileId::CleanMark);
     write_mark(&mut disk, &right.encode());
     write_block(&mut disk, &log.watermark());
-    assert_eq!(finding(&mut disk).1, right.end);
+    assert_eq!(finding(&mut disk).lsn, right.end);
+
     log.at = right.end.saturating_add(8192);
     zero(&mut disk, right.end, log.at);
     write_block(&mut disk, &log.watermark());
-    assert!(finding(&mut disk).2.contains("after the end"));
+    assert!(finding(&mut disk).cause.contains("after the end"));
 }
 
 // V6
 #[test]
 fn a_missing_or_short_segment_is_found() {
-    let (log, mut disk) = closed();
+    let (_, mut disk) = closed();
     run(&mut disk, DiskOp::Remove(FileId::Segment(1)));
-    assert_eq!(finding(&mut disk).1, Lsn(SEGMENT));
+    assert_eq!(finding(&mut disk).lsn, Lsn(SEGMENT));
     run(&mut disk, DiskOp::Remove(FileId::CleanMark));
     run(&mut disk, DiskOp::Remove(FileId::Segment(2)));
     let sound = report(&mut disk);
@@ -226,15 +230,14 @@ fn a_missing_or_short_segment_is_found() {
     let bytes = snapshot(&mut disk)[&FileId::Segment(2)].clone();
     run(&mut disk, DiskOp::Create(FileId::Segment(2)));
     write_at(&mut disk, FileId::Segment(2), 0, &bytes[4096..]);
-    assert_eq!(finding(&mut disk).0, FileId::Segment(2));
+    assert_eq!(finding(&mut disk).file, FileId::Segment(2));
     for number in [0, 1, 2] {
         run(&mut disk, DiskOp::Remove(FileId::Segment(number)));
     }
-    assert!(finding(&mut disk).2.contains("missing"));
+    assert!(finding(&mut disk).cause.contains("missing"));
     run(&mut disk, DiskOp::Remove(FileId::CleanMark));
     let error = verify(&mut disk, &VerifyOptions::default()).unwrap_err();
     assert!(matches!(error, Error::NoLog { .. }), "{error}");
-    drop(log);
 }
 
 // V7
@@ -249,14 +252,17 @@ fn torn_tail_is_distinguished_from_lost_committed_blocks() {
         if commit {
             log.commit = log.at;
         }
+
         log.data(100);
         let mut disk = MemoryDisk::new();
         log.write(&mut disk);
         flip(&mut disk, torn.lsn().saturating_add(99), 0);
+
         if commit {
-            assert_eq!(finding(&mut disk).1, torn.lsn());
+            assert_eq!(finding(&mut disk).lsn, torn.lsn());
             continue;
         }
+
         let found = report(&mut disk);
         assert!(found.is_sound() && !found.clean);
         let tail = found.tail.expect("a torn tail");
@@ -272,14 +278,16 @@ fn records_that_do_not_decode_are_found() {
     // A faulty sealer wrote this block: its header counts one record more than there is.
     let plain = log.data(100);
     log.blocks.pop();
+
     let header = BlockHeader { record_count: 2, ..*plain.header() };
     let stored = [header.encode(LOG).as_slice(), &plain.stored()[HEADER_BYTES..]].concat();
     log.at = plain.lsn();
     log.push(Block::open(Bytes::from(stored), plain.lsn(), LOG).unwrap());
+
     let mut disk = MemoryDisk::new();
     log.write(&mut disk);
     log.close(&mut disk);
-    assert_eq!(finding(&mut disk).1, plain.lsn());
+    assert_eq!(finding(&mut disk).lsn, plain.lsn());
 }
 
 // V9
@@ -294,6 +302,7 @@ fn blocks_are_listed_from_any_lsn() {
             assert_eq!(found, rest.filter(|lsn| *lsn >= block.lsn()).collect::<Vec<_>>());
         }
     }
+
     let mut all = blocks(&mut disk, Lsn::ZERO).unwrap();
     let kinds: Vec<_> = all.by_ref().map(|block| block.unwrap().kind()).collect();
     assert_eq!(kinds[0], Kind::SegmentHead);

@@ -35,6 +35,7 @@ fn three_segment_log(seed: u64) -> (Sealer, SimDisk) {
         log.data(200);
         log.mark_all_durable();
     }
+
     let mut disk = SimDisk::new(SimDiskOptions::immediate(seed));
     log.write(&mut disk);
     (log, disk)
@@ -63,9 +64,11 @@ fn nothing_is_missing_from_a_sound_log() {
         if closed {
             log.close(&mut disk);
         }
+
         let (found, blocks) = run_salvage(&mut disk);
         assert!(found.is_complete());
-        assert_eq!((found.log, found.shard, &found.tail), (Some(LOG), Some(CONTENT), &None));
+        assert_eq!((found.log, found.shard, &found.tail), (Some(LOG), Some(SHARD), &None));
+
         let run = found.runs().next().unwrap();
         assert_eq!((run.from, run.to, run.epochs.as_slice()), (Lsn::ZERO, log.at, [1].as_slice()));
         assert_eq!(run.records, data(&log).len() as u64);
@@ -79,11 +82,13 @@ fn flipped_payload_bit_loses_one_block_and_keeps_continuity() {
     let (log, mut disk) = three_segment_log(1);
     let bad = &data(&log)[4];
     flip(&mut disk, bad.lsn().saturating_add(100), 3);
+
     let (found, _) = run_salvage(&mut disk);
     assert!(!found.is_complete());
     let [Part::Run(before), hole, Part::Run(after)] = found.parts.as_slice() else {
         panic!("{:?}", found.parts)
     };
+
     assert_eq!((gap(hole).from, gap(hole).to), (bad.lsn(), bad.end()));
     assert!(gap(hole).cause.contains("payload"), "{}", gap(hole).cause);
     assert_eq!((before.to, after.from, after.to), (bad.lsn(), bad.end(), log.at));
@@ -127,22 +132,24 @@ fn every_valid_block_is_found_among_corrupt_ones() {
     for seed in 1..60_u64 {
         let (log, mut disk) = three_segment_log(seed);
         let mut hit = BTreeSet::new();
-        let mut state = seed;
+        let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..seed % 9 + 1 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let number = usize::try_from(state >> 33).unwrap() % log.blocks.len();
-            let block = &log.blocks[number];
+            let block = rng.choice(&log.blocks).unwrap();
             if hit.insert(block.lsn()) {
-                let at = (state >> 20) % block.stored().len() as u64;
+                let at = rng.u64(..block.stored().len() as u64);
                 flip(&mut disk, block.lsn().saturating_add(at), 5);
             }
         }
+
         let expected: Vec<Lsn> =
             log.blocks.iter().map(Block::lsn).filter(|lsn| !hit.contains(lsn)).collect();
         let (found, blocks) = run_salvage(&mut disk);
         assert_eq!(blocks, expected, "seed {seed}");
-        let others = continuities(&found);
-        assert!(!others.iter().any(|one| matches!(one, Continuity::Diverged(_))), "seed {seed}");
+
+        let has_diverged =
+            found.runs().any(|run| matches!(run.continuity, Continuity::Diverged(_)));
+        assert!(!has_diverged, "seed {seed}");
+
         // The parts are consecutive.
         let mut at = found.start;
         for part in &found.parts {
@@ -161,22 +168,21 @@ fn every_valid_block_is_found_among_corrupt_ones() {
 fn garbage_is_reported_as_a_gap() {
     for marked in [false, true] {
         let (log, mut disk) = three_segment_log(1);
-        let mut state = 7_u64;
+        let mut rng = fastrand::Rng::with_seed(7);
         for number in 0..3 {
-            let garbage: Vec<u8> = (0..SEGMENT)
-                .map(|_| {
-                    state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                    state.to_le_bytes()[5]
-                })
-                .collect();
+            let mut garbage = vec![0; usize::try_from(SEGMENT).unwrap()];
+            rng.fill(&mut garbage);
             write_bytes(&mut disk, Lsn(number * SEGMENT), &garbage);
         }
+
         if marked {
             log.close(&mut disk);
         }
+
         let (found, blocks) = run_salvage(&mut disk);
         assert!(!found.is_complete() && blocks.is_empty());
         assert_eq!(gap(&found.parts[0]).from, Lsn::ZERO);
+
         let end = if marked { log.at } else { Lsn(3 * SEGMENT) };
         assert_eq!(gap(found.parts.last().unwrap()).to, end);
         assert_eq!(found.log.is_some(), marked);
@@ -200,13 +206,16 @@ fn missing_end_is_a_gap_only_if_the_log_was_closed() {
     let (log, mut disk) = three_segment_log(1);
     let last = log.blocks.last().unwrap().clone();
     flip(&mut disk, last.lsn().saturating_add(10), 1);
+
     let (found, _) = run_salvage(&mut disk);
     assert!(found.is_complete(), "an incomplete write looks the same");
     assert_eq!(found.tail.unwrap().0, last.lsn());
+
     log.close(&mut disk);
     let (found, _) = run_salvage(&mut disk);
     let hole = gap(found.parts.last().unwrap());
     assert_eq!((hole.from, hole.to, &found.tail), (last.lsn(), log.at, &None));
+
     disk.remove_file(FileId::Segment(2));
     disk.remove_file(FileId::Segment(3));
     let (found, _) = run_salvage(&mut disk);
@@ -222,9 +231,11 @@ fn epoch_begun_in_a_gap_is_not_reported_as_divergence() {
     while log.at.0 < 2 * SEGMENT + 300_000 {
         log.data(90_000);
     }
+
     let mut disk = SimDisk::new(SimDiskOptions::immediate(1));
     log.write(&mut disk);
     flip(&mut disk, lost.lsn().saturating_add(30), 1);
+
     // Another gap makes salvage compare the epochs in the next segment head with the known ones.
     disk.remove_file(FileId::Segment(1));
     let (found, _) = run_salvage(&mut disk);
@@ -282,6 +293,7 @@ fn unreadable_sector_loses_only_its_block() {
     let bad = &data(&log)[4];
     let at = bad.lsn().saturating_add(5000).0;
     assert!(disk.break_sector(FileId::Segment(at / SEGMENT), at % SEGMENT));
+
     let mut blocks = Vec::new();
     let found = salvage(&mut disk.reopen(), &mut |_, block| {
         blocks.push(block.lsn());
@@ -302,10 +314,12 @@ fn running_log_can_be_salvaged() {
             let at = wal.append([7; 100_000]).unwrap();
             wal.wait_durable(at.end).blocking().unwrap();
         }
+
         let mut disk = PlainDisk::open(PlainOptions::new(home.path())).unwrap();
         let found = salvage(&mut disk, &mut |_, _| ControlFlow::Continue(())).unwrap();
         assert!(found.is_complete(), "{found:?}");
         assert_eq!(found.runs().map(|run| run.records).sum::<u64>(), 10 * round);
     }
+
     wal.close().unwrap();
 }

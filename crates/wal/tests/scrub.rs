@@ -36,6 +36,7 @@ fn grow(dir: &Path, to: u64, byte: u8) -> LogId {
     let mut options = WalOptions { create: true, segment_bytes: SEGMENT, ..WalOptions::default() };
     options.log.idle_micros = u64::MAX / 2;
     let wal = Wal::open(dir, &options).unwrap();
+
     let mut n = 0;
     while wal.durable() < Lsn(to) {
         n += 1;
@@ -44,6 +45,7 @@ fn grow(dir: &Path, to: u64, byte: u8) -> LogId {
         let at = wal.append_durable(vec![byte; len]).unwrap();
         assert!(at.end <= wal.durable());
     }
+
     wal.close().unwrap();
     wal.id()
 }
@@ -61,13 +63,14 @@ impl ScrubHarness {
 
     fn of(log: LogId, files: Vec<Vec<u8>>) -> Self {
         let scrub = Scrub::new(log, SEGMENT, RATE);
-        let cold = Lsn::ZERO..Lsn(3 * SEGMENT);
-        Self { log, files, sealed: cold, scrub, now: Micros(0), reads: Vec::new() }
+        let sealed = Lsn::ZERO..Lsn(3 * SEGMENT);
+        Self { log, files, sealed, scrub, now: Micros(0), reads: Vec::new() }
     }
 
     /// Returns the range of each block and its stored size.
     fn blocks(&self) -> Vec<(Range<Lsn>, usize)> {
-        let (mut at, mut blocks) = (Lsn::ZERO, Vec::new());
+        let mut at = Lsn::ZERO;
+        let mut blocks = Vec::new();
         while at < self.sealed.end {
             let file = &self.files[(at.0 / SEGMENT) as usize];
             let stored = Bytes::copy_from_slice(&file[(at.0 % SEGMENT) as usize..]);
@@ -116,15 +119,18 @@ fn scrub_reads_the_log_once_an_hour_within_its_rate() {
     assert_eq!(harness.pass(), []);
     let total: u64 = harness.reads.iter().map(|(_, len)| len).sum();
     assert!((2 * SEGMENT..6 * SEGMENT).contains(&total), "{total}");
+
     let mut before = 0;
     for (at, len) in &harness.reads {
         // The reads before this moment did not exceed the rate.
         assert!(before <= RATE * at.0 / 1_000_000 + 1, "{before} bytes in {} us", at.0);
         before += len;
     }
+
     // The scrub is not slower than necessary either.
     let (last, _) = harness.reads.last().unwrap();
     assert!(last.0 <= total * 1_000_000 / RATE, "{last:?}");
+
     let first_pass = harness.reads.len();
     harness.pass();
     assert_eq!(harness.reads.len(), 2 * first_pass);
@@ -135,6 +141,7 @@ fn flipped_bit_is_found_and_its_block_is_named() {
     let mut harness = ScrubHarness::new();
     let blocks = harness.blocks();
     assert!(blocks.len() > 50);
+
     for (n, (block, stored)) in blocks.iter().enumerate() {
         // Flip a bit in the header, in the payload, and in the padding.
         let pages = stored.next_multiple_of(4096);
@@ -142,6 +149,7 @@ fn flipped_bit_is_found_and_its_block_is_named() {
         let at = block.start.saturating_add(at as u64);
         harness.flip(at);
         harness.scrub = Scrub::new(harness.log, SEGMENT, RATE);
+
         let [found] = harness.pass() else { panic!("{at}: {:?}", harness.scrub.corrupt_ranges()) };
         assert_eq!(found.file, FileId::Segment(at.0 / SEGMENT));
         assert_eq!(found.from..found.to, block.clone(), "{found:?}");
@@ -153,17 +161,21 @@ fn flipped_bit_is_found_and_its_block_is_named() {
 fn lost_writes_are_found_by_the_running_hash() {
     // Two logs share their beginning. Then a segment of one appears in the other, as if the device
     // had lost the writes to it.
-    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let two = tempfile::tempdir().unwrap();
     let log = grow(one.path(), SEGMENT / 2, 7);
+
     for entry in std::fs::read_dir(one.path()).unwrap().flatten() {
         if entry.path().is_file() {
             std::fs::copy(entry.path(), two.path().join(entry.file_name())).unwrap();
         }
     }
+
     grow(one.path(), 3 * SEGMENT + 1, 1);
     grow(two.path(), 3 * SEGMENT + 1, 2);
     let mut mixed = files(one.path());
     mixed[1] = files(two.path()).swap_remove(1);
+
     let mut harness = ScrubHarness::of(log, mixed);
     let places: Vec<_> = harness.pass().iter().map(|found| found.from).collect();
     assert_eq!(places, [Lsn(SEGMENT), Lsn(2 * SEGMENT)]);
@@ -175,9 +187,8 @@ fn transient_read_failure_is_not_reported() {
     let mut bad = 0;
     while harness.reads.len() < 40 {
         let fails = bad == harness.reads.len();
-        if let (true, ScrubStep::Read { .. }) =
-            (fails, harness.scrub.next_step(harness.now, &harness.sealed))
-        {
+        let step = harness.scrub.next_step(harness.now, &harness.sealed);
+        if fails && matches!(step, ScrubStep::Read { .. }) {
             let fault = DiskError::Closed;
             let rubbish = Bytes::from_static(&[7; 8192]);
             let read = if bad % 2 == 0 { Ok(&rubbish) } else { Err(&fault) };
@@ -186,6 +197,7 @@ fn transient_read_failure_is_not_reported() {
         }
         harness.step();
     }
+
     assert!(bad > 10, "{bad}");
     assert_eq!(harness.scrub.corrupt_ranges(), []);
 }
@@ -196,6 +208,7 @@ fn recycled_segments_are_not_reported() {
     harness.flip(Lsn(SEGMENT + 70_000));
     let found = harness.pass().to_vec();
     assert_eq!(found.len(), 1);
+
     // The next pass begins. The file of the first segment is reused while it is being read.
     for _ in 0..2 {
         while let ScrubStep::Wait { until } = harness.scrub.next_step(harness.now, &harness.sealed)
@@ -205,6 +218,7 @@ fn recycled_segments_are_not_reported() {
         let rubbish = Bytes::from_static(&[7; 8192]);
         harness.scrub.complete_read(harness.now, Lsn(SEGMENT), Ok(&rubbish));
     }
+
     harness.sealed.start = Lsn(SEGMENT);
     assert_eq!(harness.pass(), found);
     harness.sealed.start = Lsn(2 * SEGMENT);
@@ -217,6 +231,7 @@ fn unreadable_segment_is_one_range_and_the_scrub_continues() {
     harness.flip(Lsn(2 * SEGMENT + 70_000));
     let fault = DiskError::NotFound { file: "it".to_owned() };
     let end = harness.now.plus(HOUR - 1);
+
     while harness.now < end {
         match harness.scrub.next_step(harness.now, &harness.sealed) {
             ScrubStep::Read { file: FileId::Segment(1), .. } => {
@@ -225,9 +240,11 @@ fn unreadable_segment_is_one_range_and_the_scrub_continues() {
             _ => harness.step(),
         }
     }
+
     let [lost, flipped] = harness.scrub.corrupt_ranges() else {
         panic!("{:?}", harness.scrub.corrupt_ranges())
     };
+
     assert_eq!((lost.from, lost.to), (Lsn(SEGMENT), Lsn(2 * SEGMENT)));
     assert_eq!(lost.cause, fault.to_string());
     assert_eq!(flipped.file, FileId::Segment(2));
@@ -243,9 +260,11 @@ fn suspect_named_repeatedly_is_still_checked_and_the_pass_resumes() {
     let (sound, _) = blocks[5].clone();
     let (bad, _) = blocks[blocks.len() - 10].clone();
     let first = harness.sealed.clone();
+
     while harness.reads.len() < 4 {
         harness.step();
     }
+
     harness.flip(bad.start.saturating_add(100));
     let before = harness.reads.len();
     while harness.scrub.corrupt_ranges().is_empty() {
@@ -254,19 +273,24 @@ fn suspect_named_repeatedly_is_still_checked_and_the_pass_resumes() {
         harness.step();
         assert!(harness.reads.len() < before + 8, "{:?}", harness.reads);
     }
+
     let [found] = harness.scrub.corrupt_ranges() else {
         panic!("{:?}", harness.scrub.corrupt_ranges())
     };
+
     assert_eq!(found.from..found.to, bad);
+
     // The rate limit still holds.
     let mut read = 0;
     for (at, len) in &harness.reads {
         assert!(read <= RATE * at.0 / 1_000_000 + 1, "{read} bytes in {} us", at.0);
         read += len;
     }
+
     // The interrupted pass reads what it had not reached yet.
     harness.flip(bad.start.saturating_add(100));
     harness.scrub.mark_repaired(bad.start);
+
     let later = blocks.iter().find(|(block, _)| block.start.0 > first.end.0 / 2).unwrap().0.clone();
     harness.flip(later.start.saturating_add(100));
     let [found] = harness.pass() else { panic!("{:?}", harness.scrub.corrupt_ranges()) };

@@ -45,6 +45,7 @@ impl Story {
             if self.log.unwritten_bytes() < SEGMENT / 4 {
                 self.put_bytes(len);
             }
+
             self.step(300);
             if !self.disk.is_crashed() {
                 self.delete_below(self.log.durable());
@@ -58,12 +59,14 @@ fn assert_recovered(story: &Story, disk: &mut SimDisk) -> RecoveredLog {
     let durable = story.log.durable();
     let found = recover(disk, &recover_options(story.promised)).unwrap().expect("there is a log");
     assert!(found.end >= durable, "{} is lost, {durable} was durable", found.end);
+
     let mut known = story.known.iter().skip_while(|known| known.at.start < found.start);
     for block in blocks(disk, found.start).unwrap() {
         let block = block.unwrap();
         if block.kind() != Kind::Data {
             continue;
         }
+
         for record in block.records().unwrap() {
             let record = record.unwrap();
             let known = known.next().expect("it was appended");
@@ -71,6 +74,7 @@ fn assert_recovered(story: &Story, disk: &mut SimDisk) -> RecoveredLog {
             assert!(known.body == record.body, "another record at {}", record.lsn);
         }
     }
+
     assert!(known.next().is_none_or(|known| known.at.end > durable), "a record is lost");
     assert!(verify(disk, &VerifyOptions::default()).unwrap().is_sound());
     found
@@ -96,6 +100,7 @@ fn crash_during_file_reuse_loses_nothing() {
         story.roll(4 * SEGMENT, 90_000);
         story.disk.crash_after(n);
         story.roll(3 * SEGMENT, 90_000);
+
         let is_over = !story.disk.is_crashed();
         for seed in 0..8 {
             let disk = story.disk.duplicate(n * 8 + seed);
@@ -104,23 +109,28 @@ fn crash_during_file_reuse_loses_nothing() {
             } else {
                 disk.power_cut();
             }
+
             let mut disk = disk.reopen();
             let found = assert_recovered(&story, &mut disk);
+
             // After another power cut nothing reappears, even in a reused file.
             disk.power_cut();
             let again = assert_recovered(&story, &mut disk.reopen());
             assert_eq!((again.end, again.hash, again.torn_tail), (found.end, found.hash, None));
             crashes += 1;
         }
+
         if n % 5 == 0 {
             story.crash();
             story.roll(2 * SEGMENT, 90_000);
             story.crash();
         }
+
         if is_over {
             break;
         }
     }
+
     assert!(crashes > 250, "only {crashes} crashes");
 }
 
@@ -132,20 +142,24 @@ fn leftovers_of_old_blocks_are_neither_saved_nor_reported() {
         let mut story = Story::new(seed);
         story.roll(6 * SEGMENT, old);
         story.drain();
+
         let to = story.log.end().saturating_add(SEGMENT + SEGMENT / 2);
         while story.log.end() < to {
             story.put_bytes(new);
             story.drain();
             let disk = story.disk.duplicate(ends);
             disk.power_cut();
+
             let mut disk = disk.reopen();
             let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
             assert_eq!((report.tail, report.findings), (None, Vec::new()));
+
             let found = recover(&mut disk, &recover_options(None)).unwrap().unwrap();
             assert_eq!((found.end, found.torn_tail), (story.log.end(), None));
             ends += 1;
         }
     }
+
     assert!(ends > 150, "{ends}");
 }
 
@@ -158,28 +172,35 @@ fn torn_block_in_a_reused_file_is_truncated_saved_and_reported() {
         story.roll(5 * SEGMENT + SEGMENT / 3, 60_000);
         story.put_bytes(60_000);
         story.drain();
+
         let last = story.known.back().unwrap().at;
         let disk = story.disk.duplicate(seed);
+
         // The bit is in the first payload bytes of the last block, which exist with and without
         // compression.
         let mut whole = disk.duplicate(seed).reopen();
         let all = blocks(&mut whole, story.log.start()).unwrap().map(Result::unwrap);
         let data = all.filter(|block| block.kind() == Kind::Data).last();
         let at = data.unwrap().lsn().0 + HEADER_BYTES as u64 + 1;
+
         disk.kill();
         disk.flip_bit(FileId::Segment(at / SEGMENT), at % SEGMENT, 3);
         let mut disk = disk.reopen();
+
         // If the log was idle since then, a watermark records that the block was durable. Then this
         // is corruption.
         let Ok(found) = recover(&mut disk, &recover_options(None)) else { continue };
+
         let found = found.unwrap();
         let saved = found.torn_tail.expect("a block with a corrupt payload is torn");
         assert!(found.end <= last.start && saved.from == found.end && saved.to.0 > at);
+
         disk.power_cut();
         let again = recover(&mut disk.reopen(), &recover_options(None)).unwrap().unwrap();
         assert_eq!((again.end, again.torn_tail), (found.end, None));
         torn += 1;
     }
+
     assert!(torn > 5, "{torn}");
 }
 
@@ -189,12 +210,14 @@ fn log_can_be_truncated_inside_a_reused_file() {
     let mut story = Story::new(4);
     story.roll(6 * SEGMENT, 40_000);
     story.drain();
+
     let first = story.log.start();
     let ends: Vec<Lsn> = blocks(&mut story.disk.duplicate(0).reopen(), first)
         .unwrap()
         .map(|block| block.unwrap().end())
         .collect();
     assert!(ends.len() > 10);
+
     for (seed, truncate_at) in (0..).zip(ends) {
         let disk = story.disk.duplicate(seed);
         disk.kill();
@@ -205,6 +228,7 @@ fn log_can_be_truncated_inside_a_reused_file() {
             (found.end, found.truncated.is_some()),
             (truncate_at, truncate_at < story.log.end())
         );
+
         disk.power_cut();
         let again = recover(&mut disk.reopen(), &recover_options(None)).unwrap().unwrap();
         assert_eq!((again.end, again.hash, again.torn_tail), (truncate_at, found.hash, None));

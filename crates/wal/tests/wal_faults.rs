@@ -38,6 +38,7 @@ fn a_failed_write_poisons_the_log_for_good() {
         // The first segments exist, so the failing write is one of blocks.
         story.settle();
         story.disk.fail_nth(OpKind::Write, nth);
+
         let durable = loop {
             let durable = story.log.durable();
             if story.put(5000).is_err() {
@@ -45,6 +46,7 @@ fn a_failed_write_poisons_the_log_for_good() {
             }
             story.step(300);
         };
+
         let fault = story.log.poison().cloned().expect("the write failed");
         assert!(matches!(fault, DiskError::Failed { .. }), "{fault}");
         for _ in 0..50 {
@@ -52,9 +54,11 @@ fn a_failed_write_poisons_the_log_for_good() {
             story.step(1000);
             assert_eq!(story.put(10), Err(Error::Poisoned { cause: fault.clone() }));
         }
+
         assert!(story.log.durable() >= durable && story.log.durable() < story.log.end());
         assert_eq!(story.log.deadline(), None);
         assert_eq!(story.log.reopen(wal_support::HERE), Err(Error::Poisoned { cause: fault }));
+
         story.crash();
         story.fill(Lsn(100_000));
     }
@@ -64,12 +68,15 @@ fn a_failed_write_poisons_the_log_for_good() {
 fn assert_stays_poisoned(mut story: Story, of: &str) {
     let fault = story.log.poison().cloned().unwrap_or_else(|| panic!("{of}: the log is poisoned"));
     assert!(matches!(fault, DiskError::Failed { .. }), "{of}: {fault}");
-    let (durable, operations) = (story.log.durable(), story.disk.operations());
+    let durable = story.log.durable();
+    let operations = story.disk.operations();
+
     for _ in 0..50 {
         story.step(100_000);
         assert_eq!(story.put(10), Err(Error::Poisoned { cause: fault.clone() }), "{of}");
         story.delete_below(durable);
     }
+
     assert_eq!(story.disk.operations(), operations, "{of}: an operation was retried");
     assert_eq!(story.log.deadline(), None);
     story.crash();
@@ -86,6 +93,7 @@ fn error_while_creating_a_segment_poisons_the_log() {
         let mut story = Story::new(nth);
         story.settle();
         story.disk.fail_nth(kind, nth);
+
         while story.log.poison().is_none() && story.log.durable() < Lsn(4 * SEGMENT) {
             story.put(100_000).expect("nothing has failed yet");
             story.settle();
@@ -104,6 +112,7 @@ fn error_while_recycling_a_segment_poisons_the_log() {
         story.settle();
         story.disk.fail_nth(kind, 1);
         story.delete_below(Lsn(2 * SEGMENT));
+
         while story.log.is_busy() {
             story.step(100);
         }
@@ -155,9 +164,11 @@ fn appends_are_refused_while_too_much_is_pending() {
     while pending(&story) <= limit {
         story.put(60_000).expect("the limit is not exceeded yet");
     }
+
     let full = story.put(1).expect_err("the limit is exceeded");
     assert_eq!(full, Error::Full { pending: pending(&story), limit });
     assert!(full.is_retryable());
+
     story.settle();
     story.put(60_000).expect("the pending records are durable");
     story.settle();
@@ -169,6 +180,7 @@ fn a_record_of_the_limit_fits_and_one_byte_more_is_refused() {
     let mut story = Story::new(4);
     let limit = story.log.appender().max_record_bytes();
     assert_eq!(u64::from(limit), SEGMENT / 4);
+
     let len = usize::try_from(limit).unwrap();
     // The record fits at each position in a segment, even after a Pad.
     for _ in 0..20 {
@@ -180,19 +192,23 @@ fn a_record_of_the_limit_fits_and_one_byte_more_is_refused() {
             Error::RecordTooLarge { found: u64::from(limit) + 1, limit: u64::from(limit) }
         );
         assert!(refused.to_string().contains("262144"), "{refused}");
+
         let half = vec![1; len / 2];
         let batch: [&[u8]; 3] = [&half, &half, b""];
+
         // The bodies alone would fit, so the message names the size with the framing.
         let refused = story.log.appender().append_batch(&batch).unwrap_err();
         let Error::RecordTooLarge { found, limit: most } = refused else {
             panic!("expected a refusal, not: {refused}");
         };
+
         assert_eq!((found, most), (u64::from(limit) + 4 + 4 + 2, u64::from(limit) + 4));
         assert!(refused.to_string().contains("with its framing"), "{refused}");
         assert!(story.log.appender().append_batch(&[]).is_err());
         assert_eq!(story.log.appender().end(), end);
         story.settle();
     }
+
     story.crash();
     assert_eq!(story.known.len(), 40);
 }
@@ -202,6 +218,7 @@ fn a_pad_fills_a_segment_whose_rest_is_too_small() {
     let mut story = Story::new(5);
     story.fill(Lsn(3 * SEGMENT));
     story.settle();
+
     let found: Vec<_> = blocks(&mut story.handle, Lsn::ZERO).unwrap().map(Result::unwrap).collect();
     let pads: Vec<_> = found.iter().filter(|block| block.kind() == Kind::Pad).collect();
     assert!(pads.len() >= 2);

@@ -13,8 +13,14 @@ use crate::wal_support::{SEGMENT, Story};
 
 #[test]
 fn acked_records_survive_kills_and_power_cuts() {
-    let (mut crashes, mut torn, mut durable, mut deleted, mut compressed) = (0, 0, 0, 0, 0);
-    let (mut unsynced, mut syncs) = (0, 0);
+    let mut crashes = 0;
+    let mut torn = 0;
+    let mut durable = 0;
+    let mut deleted = 0;
+    let mut compressed = 0;
+    let mut unsynced = 0;
+    let mut syncs = 0;
+
     for seed in 0..400 {
         let mut story = Story::new(seed);
         for _ in 0..3 {
@@ -23,6 +29,7 @@ fn acked_records_survive_kills_and_power_cuts() {
             durable += story.log.durable().0;
             story.crash();
         }
+
         crashes += story.crashes;
         torn += story.torn;
         deleted += story.deleted;
@@ -30,6 +37,7 @@ fn acked_records_survive_kills_and_power_cuts() {
         unsynced += story.unsynced;
         syncs += story.syncs;
     }
+
     // These limits ensure that the runs covered each case.
     assert!(
         crashes > 1200 && torn > 100 && durable > (400 << 20) && deleted > 50 && compressed > 300,
@@ -41,12 +49,16 @@ fn acked_records_survive_kills_and_power_cuts() {
 #[test]
 fn one_sync_makes_a_backlog_durable_that_nobody_waits_for() {
     let mut story = Story::new(2);
+
     // Compressed blocks leave gaps, so they would be written one by one.
     let mut options = LogOptions::default();
-    (options.standalone, options.target_block_bytes, options.max_write_bytes) =
-        (true, 50_000, 200_000);
+    options.standalone = true;
+    options.target_block_bytes = 50_000;
+    options.max_write_bytes = 200_000;
     story.reopened_with(options);
-    let (mut unsynced, mut syncs) = (0, 0);
+
+    let mut unsynced = 0;
+    let mut syncs = 0;
     for _ in 0..20 {
         story.awaited = Some(Lsn::ZERO);
         let before = (story.unsynced, story.syncs);
@@ -55,13 +67,16 @@ fn one_sync_makes_a_backlog_durable_that_nobody_waits_for() {
             let is_taken = story.log.appender().append(&[7; 50_000]).is_ok();
             story.step(if is_taken { 10 } else { 1000 });
         }
+
         while !story.log.is_drained() {
             story.step(100);
         }
         assert_eq!(story.log.durable(), story.log.end());
+
         unsynced += story.unsynced - before.0;
         syncs += story.syncs - before.1;
     }
+
     assert!(syncs * 3 < unsynced, "{syncs} syncs for {unsynced} writes");
 }
 
@@ -72,16 +87,22 @@ fn recycling_never_leaves_a_gap() {
         let mut story = Story::new(seed);
         let segments = story.rng.range(1..4);
         story.fill(Lsn(segments * SEGMENT - 50_000));
+
         let durable = story.log.durable();
-        at_a_boundary += u64::from(durable.0.is_multiple_of(SEGMENT));
+        if durable.0.is_multiple_of(SEGMENT) {
+            at_a_boundary += 1;
+        }
+
         story.delete_below(durable);
         for _ in 0..story.rng.below(20) {
             story.step(100);
         }
+
         story.crash();
         story.fill(durable.saturating_add(100_000));
         story.crash();
     }
+
     assert!(at_a_boundary > 20, "{at_a_boundary}");
 }
 

@@ -54,6 +54,7 @@ fn durable_records_survive_a_drop_without_close() {
         put(&wal, format!("{round}").as_bytes());
         drop(wal);
     }
+
     let wal = Wal::open(dir.path(), &options()).unwrap();
     assert_eq!(bodies(&wal), ["0", "1", "2", "3"]);
     assert!(!wal.recovered().was_clean);
@@ -85,6 +86,7 @@ fn closed_log_refuses_every_call() {
     let mut reader = wal.reader(Lsn(0)).unwrap();
     put(&wal, b"one");
     wal.close().unwrap();
+
     for wal in [&wal, &clone] {
         assert_eq!(wal.append(b"two"), Err(Error::Closed));
         assert_eq!(wal.try_append(b"two"), Err(Error::Closed));
@@ -95,6 +97,7 @@ fn closed_log_refuses_every_call() {
         assert!(matches!(wal.reader(Lsn(0)), Err(Error::Closed)));
         assert!(matches!(wal.truncate(wal.durable()), Err(Error::Closed)));
     }
+
     assert!(matches!(reader.next(), Err(Error::Closed)));
 }
 
@@ -105,14 +108,18 @@ fn directory_can_be_opened_only_once() {
     let refused = Wal::open(dir.path(), &options()).unwrap_err();
     assert!(matches!(refused, Error::Locked { .. }), "{refused}");
     assert!(refused.to_string().contains(&std::process::id().to_string()), "{refused}");
+
     wal.close().unwrap();
+
     // The closed handle still exists, but the directory is free.
     let again = Wal::open(dir.path(), &options()).unwrap();
     drop(wal);
     put(&again, b"one");
+
     let clone = again.clone();
     drop(again);
     assert!(matches!(Wal::open(dir.path(), &options()), Err(Error::Locked { .. })));
+
     drop(clone);
     assert_eq!(bodies(&Wal::open(dir.path(), &options()).unwrap()), ["one"]);
 }
@@ -127,6 +134,7 @@ fn a_lost_directory_does_not_become_an_empty_log() {
             matches!(&refused, Error::NoLog { directory } if *directory == path.display().to_string())
         );
     }
+
     assert!(!dir.path().join("missing").exists());
     drop(Wal::open(dir.path(), &options()).unwrap());
     Wal::open(dir.path(), &strict).unwrap();
@@ -138,12 +146,15 @@ fn existing_log_keeps_its_segment_size_and_shard() {
     let wal = Wal::open(dir.path(), &options()).unwrap();
     let id = wal.id();
     wal.close().unwrap();
+
     let larger = WalOptions { segment_bytes: 2 << 20, ..options() };
     let wal = Wal::open(dir.path(), &larger).unwrap();
     assert_eq!((wal.id(), wal.max_record_bytes()), (id, 1 << 18));
+
     drop(wal);
     let other = WalOptions { shard: outrigger_wal::ShardId(7), ..options() };
     assert!(matches!(Wal::open(dir.path(), &other), Err(Error::WrongShard { .. })));
+
     let odd = WalOptions { segment_bytes: 3 << 20, ..options() };
     let empty = tempfile::tempdir().unwrap();
     assert!(matches!(Wal::open(empty.path(), &odd), Err(Error::Config { .. })));
@@ -179,10 +190,12 @@ fn corrupt_durable_byte_is_refused_and_nothing_is_changed() {
     put(&wal, b"two");
     drop(wal);
     flip(dir.path(), one.end.0 - 1);
+
     for _ in 0..2 {
         let refused = Wal::open(dir.path(), &options()).unwrap_err();
         assert!(matches!(refused, Error::Corrupt { lsn: Lsn(12288), .. }), "{refused}");
     }
+
     flip(dir.path(), one.end.0 - 1);
     assert_eq!(bodies(&Wal::open(dir.path(), &options()).unwrap()), ["one", "two"]);
 }
@@ -195,6 +208,7 @@ fn corrupt_head_is_never_mistaken_for_a_new_log() {
     drop(wal);
     flip(dir.path(), 50);
     assert!(Wal::open(dir.path(), &options()).is_err());
+
     flip(dir.path(), 50);
     assert_eq!(bodies(&Wal::open(dir.path(), &options()).unwrap()), ["one"]);
 }
@@ -233,11 +247,14 @@ fn idle_log_records_that_its_last_record_is_durable() {
     let dir = tempfile::tempdir().unwrap();
     let mut quick = options();
     quick.log.idle_micros = 1000;
+
     let wal = Wal::open(dir.path(), &quick).unwrap();
     let mut durable = wal.subscribe();
     let one = put(&wal, b"one");
+
     // The timer seals a watermark. Nothing else moves the durable LSN past this block.
     while durable.next_blocking().unwrap() < one.end.page_up().unwrap().saturating_add(4096) {}
+
     drop(wal);
     flip(dir.path(), one.start.0);
     assert!(Wal::open(dir.path(), &options()).unwrap_err().is_corruption());

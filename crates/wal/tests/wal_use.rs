@@ -49,6 +49,7 @@ fn block_on<F: Future>(future: F) -> F::Output {
             self.0.unpark();
         }
     }
+
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut future = pin!(future);
     loop {
@@ -63,6 +64,7 @@ fn block_on<F: Future>(future: F) -> F::Output {
 fn a_record_that_nobody_waits_for_becomes_durable() {
     let dir = tempfile::tempdir().unwrap();
     let wal = Wal::open(dir.path(), &options()).unwrap();
+
     // While the next segment is being created, that work polls the log too.
     for n in 0..200 {
         let mut durable = wal.subscribe();
@@ -82,12 +84,14 @@ fn twenty_segments_are_read_back_from_memory_and_from_disk() {
         let from = wal.end();
         let mut last = from;
         let mut places = Vec::new();
+
         while last.since(from) < 20 << 20 {
             let n = places.len() as u64;
             let at = wal.append(body(n, 40_000 + (places.len() % 7) * 9_000)).unwrap();
             places.push(at);
             last = at.end;
         }
+
         wal.wait_durable(last).blocking().unwrap();
         let mut reader = wal.reader(places[0].start).unwrap();
         for (n, at) in places.iter().enumerate() {
@@ -95,6 +99,7 @@ fn twenty_segments_are_read_back_from_memory_and_from_disk() {
             assert_eq!((record.lsn, record.end), (at.start, at.end));
             assert!(record.body == body(n as u64, 40_000 + (n % 7) * 9_000));
         }
+
         assert_eq!(reader.next().unwrap(), None);
         wal.close().unwrap();
     }
@@ -112,12 +117,14 @@ fn reader_starts_only_at_record_boundaries() {
                 wal.wait_durable(places.last().unwrap().end).blocking().unwrap();
             }
         }
+
         wal.wait_durable(places.last().unwrap().end).blocking().unwrap();
         for (n, at) in places.iter().enumerate() {
             let mut reader = wal.reader(at.start).unwrap();
             let record = reader.next().unwrap().unwrap();
             assert_eq!((record.lsn, record.end), (at.start, at.end));
             assert!(record.body == body(n as u64, 10 + n * 20));
+
             let second = reader.next().unwrap().map(|record| record.lsn);
             assert_eq!(second, places.get(n + 1).map(|at| at.start));
             for wrong in [at.start.0 + 1, at.start.0 + 2, at.end.0 - 1] {
@@ -125,6 +132,7 @@ fn reader_starts_only_at_record_boundaries() {
                 assert_eq!(refused, Error::NotABoundary { lsn: Lsn(wrong), what: "record" });
             }
         }
+
         // A block boundary works too, such as the durable LSN.
         assert_eq!(wal.reader(wal.durable()).unwrap().next().unwrap(), None);
         wal.close().unwrap();
@@ -135,8 +143,8 @@ fn reader_starts_only_at_record_boundaries() {
 fn readers_follow_the_tail_from_threads_and_tasks() {
     let dir = tempfile::tempdir().unwrap();
     let wal = Wal::open(dir.path(), &options()).unwrap();
-    let (mut blocking, mut task) =
-        (wal.reader(Lsn(0)).unwrap(), wal.reader(wal.durable()).unwrap());
+    let mut blocking = wal.reader(Lsn(0)).unwrap();
+    let mut task = wal.reader(wal.durable()).unwrap();
     let records = 2000_u64;
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -170,6 +178,7 @@ fn reader_yields_only_durable_records() {
             assert!(record.end <= wal.durable());
         }
         assert_eq!(early.next_blocking().unwrap().lsn, at.start);
+
         let wrong = Lsn(wal.end().0 + 1);
         let mut wrong = wal.reader(wrong).unwrap();
         put(&wal, b"another");
@@ -193,18 +202,22 @@ fn a_batch_lies_in_one_block_and_keeps_its_order() {
     let wal = Wal::open(dir.path(), &options()).unwrap();
     let at = wal.append_batch(&["a", "", "c"]).unwrap();
     wal.wait_durable(at.end).blocking().unwrap();
+
     let mut reader = wal.reader(at.start).unwrap();
     let read: Vec<_> = std::iter::from_fn(|| reader.next().unwrap()).collect();
     assert_eq!(
         read.iter().map(|record| &record.body[..]).collect::<Vec<_>>(),
         [&b"a"[..], b"", b"c"]
     );
+
     use RecordFlag::{BatchContinues, Record};
+
     assert_eq!(
         read.iter().map(|record| record.flag).collect::<Vec<_>>(),
         [BatchContinues, BatchContinues, Record]
     );
     assert_eq!(read.last().unwrap().end, at.end);
+
     let limit = usize::try_from(wal.max_record_bytes()).unwrap();
     let refused = wal.append(vec![0; limit + 1]).unwrap_err();
     assert!(refused.to_string().contains(&limit.to_string()), "{refused}");
@@ -216,10 +229,12 @@ fn append_waits_for_space_and_try_append_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = options();
     options.log.max_pending_bytes = 16 << 10;
+
     let wal = Wal::open(dir.path(), &options).unwrap();
     must_finish("an append is refused, and the others wait", move || {
         // On a fast disk most records are durable before the next one is appended.
-        let (mut accepted, mut refused) = (Vec::new(), 0);
+        let mut accepted = Vec::new();
+        let mut refused = 0;
         for n in (0..).step_by(2) {
             assert!(wal.append(body(n, 9_000)).is_ok());
             accepted.push(n);
@@ -234,10 +249,12 @@ fn append_waits_for_space_and_try_append_is_refused() {
                 }
                 Err(error) => panic!("{error}"),
             }
+
             if n >= 400 && refused > 0 {
                 break;
             }
         }
+
         wal.wait_durable(wal.end()).blocking().unwrap();
         assert!(all(&wal).into_iter().eq(accepted.into_iter().map(|n| body(n, 9_000))));
         wal.close().unwrap();
@@ -285,7 +302,8 @@ fn truncated_log_continues_from_the_truncation_point() {
         put(&wal, &body(n, 100_000));
         boundaries.push(wal.durable());
     }
-    let (to, end) = (boundaries[9], wal.durable());
+    let to = boundaries[9];
+    let end = wal.durable();
     let inside = Lsn(to.0 - 4096);
     assert_eq!(
         wal.truncate(inside).unwrap_err(),
@@ -326,14 +344,17 @@ fn committed_records_are_never_truncated() {
             wal.durable()
         })
         .collect();
+
     let commit = boundaries[2];
     wal.set_commit(commit);
     let refused = |to| Error::BelowCommit { to, commit };
     assert_eq!(wal.truncate(boundaries[1]).unwrap_err(), refused(boundaries[1]));
+
     put(&wal, b"carries the commit LSN");
     drop(wal);
     let wal = Wal::open(dir.path(), &options()).unwrap();
     assert_eq!(wal.truncate(boundaries[1]).unwrap_err(), refused(boundaries[1]));
+
     let truncated = wal.truncate(commit).unwrap();
     assert_eq!(truncated.recovered().end, commit);
 }
@@ -413,6 +434,7 @@ fn a_reader_iterates_up_to_the_durable_end_and_goes_on_later() {
     let dir = tempfile::tempdir().unwrap();
     let options = WalOptions { create: true, ..WalOptions::default() };
     let wal = Wal::open(dir.path().join("log"), &options).unwrap();
+
     let mut reader = wal.reader(wal.start_lsn().unwrap()).unwrap();
     for words in [&["one", "two"][..], &["three"]] {
         for word in words {
@@ -429,12 +451,14 @@ fn a_read_only_log_shows_the_records_of_its_owner_and_changes_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let wal = Wal::open(dir.path(), &options()).unwrap();
     wal.append_durable("one").unwrap();
+
     let second = wal.append_durable("two").unwrap();
     let bodies = |from| {
         let mut log = Wal::read_only(dir.path()).unwrap();
         log.records(from).unwrap().map(|record| record.unwrap().body).collect::<Vec<_>>()
     };
     assert_eq!(bodies(Lsn::ZERO), ["one", "two"]);
+
     wal.append_durable("three").unwrap();
     wal.close().unwrap();
     let files = || {
@@ -442,8 +466,10 @@ fn a_read_only_log_shows_the_records_of_its_owner_and_changes_no_file() {
         paths.map(|path| (path.clone(), std::fs::read(path).ok())).collect::<BTreeMap<_, _>>()
     };
     let before = files();
+
     assert_eq!(bodies(second.start), ["two", "three"]);
-    let (mut log, mut salvaged) = (Wal::read_only(dir.path()).unwrap(), 0);
+    let mut log = Wal::read_only(dir.path()).unwrap();
+    let mut salvaged = 0;
     assert!(log.verify().unwrap().clean);
     assert!(log.salvage(|_| salvaged += 1).unwrap().is_complete());
     assert_eq!(salvaged, 3);

@@ -18,6 +18,7 @@ fn is_awaited_counts_only_waiters_that_would_be_released() {
     assert!(near.as_mut().poll(&mut context).is_pending());
     assert!(!mark.is_awaited(Lsn(19)));
     assert!(mark.is_awaited(Lsn(20)));
+
     drop(near);
     assert!(!mark.is_awaited(Lsn(20)), "it was given up");
     assert!(mark.is_awaited(Lsn(u64::MAX)));

@@ -15,13 +15,16 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 pub(super) fn allocate(bytes: usize) -> BytesMut {
     let buffer = BytesMut::with_capacity(bytes);
     let from = buffer.as_ptr();
+
     // Cover whole huge pages, including parts that belong to neighbouring allocations.
     let before = from.addr() % HUGE_PAGE_BYTES;
     let len = before.saturating_add(buffer.capacity()).next_multiple_of(HUGE_PAGE_BYTES);
     let start = from.wrapping_sub(before).cast_mut().cast();
+
     // SAFETY: the advice changes only how memory is backed and never its content, also for memory
     // of other owners. Unmapped parts of the range are skipped.
     let advised = unsafe { madvise(start, len, Advice::LinuxHugepage) };
+
     // A system without huge pages returns an error, which can be ignored.
     advised.ok();
     buffer

@@ -39,6 +39,7 @@ impl BlockingDisk<'_> {
         let op = OpId(self.next);
         self.next = self.next.wrapping_add(1);
         self.disk.submit_and_wait(op, io);
+
         let mut done = Vec::new();
         loop {
             self.disk.reap(Some(WAIT), &mut done);
@@ -133,9 +134,11 @@ impl BlockingDisk<'_> {
         for (index, file) in files.iter().enumerate().rev() {
             self.run(DiskOp::Rename(*file, scratch(index)))?;
         }
+
         for (index, file) in files.iter().enumerate() {
             self.run(DiskOp::Rename(scratch(index), *file))?;
         }
+
         self.run(DiskOp::SyncDir(Dir::Log))?;
         Ok(())
     }

@@ -41,7 +41,7 @@ pub enum LockError {
     /// Another process, or another part of this one, has locked the directory.
     #[error(
         "{dir}: in use by {}; stop it, or use another directory",
-        holder.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
+        describe_holder(*holder)
     )]
     InUse {
         /// The directory.
@@ -57,6 +57,13 @@ pub enum LockError {
         /// Error of the operating system.
         cause: std::io::Error,
     },
+}
+
+fn describe_holder(pid: Option<u32>) -> String {
+    match pid {
+        Some(pid) => format!("process {pid}"),
+        None => "another process".to_owned(),
+    }
 }
 
 impl DirLock {
@@ -77,6 +84,7 @@ impl DirLock {
             .custom_flags(no_follow())
             .open(dir.join(LOCK_NAME))
             .map_err(failed)?;
+
         let began = Instant::now();
         for locked in [&directory, &file] {
             while let Err(error) = locked.try_lock() {
@@ -92,10 +100,12 @@ impl DirLock {
                 }
             }
         }
+
         // The id is only for messages, so a full disk must not prevent the lock.
         let id = format!("{}\n", std::process::id());
         let written = file.rewind().and_then(|()| file.write_all(id.as_bytes()));
-        file.set_len(written.map_or(0, |()| id.len() as u64)).ok();
+        let len = if written.is_ok() { id.len() as u64 } else { 0 };
+        file.set_len(len).ok();
         Ok(Self { dir: dir.to_owned(), directory, file })
     }
 
@@ -132,10 +142,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let lock = DirLock::acquire(dir.path()).unwrap();
         assert_eq!(lock.dir(), dir.path());
+
         let error = DirLock::acquire(dir.path()).unwrap_err();
         assert!(
             matches!(&error, LockError::InUse { holder: Some(pid), .. } if *pid == std::process::id())
         );
+
         let text = error.to_string();
         assert!(text.contains(&dir.path().display().to_string()), "{text}");
         assert!(text.contains(&format!("process {}", std::process::id())), "{text}");
@@ -188,6 +200,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let missing = dir.path().join("nowhere");
         assert!(matches!(DirLock::acquire(&missing), Err(LockError::Failed { .. })));
+
         let other_file = dir.path().join("aside");
         std::fs::write(&other_file, "mine").unwrap();
         std::os::unix::fs::symlink(&other_file, dir.path().join(LOCK_NAME)).unwrap();

@@ -47,8 +47,6 @@ impl WriteMethod {
     pub const RING: Self = Self { backend: Backend::IoUring, ..Self::DIRECT };
 }
 
-impl Backend {}
-
 impl fmt::Display for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

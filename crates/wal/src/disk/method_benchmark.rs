@@ -76,7 +76,9 @@ impl MethodConstraints {
 
     /// Returns the method if the constraints leave nothing to measure.
     pub(super) fn exact_method(self) -> Option<WriteMethod> {
-        let (backend, direct, in_flight) = (self.backend?, self.direct?, self.in_flight?);
+        let backend = self.backend?;
+        let direct = self.direct?;
+        let in_flight = self.in_flight?;
         Some(WriteMethod { backend, direct, in_flight, ..WriteMethod::BUFFERED })
     }
 }
@@ -91,6 +93,7 @@ pub fn choose_method(dir: &Path, constraints: MethodConstraints) -> WriteMethod 
     if let Some(method) = constraints.exact_method() {
         return method;
     }
+
     let tried = measurements(dir);
     let best = tried.iter().filter(|(method, _)| constraints.allows(method)).copied().reduce(
         |best, (method, elapsed)| {
@@ -99,6 +102,7 @@ pub fn choose_method(dir: &Path, constraints: MethodConstraints) -> WriteMethod 
             if is_better { (method, elapsed) } else { best }
         },
     );
+
     // Nothing of the requested kind could be measured: take the request as it is. The disk falls
     // back by itself if the method does not work.
     let (method, _) = best.unwrap_or((
@@ -109,6 +113,7 @@ pub fn choose_method(dir: &Path, constraints: MethodConstraints) -> WriteMethod 
         },
         Duration::ZERO,
     ));
+
     WriteMethod {
         in_flight: constraints.in_flight.unwrap_or(method.in_flight).clamp(1, 16),
         ..method
@@ -118,16 +123,20 @@ pub fn choose_method(dir: &Path, constraints: MethodConstraints) -> WriteMethod 
 /// Returns the times for the device of `dir`, measured once per process.
 fn measurements(dir: &Path) -> Measurements {
     static DEVICES: OnceLock<Mutex<BTreeMap<u64, Measurements>>> = OnceLock::new();
+
     let Ok(device) = dir.metadata().map(|meta| meta.dev()) else { return Measurements::new() };
+
     // Held during the benchmark: two benchmarks at once would disturb each other.
     let mut devices = DEVICES.get_or_init(Mutex::default).lock();
     if let Some(tried) = devices.get(&device) {
         return tried.clone();
     }
+
     let tried = measure_methods(dir);
     for (method, elapsed) in &tried {
         tracing::debug!(%method, micros = elapsed.as_micros(), "measured a write method");
     }
+
     devices.insert(device, tried.clone());
     tried
 }
@@ -136,11 +145,14 @@ fn measurements(dir: &Path) -> Measurements {
 fn measure_methods(dir: &Path) -> Measurements {
     let began = Instant::now();
     let is_over = || began.elapsed() >= MAX_BENCHMARK_TIME;
-    let (mut trials, mut tried) = (Vec::new(), Measurements::new());
+    let mut trials = Vec::new();
+    let mut tried = Measurements::new();
+
     for (file, method) in SCRATCH_FILES.map(FileId::Prepared).zip(CANDIDATES) {
         if is_over() {
             break;
         }
+
         match Trial::start(dir, file, method) {
             Ok(Some((trial, elapsed))) => {
                 trials.push(trial);
@@ -152,17 +164,20 @@ fn measure_methods(dir: &Path) -> Measurements {
             }
         }
     }
+
     for _ in 1..ROUNDS {
         for (trial, (_, quickest)) in trials.iter_mut().zip(&mut tried) {
             if is_over() {
                 return tried;
             }
+
             // The method worked before, so this is a fault of the disk, which the log will meet and
             // report itself.
             let Ok(elapsed) = trial.run_round() else { return tried };
             *quickest = elapsed.min(*quickest);
         }
     }
+
     tried
 }
 
@@ -208,13 +223,16 @@ impl Trial {
         if disk.method() != method {
             return Ok(None);
         }
+
         let scratch = ScratchFile(dir.join(file.name()));
         disk.blocking().run(DiskOp::Create(file))?;
         disk.blocking().run(DiskOp::Zero { file, at: 0, len: FILE_BYTES })?;
         disk.blocking().run(DiskOp::Sync(file))?;
+
         if method.direct && !disk.uses_direct_io(file) {
             return Ok(None);
         }
+
         let mut trial = Self { disk, file, _scratch: scratch };
         let elapsed = trial.run_round()?;
         Ok(Some((trial, elapsed)))
@@ -222,7 +240,8 @@ impl Trial {
 
     /// Runs one round of the benchmark and returns its duration.
     fn run_round(&mut self) -> Result<Duration, DiskError> {
-        let (began, in_flight) = (Instant::now(), self.disk.method().in_flight);
+        let began = Instant::now();
+        let in_flight = self.disk.method().in_flight;
         self.write(SMALL_WRITES, PAGE, 1)?;
         self.write(LARGE_WRITES, LARGE_BYTES, in_flight)?;
         Ok(began.elapsed())
@@ -232,9 +251,12 @@ impl Trial {
     /// writes at once.
     fn write(&mut self, count: u64, bytes: usize, in_flight: usize) -> Result<(), DiskError> {
         const WAIT: crate::lsn::Micros = crate::lsn::Micros(1_000_000);
+
         let payload = aligned_bytes(bytes);
-        let (mut submitted, mut done) = (0, Vec::new());
+        let mut submitted = 0;
+        let mut done = Vec::new();
         let mut finished = 0;
+
         while finished < count {
             while submitted < count && submitted - finished < in_flight as u64 {
                 let at = submitted.saturating_mul(bytes as u64) % FILE_BYTES;
@@ -245,12 +267,14 @@ impl Trial {
                 );
                 submitted += 1;
             }
+
             self.disk.reap(Some(WAIT), &mut done);
             for (_, result) in done.drain(..) {
                 result?;
                 finished += 1;
             }
         }
+
         Ok(())
     }
 }
@@ -286,6 +310,7 @@ mod tests {
                 MethodConstraints { backend: Some(backend), ..MethodConstraints::default() };
             assert_eq!(choose_method(dir.path(), constraints).backend, backend);
         }
+
         let buffered = MethodConstraints { direct: Some(false), ..MethodConstraints::default() };
         assert_eq!(
             choose_method(dir.path(), buffered),
@@ -294,6 +319,7 @@ mod tests {
                 ..WriteMethod::BUFFERED
             }
         );
+
         let two = MethodConstraints { in_flight: Some(3), ..MethodConstraints::default() };
         assert_eq!(choose_method(dir.path(), two).in_flight, 3);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -23,6 +23,7 @@ pub fn select_method_cached(dir: &Path, constraints: MethodConstraints) -> Write
     if let Some(method) = constraints.exact_method() {
         return method;
     }
+
     let in_flight = |method: WriteMethod| WriteMethod {
         in_flight: constraints.in_flight.unwrap_or(method.in_flight).clamp(1, 16),
         ..method
@@ -30,10 +31,13 @@ pub fn select_method_cached(dir: &Path, constraints: MethodConstraints) -> Write
     if let Some(method) = read(dir).filter(|method| constraints.allows(method)) {
         return in_flight(method);
     }
+
     let method = choose_method(dir, MethodConstraints { in_flight: None, ..constraints });
     if let Err(error) = store(dir, method) {
-        tracing::debug!(dir = %dir.display(), %error, "cannot store the write method; the next \
-                                                       start measures it again");
+        tracing::debug!(
+            dir = %dir.display(), %error,
+            "cannot store the write method; the next start measures it again"
+        );
     }
     in_flight(method)
 }
@@ -77,6 +81,7 @@ mod tests {
             store(dir.path(), method).unwrap();
             assert_eq!(select_method_cached(dir.path(), MethodConstraints::default()), method);
         }
+
         // A cache is ignored if the constraints exclude its method, if it is from another device,
         // or if it is garbage.
         store(dir.path(), WriteMethod::RING).unwrap();

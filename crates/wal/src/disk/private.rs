@@ -32,7 +32,8 @@ pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> 
 /// # Errors
 /// As [`check_key`], or the operating system's.
 pub fn read_key(path: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     check_mode(&file.metadata()?)?;
     file.read_to_end(&mut bytes)?;
     Ok(bytes)
@@ -44,13 +45,17 @@ pub fn read_key(path: &Path) -> io::Result<Vec<u8>> {
 /// [`ErrorKind::PermissionDenied`] if other users have access to it. As in PostgreSQL, the group of
 /// a file that belongs to root may read it, so that a service can use a key that it cannot change.
 pub fn check_key(path: &Path) -> io::Result<()> {
-    path.metadata().map_or(Ok(()), |found| check_mode(&found))
+    match path.metadata() {
+        Ok(metadata) => check_mode(&metadata),
+        Err(_) => Ok(()),
+    }
 }
 
 fn check_mode(file: &Metadata) -> io::Result<()> {
     if !file.is_file() || is_private(file.mode(), file.uid()) {
         return Ok(());
     }
+
     let reason = format!(
         "other users of this machine have access to the key (mode {:04o}); use chmod 600, and \
          create a new key if somebody may have read it",
@@ -60,7 +65,8 @@ fn check_mode(file: &Metadata) -> io::Result<()> {
 }
 
 const fn is_private(mode: u32, owner: u32) -> bool {
-    mode & if owner == 0 { 0o037 } else { 0o077 } == 0
+    let forbidden = if owner == 0 { 0o037 } else { 0o077 };
+    mode & forbidden == 0
 }
 
 #[cfg(test)]

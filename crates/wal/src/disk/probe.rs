@@ -12,13 +12,10 @@ use std::path::Path;
 use rustix::fs::OFlags;
 
 use super::plain::no_follow;
-use crate::lsn::PAGE_BYTES;
+use crate::lsn::PAGE;
 
 /// Name of the probe's file. [`super::DiskOp::List`] does not report it as a foreign file.
 pub const PROBE_NAME: &str = "probe";
-
-const PAGE: usize = 4096;
-const _: () = assert!(PAGE as u64 == PAGE_BYTES);
 
 /// One page in a directory that is written repeatedly.
 #[derive(Debug)]
@@ -54,6 +51,7 @@ impl Probe {
             .mode(0o600)
             .custom_flags(no_follow() | direct)
             .open(path)?;
+
         let buffer = vec![0; PAGE.saturating_mul(2)];
         let mut probe = Self { file, is_direct: !flags.is_empty(), buffer, written: 0 };
         probe.write()?;
@@ -66,10 +64,12 @@ impl Probe {
         let start = self.buffer.as_ptr().align_offset(PAGE);
         let page = self.buffer.get_mut(start..start.saturating_add(PAGE));
         let page = page.ok_or_else(|| io::Error::other("no aligned page in memory"))?;
+
         // Every write differs from the last one, so a device that deduplicates must still write it.
         for (to, from) in page.iter_mut().zip(self.written.to_le_bytes()) {
             *to = from;
         }
+
         self.file.write_all_at(page, 0)?;
         self.file.sync_data()
     }
@@ -93,14 +93,16 @@ mod tests {
         for _ in 0..3 {
             probe.write().unwrap();
         }
+
         let path = dir.path().join(PROBE_NAME);
         let meta = std::fs::metadata(&path).unwrap();
-        assert_eq!((meta.len(), meta.permissions().mode() & 0o777), (PAGE_BYTES, 0o600));
+        assert_eq!((meta.len(), meta.permissions().mode() & 0o777), (PAGE as u64, 0o600));
         assert_eq!(std::fs::read(&path).unwrap()[..8], 4_u64.to_le_bytes());
+
         // A restart reuses the existing file.
         drop(probe);
         Probe::open(dir.path()).unwrap();
-        assert_eq!(std::fs::metadata(&path).unwrap().len(), PAGE_BYTES);
+        assert_eq!(std::fs::metadata(&path).unwrap().len(), PAGE as u64);
     }
 
     #[test]
@@ -115,6 +117,7 @@ mod tests {
     fn a_directory_that_cannot_be_written_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Probe::open(&dir.path().join("no")).unwrap_err().kind(), ErrorKind::NotFound);
+
         // A symbolic link is not followed: the probe would overwrite another file.
         let other_file = dir.path().join("aside");
         std::fs::write(&other_file, "mine").unwrap();

@@ -13,10 +13,7 @@ use super::control::{self, EpochBegin, OpenMark, SegmentHead};
 use super::error::BlockError;
 use super::header::{BlockHeader, COMPRESSION_NONE, HEADER_BYTES, Kind};
 use super::record::{Frames, Records};
-use crate::lsn::{LogId, Lsn, PAGE_BYTES, RunningHash};
-
-const PAGE: usize = 4096;
-const _: () = assert!(PAGE as u64 == PAGE_BYTES);
+use crate::lsn::{LogId, Lsn, PAGE, RunningHash};
 
 /// A verified block: its header, and its bytes as they are stored and sent. Clones share the bytes.
 #[derive(Clone)]
@@ -36,7 +33,10 @@ impl BlockHeader {
     #[must_use]
     pub fn hash_after(&self, stored: &[u8]) -> Option<RunningHash> {
         let header = stored.get(..HEADER_BYTES)?;
-        matches!(self.kind, Kind::Data | Kind::Pad).then(|| RunningHash(xxh3_128(header)))
+        match self.kind {
+            Kind::Data | Kind::Pad => Some(RunningHash(xxh3_128(header))),
+            _ => None,
+        }
     }
 }
 
@@ -51,6 +51,7 @@ impl Block {
         if header.lsn != at {
             return Err(BlockError::Stale { found: header.lsn });
         }
+
         let len = checked_payload(&header, &stored)?.len() + HEADER_BYTES;
         let block = Self::from_parts(header, stored.slice(..len));
         control::check(&block, log)?;
@@ -83,6 +84,7 @@ impl Block {
         if header.lsn != at || header.kind != Kind::Data {
             return Self::open(stored.clone(), at, log);
         }
+
         let need = u64::from(header.stored_len);
         match usize::try_from(need) {
             Ok(len) if len <= stored.len() => Ok(Self::from_parts(header, stored.slice(..len))),
@@ -187,6 +189,7 @@ impl Block {
         if self.header.compression == COMPRESSION_NONE || self.header.kind != Kind::Data {
             return Ok(stored);
         }
+
         let plain_len = usize::try_from(self.header.true_len)
             .ok()
             .and_then(|len| len.checked_sub(HEADER_BYTES))
@@ -231,7 +234,7 @@ impl Block {
     }
 
     fn control(&self, kind: Kind) -> Option<Bytes> {
-        (self.kind() == kind).then(|| self.stored_payload())
+        if self.kind() == kind { Some(self.stored_payload()) } else { None }
     }
 }
 
@@ -254,6 +257,7 @@ pub(super) fn checked_payload<'a>(
         .ok()
         .and_then(|len| stored.get(HEADER_BYTES..len))
         .ok_or(BlockError::TooShort { need })?;
+
     if crc32fast::hash(payload) == header.payload_crc {
         Ok(payload)
     } else {

@@ -11,10 +11,7 @@ use super::control::{EpochBegin, OpenMark, SegmentHead};
 use super::header::{BlockHeader, COMPRESSION_NONE, HEADER_BYTES, HEADER_BYTES_U32, Kind};
 use super::limits::MAX_BLOCK_BYTES;
 use super::record::{RecordFlag, put_frame, record_frame_bytes};
-use crate::lsn::{LogId, Lsn, PAGE_BYTES, RunningHash};
-
-const PAGE: usize = 4096;
-const _: () = assert!(PAGE as u64 == PAGE_BYTES);
+use crate::lsn::{LogId, Lsn, PAGE, PAGE_BYTES, RunningHash};
 
 /// Values that sealing adds to a block: its place in the log, and the durable and commit LSN of the
 /// moment.

@@ -65,6 +65,7 @@ impl CleanMark {
         out.put_u128_le(self.log.0);
         out.put_u64_le(self.end.0);
         out.put_u128_le(self.hash.0);
+
         let checksum = checksum(&bytes).to_le_bytes();
         for (to, from) in bytes.iter_mut().skip(CHECKSUM_AT).zip(checksum) {
             *to = from;
@@ -80,10 +81,12 @@ impl CleanMark {
         let Ok(whole) = <&[u8; CLEAN_MARK_BYTES]>::try_from(bytes) else {
             return Err(CleanMarkError::Length { found: bytes.len() });
         };
+
         let mut from = whole.as_slice();
         if from.get_u64_le() != u64::from_le_bytes(MAGIC) {
             return Err(CleanMarkError::NotAMark);
         }
+
         let version = from.get_u16_le();
         from.advance(2);
         if from.get_u32_le() != checksum(whole) {
@@ -92,6 +95,7 @@ impl CleanMark {
         if version != VERSION {
             return Err(CleanMarkError::Version { found: version });
         }
+
         Ok(Self {
             log: LogId(from.get_u128_le()),
             end: Lsn(from.get_u64_le()),

@@ -17,10 +17,7 @@ use super::builder::{BlockBuilder, PayloadInfo, Seal, finish};
 use super::error::BlockError;
 use super::header::{COMPRESSION_ZSTD, HEADER_BYTES, Kind};
 use crate::buffer_pool::BufferPool;
-use crate::lsn::PAGE_BYTES;
-
-const PAGE: usize = 4096;
-const _: () = assert!(PAGE as u64 == PAGE_BYTES);
+use crate::lsn::PAGE;
 
 /// Supported compression levels: those of zstd, without the ones that are slower than any disk.
 pub const COMPRESS_LEVELS: RangeInclusive<i32> = 1..=9;
@@ -73,7 +70,8 @@ impl CompressingSealer {
     pub fn seal(&mut self, block: BlockBuilder, seal: &Seal) -> Block {
         match self.compress(&block) {
             Some((bytes, len)) => {
-                let (true_len, record_count) = (block.true_len(), block.record_count());
+                let true_len = block.true_len();
+                let record_count = block.record_count();
                 let info = PayloadInfo { true_len, record_count, payload_crc: None };
                 finish(Kind::Data, COMPRESSION_ZSTD, bytes, len, info, seal)
             }
@@ -85,22 +83,26 @@ impl CompressingSealer {
     fn compress(&mut self, block: &BlockBuilder) -> Option<(BytesMut, usize)> {
         let plain = block.payload();
         let plain_pages = plain.len().checked_add(HEADER_BYTES)?.checked_next_multiple_of(PAGE)?;
+
         // The compressed block must fit into one page less.
         let max_bytes = plain_pages.checked_sub(PAGE).filter(|max_bytes| *max_bytes > 0)?;
         if self.buffer.capacity() < max_bytes {
             let fresh = self.pool.acquire(max_bytes);
             self.pool.release(std::mem::replace(&mut self.buffer, fresh));
         }
+
         self.buffer.resize(max_bytes, 0);
         let stored = self
             .buffer
             .get_mut(HEADER_BYTES..)
             .and_then(|buffer| compress_into(plain, self.level, buffer))
             .and_then(|stored| stored.checked_add(HEADER_BYTES));
+
         let Some(len) = stored else {
             self.buffer.clear();
             return None;
         };
+
         // zstd may have used the space after its output.
         self.buffer.truncate(len);
         self.buffer.resize(len.next_multiple_of(PAGE), 0);
@@ -123,6 +125,7 @@ pub(super) fn decompress_exact(stored: &[u8], plain_len: usize) -> Result<Bytes,
     if stated_len.is_some_and(|stated_len| stated_len != plain_len as u64) {
         return Err(BlockError::Compression);
     }
+
     // One call with the complete output buffer: zstd then needs no window whose size the payload
     // determines, and fails if the output does not fit.
     let mut plain = Vec::with_capacity(plain_len);

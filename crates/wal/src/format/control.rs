@@ -45,7 +45,11 @@ impl EpochEntry {
     /// Reads an entry's 48 bytes; `None` if there are fewer.
     #[must_use]
     pub fn take(from: &mut impl Buf) -> Option<Self> {
-        (from.remaining() >= ENTRY_BYTES).then(|| Self {
+        if from.remaining() < ENTRY_BYTES {
+            return None;
+        }
+
+        Some(Self {
             epoch: take_epoch(from),
             start: Lsn(from.get_u64_le()),
             instance: InstanceId(from.get_u128_le()),
@@ -86,18 +90,20 @@ impl SegmentHead {
     /// # Errors
     /// The reason why the page contains no segment head.
     pub fn peek(page: &[u8]) -> Result<Self, BlockError> {
-        let mut clear = page.get(HEADER_LENGTH_AT..).unwrap_or_default();
-        let length = clear.try_get_u16_le().map_or(HEADER_BYTES, usize::from);
-        let mut clear = page.get(length..).unwrap_or_default();
-        let log = LogId(clear.try_get_u128_le().unwrap_or_default());
+        let mut length_field = page.get(HEADER_LENGTH_AT..).unwrap_or_default();
+        let header_len = length_field.try_get_u16_le().map_or(HEADER_BYTES, usize::from);
+        let mut log_field = page.get(header_len..).unwrap_or_default();
+        let log = LogId(log_field.try_get_u128_le().unwrap_or_default());
+
         let header = BlockHeader::decode(page, log)?;
         let payload = checked_payload(&header, page)?;
         if header.kind != Kind::SegmentHead {
             return Err(BlockError::MalformedPayload);
         }
-        Self::take(payload)
-            .filter(|head| head.log == log && head.matches_header(&header))
-            .ok_or(BlockError::MalformedPayload)
+        match Self::take(payload) {
+            Some(head) if head.log == log && head.matches_header(&header) => Ok(head),
+            _ => Err(BlockError::MalformedPayload),
+        }
     }
 
     pub(super) fn put(&self, out: &mut impl BufMut) {
@@ -110,6 +116,7 @@ impl SegmentHead {
         out.put_u64_le(self.start.0);
         out.put_u64_le(self.predecessor_end.0);
         out.put_u128_le(self.predecessor_hash.0);
+
         for entry in self.epochs.iter().skip(skipped) {
             entry.put(out);
         }
@@ -119,6 +126,7 @@ impl SegmentHead {
         if from.len() < SEGMENT_HEAD_BYTES {
             return None;
         }
+
         let log = LogId(from.get_u128_le());
         let segment_bytes = from.get_u64_le();
         let shard = ShardId(from.get_i32_le());
@@ -126,9 +134,11 @@ impl SegmentHead {
         let start = Lsn(from.get_u64_le());
         let predecessor_end = Lsn(from.get_u64_le());
         let predecessor_hash = RunningHash(from.get_u128_le());
+
         if count > MAX_EPOCH_ENTRIES || from.len() != count * ENTRY_BYTES {
             return None;
         }
+
         let mut epochs = Vec::with_capacity(count);
         while let Some(entry) = EpochEntry::take(&mut from) {
             epochs.push(entry);
@@ -172,7 +182,11 @@ impl EpochBegin {
     }
 
     pub(super) fn take(mut from: &[u8]) -> Option<Self> {
-        (from.len() == EPOCH_BEGIN_BYTES).then(|| Self {
+        if from.len() != EPOCH_BEGIN_BYTES {
+            return None;
+        }
+
+        Some(Self {
             epoch: take_epoch(&mut from),
             instance: InstanceId(from.get_u128_le()),
             from: Lsn(from.get_u64_le()),
@@ -197,17 +211,17 @@ impl OpenMark {
     }
 
     pub(super) fn take(mut from: &[u8]) -> Option<Self> {
-        (from.len() == OPEN_BYTES).then(|| Self {
-            epoch: take_epoch(&mut from),
-            instance: InstanceId(from.get_u128_le()),
-        })
+        if from.len() != OPEN_BYTES {
+            return None;
+        }
+        Some(Self { epoch: take_epoch(&mut from), instance: InstanceId(from.get_u128_le()) })
     }
 }
 
 /// Checks that a control block's payload is valid for its kind and agrees with the header.
 pub(super) fn check(block: &Block, log: LogId) -> Result<(), BlockError> {
     let header = block.header();
-    let sound = match header.kind {
+    let is_valid = match header.kind {
         Kind::Data => true,
         Kind::Pad | Kind::Watermark => block.stored().len() == HEADER_BYTES,
         Kind::SegmentHead => block
@@ -218,7 +232,7 @@ pub(super) fn check(block: &Block, log: LogId) -> Result<(), BlockError> {
             .is_some_and(|begin| begin.fits_at(header.lsn) && begin.epoch.number == header.epoch),
         Kind::Open => block.open_entry().is_some_and(|open| open.epoch.number == header.epoch),
     };
-    if sound { Ok(()) } else { Err(BlockError::MalformedPayload) }
+    if is_valid { Ok(()) } else { Err(BlockError::MalformedPayload) }
 }
 
 fn put_epoch(out: &mut impl BufMut, epoch: Epoch) {

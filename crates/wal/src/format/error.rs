@@ -23,8 +23,7 @@ pub enum BlockError {
     NotABlock,
     /// The header does not match its checksum: incomplete, corrupt, or of another log.
     #[error(
-        "the header does not match its checksum (incomplete write, corruption, or another \
-             log)"
+        "the header does not match its checksum (incomplete write, corruption, or another log)"
     )]
     HeaderChecksum,
     /// A valid header of another format version.

@@ -147,6 +147,7 @@ impl BlockHeader {
         out.put_u64_le(self.durable.0);
         out.put_u64_le(self.commit.0);
         out.put_u64_le(self.sealed_micros);
+
         let checksum = checksum(&bytes, log).to_le_bytes();
         for (to, from) in bytes.iter_mut().skip(CHECKSUM_AT).zip(checksum) {
             *to = from;
@@ -166,29 +167,33 @@ impl BlockHeader {
         if head.iter().all(|byte| *byte == 0) {
             return Err(BlockError::Zeros);
         }
+
         let mut from = head.as_slice();
         if from.get_u64_le() != u64::from_le_bytes(MAGIC) {
             return Err(BlockError::NotABlock);
         }
+
         let version = from.get_u16_le();
         let length = from.get_u16_le();
-        let possible = if version == VERSION {
+        let is_length_possible = if version == VERSION {
             usize::from(length) == HEADER_BYTES
         } else {
             ANY_HEADER_BYTES.contains(&length)
         };
-        if !possible {
+        if !is_length_possible {
             return Err(BlockError::HeaderChecksum);
         }
         let Some(whole) = bytes.get(..usize::from(length)) else {
             return Err(BlockError::TooShort { need: u64::from(length) });
         };
+
         let kind = from.get_u8();
         let skip_flags = from.get_u8();
         let refuse_flags = from.get_u8();
         let algorithm = from.get_u8();
         let compression = from.get_u8();
         let reserved = from.get_uint_le(3);
+
         if from.get_u32_le() != checksum(whole, log) {
             return Err(BlockError::HeaderChecksum);
         }
@@ -201,6 +206,7 @@ impl BlockHeader {
         if refuse_flags != 0 || algorithm != CRC32_IEEE || reserved != 0 {
             return Err(BlockError::UnknownFlags);
         }
+
         let header = Self {
             kind,
             skip_flags,
@@ -259,27 +265,26 @@ impl BlockHeader {
             _ => PAGE_BYTES,
         };
         let plain = self.true_len.checked_sub(HEADER_BYTES_U32).ok_or(BlockError::Lengths)?;
-        let stored = u64::from(self.stored_len);
-        let fit = self.lsn.is_aligned()
-            && self.lsn.checked_add(self.extent()).is_some()
-            && u64::from(self.true_len) <= longest
-            && self.stored_len >= HEADER_BYTES_U32
-            && match self.kind {
-                // The shortest record has two bytes.
-                Kind::Data => {
-                    self.record_count <= plain / 2
-                        && stored <= self.extent()
-                        && (self.compression != COMPRESSION_NONE
-                            || self.stored_len == self.true_len)
-                }
-                Kind::Pad => {
-                    self.record_count == 0
-                        && self.stored_len == HEADER_BYTES_U32
-                        && u64::from(self.true_len) == self.extent()
-                }
-                _ => self.record_count == 0 && self.stored_len == self.true_len,
-            };
-        if fit { Ok(()) } else { Err(BlockError::Lengths) }
+
+        let is_place_valid = self.lsn.is_aligned() && self.lsn.checked_add(self.extent()).is_some();
+        let is_in_range =
+            u64::from(self.true_len) <= longest && self.stored_len >= HEADER_BYTES_U32;
+        let fits_kind = match self.kind {
+            // The shortest record has two bytes.
+            Kind::Data => {
+                self.record_count <= plain / 2
+                    && u64::from(self.stored_len) <= self.extent()
+                    && (self.compression != COMPRESSION_NONE || self.stored_len == self.true_len)
+            }
+            Kind::Pad => {
+                self.record_count == 0
+                    && self.stored_len == HEADER_BYTES_U32
+                    && u64::from(self.true_len) == self.extent()
+            }
+            _ => self.record_count == 0 && self.stored_len == self.true_len,
+        };
+
+        if is_place_valid && is_in_range && fits_kind { Ok(()) } else { Err(BlockError::Lengths) }
     }
 }
 

@@ -4,7 +4,7 @@
 /// Largest record body, whatever the segment size: 16 MiB.
 pub const MAX_RECORD_BYTES: u32 = 16 << 20;
 
-/// Largest `true_len` of a block that is no Pad: the header and one framed record of
+/// Largest `true_len` of a block other than a Pad: the header and one framed record of
 /// [`MAX_RECORD_BYTES`], rounded up to a page.
 pub const MAX_BLOCK_BYTES: u32 = MAX_RECORD_BYTES + 4096;
 

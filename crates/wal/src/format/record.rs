@@ -183,16 +183,18 @@ impl Frames {
                 _ => Err(RecordError::Count { lsn }),
             };
         }
+
         self.left = self.left.checked_sub(1).ok_or(RecordError::Count { lsn })?;
-        let short = RecordError::Length { lsn };
-        let (length, taken) = varint(rest).ok_or(short)?;
-        let flag = *rest.get(taken).ok_or(short)?;
+        let bad_length = RecordError::Length { lsn };
+        let (length, taken) = varint(rest).ok_or(bad_length)?;
+        let flag = *rest.get(taken).ok_or(bad_length)?;
         let flag = RecordFlag::from_byte(flag).ok_or(RecordError::Flag { lsn, found: flag })?;
         if self.in_batch && flag == RecordFlag::Void {
             return Err(RecordError::Batch { lsn });
         }
+
         let start = self.at + taken + 1;
-        let end = start.checked_add(length).filter(|end| *end <= plain.len()).ok_or(short)?;
+        let end = start.checked_add(length).filter(|end| *end <= plain.len()).ok_or(bad_length)?;
         self.at = end;
         self.in_batch = flag == RecordFlag::BatchContinues;
         Ok(Some(Frame { lsn, end: self.lsn(end), flag, body: start..end }))

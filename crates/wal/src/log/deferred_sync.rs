@@ -49,11 +49,12 @@ impl UnsyncedWrites {
     }
 
     /// Adds a completed write. All writes before it have completed too.
-    pub(super) fn add(&mut self, flight: &WriteInFlight) {
-        if self.segments.last() != Some(&flight.segment) {
-            self.segments.push(flight.segment);
+    pub(super) fn add(&mut self, write: &WriteInFlight) {
+        if self.segments.last() != Some(&write.segment) {
+            self.segments.push(write.segment);
         }
-        (self.end, self.hash) = (flight.end, flight.hash);
+        self.end = write.end;
+        self.hash = write.hash;
     }
 
     /// Processes the completion of a sync. Returns `false` if it was not started here.
@@ -86,7 +87,7 @@ impl Log {
     /// than the write takes.
     pub(super) fn needs_own_sync(&self, start: Lsn, end: Lsn, is_full: bool) -> bool {
         let Some(awaited) = self.awaited else { return true };
-        if !self.unsynced.is_empty() || self.in_flight.iter().any(|flight| !flight.dsync) {
+        if !self.unsynced.is_empty() || self.in_flight.iter().any(|write| !write.dsync) {
             return false;
         }
         let is_near =
@@ -100,6 +101,7 @@ impl Log {
         if self.unsynced.segments.is_empty() || self.unsynced.is_busy() {
             return;
         }
+
         let end = self.unsynced.end;
         let is_awaited =
             self.awaited.is_some_and(|awaited| awaited > self.durable && awaited <= end);
@@ -107,6 +109,7 @@ impl Log {
         if !is_awaited && !is_large && !self.in_flight.is_empty() {
             return;
         }
+
         self.unsynced.covered = Some((end, self.unsynced.hash));
         for segment in std::mem::take(&mut self.unsynced.segments) {
             let op = next_op_id(&mut self.next_op);

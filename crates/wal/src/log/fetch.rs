@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::Log;
 use crate::disk::FileId;
 use crate::error::Error;
-use crate::format::Block;
+use crate::format::{Block, BlockError};
 use crate::lsn::{LogId, Lsn, PAGE_BYTES, RunningHash};
 
 /// Place of the requested blocks.
@@ -41,16 +41,20 @@ impl Log {
         if from >= self.end {
             return Ok(Fetch::AtEnd);
         }
+
         let mut blocks = Vec::new();
         self.tail.read_from(from, max_bytes, &mut blocks);
         if !blocks.is_empty() {
             return Ok(Fetch::Blocks(blocks));
         }
+
         let len = self.readable_bytes(from, max_bytes);
         if len == 0 {
             return Ok(Fetch::AtEnd);
         }
-        let (segment, at) = (from.0 / self.segment_bytes, from.0 % self.segment_bytes);
+
+        let segment = from.0 / self.segment_bytes;
+        let at = from.0 % self.segment_bytes;
         Ok(Fetch::Read { file: FileId::Segment(segment), at, len })
     }
 
@@ -115,8 +119,6 @@ pub(crate) fn decode_blocks(
     bytes: &Bytes,
     blocks: &mut Vec<Block>,
 ) -> Result<Option<u32>, Error> {
-    use crate::format::BlockError;
-
     let corrupt = |lsn: Lsn, cause: String| Error::Corrupt {
         file: FileId::Segment(lsn.0.checked_div(segment_bytes).unwrap_or_default()),
         lsn,
@@ -124,12 +126,14 @@ pub(crate) fn decode_blocks(
         durable,
         evidence: "verified when it was written",
     };
+
     let mut at = from;
     while at < durable {
         let offset = usize::try_from(at.since(from)).unwrap_or(usize::MAX);
         if offset >= bytes.len() && !blocks.is_empty() {
             break;
         }
+
         match Block::open(bytes.slice(offset.min(bytes.len())..), at, id) {
             Ok(block) => {
                 at = block.end();
@@ -147,5 +151,6 @@ pub(crate) fn decode_blocks(
             Err(error) => return Err(corrupt(at, error.to_string())),
         }
     }
+
     Ok(None)
 }

@@ -114,6 +114,7 @@ pub struct Log {
     segment_bytes: u64,
     options: LogOptions,
     appender: Arc<Appender>,
+
     /// Whether blocks are sealed here (on a primary) or received (on a mirror).
     is_sealing: bool,
     is_block_held: bool,
@@ -121,12 +122,15 @@ pub struct Log {
     next_epoch: Option<EpochEntry>,
     epoch: Epoch,
     epochs: Vec<EpochEntry>,
+
     start: Lsn,
     end: Lsn,
     hash: RunningHash,
     durable: Lsn,
     durable_hash: RunningHash,
     commit: Lsn,
+
+    /// Blocks that wait for a write slot, or for their segment.
     waiting: VecDeque<Block>,
     /// Stored bytes of the blocks that wait to be written or are being written.
     unwritten_bytes: u64,
@@ -135,14 +139,17 @@ pub struct Log {
     /// Highest LSN that a caller waits for. `None`: each record counts as waited for at once.
     awaited: Option<Lsn>,
     writes: u64,
+
     segments: Segments,
     tail: Tail,
     index: BlockIndex,
     poison: Option<DiskError>,
     next_op: u64,
-    /// Time of the last sealed block that was no watermark; `None` while the log is idle.
+
+    /// Time of the last sealed block other than a watermark; `None` while the log is idle.
     busy_since: Option<Micros>,
     wall_micros: u64,
+    /// Empty between steps, and kept so that sealing allocates no list.
     pending: Vec<PendingBlock>,
     compression: Compression,
     /// Time at which a step ended although more blocks were to be compressed.
@@ -361,7 +368,7 @@ impl Log {
     /// [`Error::Poisoned`]; [`Error::OutOfOrder`] if the number of the epoch is not higher than the
     /// current one.
     pub fn begin_epoch(&mut self, epoch: Epoch, instance: InstanceId) -> Result<Lsn, Error> {
-        self.check()?;
+        self.check_not_poisoned()?;
         if epoch.number <= self.epoch.number {
             return Err(Error::OutOfOrder {
                 lsn: self.end,
@@ -370,13 +377,16 @@ impl Log {
                 cause: "the number of a new epoch must be higher".to_owned(),
             });
         }
+
         self.appender.open_at(self.end);
         self.is_sealing = true;
         let begin = EpochBegin { epoch, instance, from: self.end, previous: self.epoch };
+
         // If the epoch begins at a segment boundary, the segment head is its first block. Otherwise
         // two heads of different epochs could lie at the same position, before the divergence
         // point.
         self.next_epoch = Some(EpochEntry { epoch, start: self.end, instance });
+
         let lsn = self.appender.append_control(ControlBlock::EpochBegin(begin));
         self.debug_check_invariants();
         Ok(lsn)
@@ -388,7 +398,7 @@ impl Log {
     /// # Errors
     /// [`Error::Poisoned`].
     pub fn reopen(&mut self, instance: InstanceId) -> Result<Lsn, Error> {
-        self.check()?;
+        self.check_not_poisoned()?;
         self.appender.open_at(self.end);
         self.is_sealing = true;
         let mark = OpenMark { epoch: self.epoch, instance };
@@ -422,20 +432,21 @@ impl Log {
     /// # Errors
     /// [`Error::OutOfOrder`], and nothing was changed; [`Error::Poisoned`].
     pub fn receive(&mut self, now: Micros, block: Block) -> Result<(), Error> {
-        self.check()?;
+        self.check_not_poisoned()?;
         let refuse =
             |cause| Error::OutOfOrder { lsn: block.lsn(), end: self.end, epoch: self.epoch, cause };
         if self.is_sealing {
             return Err(refuse("this replica is the primary".to_owned()));
         }
-        let end = ChainTip {
+
+        let tip = ChainTip {
             identity: self.identity(),
             at: self.end,
             hash: self.hash,
             epoch: self.epoch.number,
             latest_epoch: self.epochs.last(),
         };
-        end.check(&block).map_err(|error| refuse(error.to_string()))?;
+        tip.check(&block).map_err(|error| refuse(error.to_string()))?;
         self.accept(now, block);
         self.debug_check_invariants();
         Ok(())
@@ -447,19 +458,16 @@ impl Log {
         if self.poison.is_some() {
             return;
         }
+
         self.seal_idle_watermark(now);
         self.write(out);
         self.seal_due(now, sealed, out);
         self.start_sync(out);
-        let next = self.waiting.front().map_or(self.end, Block::lsn);
+
+        let next_write = self.waiting.front().map_or(self.end, Block::lsn);
+        let next_segment = next_write.0 / self.segment_bytes;
         let next_op = &mut self.next_op;
-        self.segments.prepare(
-            now,
-            next.0 / self.segment_bytes,
-            self.end,
-            || next_op_id(next_op),
-            out,
-        );
+        self.segments.prepare(now, next_segment, self.end, || next_op_id(next_op), out);
         self.debug_check_invariants();
     }
 
@@ -494,6 +502,7 @@ impl Log {
         if self.poison.is_some() && self.segments.abandon(op) {
             return true;
         }
+
         let next_op = &mut self.next_op;
         match self.segments.complete(now, op, result, || next_op_id(next_op), out) {
             Some(Ok(())) => return true,
@@ -503,6 +512,7 @@ impl Log {
             }
             None => {}
         }
+
         if self.unsynced.complete(op) {
             match result {
                 Ok(_) => self.complete_sync(),
@@ -510,29 +520,41 @@ impl Log {
             }
             return true;
         }
-        let Some(flight) = self.in_flight.iter_mut().find(|flight| flight.op == op) else {
+        self.complete_write(op, result)
+    }
+
+    /// Advances over the writes that have completed in order. Returns `false` if `op` is none of
+    /// this log's writes.
+    fn complete_write(&mut self, op: OpId, result: &Result<DiskOutput, DiskError>) -> bool {
+        let Some(write) = self.in_flight.iter_mut().find(|write| write.op == op) else {
             return false;
         };
         if let Err(fault) = result {
             // Later writes that already completed were only waiting for this one, so drop them too.
-            self.in_flight.retain(|flight| flight.op != op && !flight.is_done);
+            self.in_flight.retain(|write| write.op != op && !write.is_done);
             self.fail(fault.clone());
             return true;
         }
-        flight.is_done = true;
+
+        write.is_done = true;
         if self.poison.is_some() {
-            self.in_flight.retain(|flight| !flight.is_done);
+            self.in_flight.retain(|write| !write.is_done);
             return true;
         }
-        while let Some(first) = self.in_flight.front().filter(|flight| flight.is_done) {
+
+        while let Some(first) = self.in_flight.front()
+            && first.is_done
+        {
             self.unwritten_bytes = self.unwritten_bytes.saturating_sub(first.stored_bytes);
             if first.dsync {
-                (self.durable, self.durable_hash) = (first.end, first.hash);
+                self.durable = first.end;
+                self.durable_hash = first.hash;
             } else {
                 self.unsynced.add(first);
             }
             self.in_flight.pop_front();
         }
+
         self.on_durable_advanced();
         true
     }
@@ -558,10 +580,13 @@ impl Log {
         if self.poison.is_some() {
             return None;
         }
-        let settled = self.is_settled();
-        let idle =
-            self.busy_since.filter(|_| settled).map(|since| since.plus(self.options.idle_micros));
-        [idle, self.segments.deadline(), self.more_to_compress_since].into_iter().flatten().min()
+
+        let watermark = match self.busy_since {
+            Some(since) if self.is_settled() => Some(since.plus(self.options.idle_micros)),
+            _ => None,
+        };
+        let deadlines = [watermark, self.segments.deadline(), self.more_to_compress_since];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Recycles whole segments below `floor`, and returns the new start of the log. Their files are
@@ -574,6 +599,7 @@ impl Log {
         // floor. The log may be truncated at its floor, and without any block nothing says what
         // came before.
         let first = floor.min(self.durable).0.saturating_sub(1) / self.segment_bytes;
+
         if self.poison.is_none() && self.segments.first().is_some_and(|oldest| oldest < first) {
             let start = Lsn(first.saturating_mul(self.segment_bytes));
             let next_op = &mut self.next_op;
@@ -581,11 +607,12 @@ impl Log {
             self.start = self.start.max(start);
             self.index.drop_below(self.start);
         }
+
         self.debug_check_invariants();
         self.start
     }
 
-    fn check(&self) -> Result<(), Error> {
+    fn check_not_poisoned(&self) -> Result<(), Error> {
         match &self.poison {
             Some(cause) => Err(Error::Poisoned { cause: cause.clone() }),
             None => Ok(()),
@@ -597,8 +624,10 @@ impl Log {
     }
 
     fn fail(&mut self, fault: DiskError) {
-        tracing::error!(%fault, end = %self.end, durable = %self.durable, "a disk error stopped the log; \
-            it accepts no more writes until it is reopened");
+        tracing::error!(
+            %fault, end = %self.end, durable = %self.durable,
+            "a disk error stopped the log; it accepts no more writes until it is reopened"
+        );
         self.appender.poison(&fault);
         self.poison = Some(fault);
         self.waiting.clear();
@@ -610,8 +639,8 @@ impl Log {
     /// durable.
     fn seal_idle_watermark(&mut self, now: Micros) {
         let Some(since) = self.busy_since else { return };
-        let quiet = now.since(since) >= self.options.idle_micros && self.is_settled();
-        if quiet && !self.appender.has_pending() {
+        let is_quiet = now.since(since) >= self.options.idle_micros && self.is_settled();
+        if is_quiet && !self.appender.has_pending() {
             self.appender.append_control(ControlBlock::Watermark);
         }
     }

@@ -20,12 +20,15 @@ impl Log {
         (end, hash.0, durable, commit, epoch.number, epoch.nonce, is_sealing).hash(into);
         self.next_epoch.is_some().hash(into);
         self.busy_since.is_some().hash(into);
+
         for entry in &self.epochs {
             (entry.epoch.number, entry.start).hash(into);
         }
-        for flight in &self.in_flight {
-            (flight.end, flight.is_done).hash(into);
+
+        for write in &self.in_flight {
+            (write.end, write.is_done).hash(into);
         }
+
         (self.in_flight.len(), self.waiting.len(), self.poison.is_some()).hash(into);
         self.appender.fingerprint(into);
     }

@@ -8,11 +8,43 @@ use bytes::Bytes;
 use super::{Log, WriteInFlight, next_op_id};
 use crate::append::PendingBlock;
 use crate::disk::{DiskOp, FileId, OpId};
-use crate::format::{Block, EpochEntry, Kind, Seal, SegmentHead};
-use crate::lsn::{Lsn, Micros, PAGE_BYTES, RunningHash};
+use crate::format::{Block, EpochEntry, Kind, MAX_EPOCH_ENTRIES, Seal, SegmentHead};
+use crate::lsn::{Lsn, Micros, PAGE, PAGE_BYTES, RunningHash};
 
-static ZERO_PAGE: [u8; 4096] = [0; 4096];
-const _: () = assert!(ZERO_PAGE.len() as u64 == PAGE_BYTES);
+static ZERO_PAGE: [u8; PAGE] = [0; PAGE];
+
+/// Consecutive blocks of one segment, which go to the disk in one write.
+#[derive(Default)]
+struct WriteBatch {
+    parts: Vec<Bytes>,
+    /// Length of the write: the blocks with their padding.
+    padded_bytes: u64,
+    stored_bytes: u64,
+    end: Lsn,
+    hash: RunningHash,
+}
+
+impl WriteBatch {
+    fn push(&mut self, block: &Block) {
+        if let Some(pages) = block.pages() {
+            self.parts.push(pages.clone());
+        } else {
+            self.parts.push(block.stored().clone());
+            if block.padding_bytes() > 0 {
+                self.parts.push(Bytes::from_static(&ZERO_PAGE).slice(..block.padding_bytes()));
+            }
+        }
+
+        self.padded_bytes += padded_bytes(block);
+        self.stored_bytes += block.stored().len() as u64;
+        self.end = block.end();
+        self.hash = block.hash_after();
+    }
+}
+
+fn padded_bytes(block: &Block) -> u64 {
+    (block.stored().len() as u64).next_multiple_of(PAGE_BYTES)
+}
 
 impl Log {
     /// Seals and writes pending records, one write at a time, while there are write slots. With
@@ -28,22 +60,24 @@ impl Log {
             let mut pending = std::mem::take(&mut self.pending);
             self.take_due(&mut pending);
             let is_empty = pending.is_empty();
-            for claim in pending.drain(..) {
-                let block = self.seal(claim);
+            for unsealed in pending.drain(..) {
+                let block = self.seal(unsealed);
                 sealed.push(block.clone());
                 self.accept(now, block);
             }
+
             self.pending = pending;
             if is_empty {
                 return;
             }
+
             self.write(out);
             if self.compression.take_has_compressed() {
                 // Completions wait while this thread compresses. Return now; the deadline brings
                 // the caller back for the next block.
-                let has_more =
-                    self.is_due() && self.appender.continue_flush() || self.should_seal_ahead();
-                self.more_to_compress_since = has_more.then_some(now);
+                if (self.is_due() && self.appender.continue_flush()) || self.should_seal_ahead() {
+                    self.more_to_compress_since = Some(now);
+                }
                 return;
             }
         }
@@ -57,57 +91,66 @@ impl Log {
             self.appender.take(self.options.max_write_bytes, self.is_block_held, pending);
             return;
         }
+
         loop {
             self.appender.take(1, self.is_block_held, pending);
-            let is_data = matches!(pending.last(), Some(PendingBlock::Data { .. }));
-            let is_next = || {
-                if is_due && !self.is_block_held {
-                    self.appender.has_pending()
-                } else {
-                    self.appender.has_full_block()
-                }
+            if matches!(pending.last(), Some(PendingBlock::Data { .. })) {
+                return;
+            }
+
+            let has_more = if is_due && !self.is_block_held {
+                self.appender.has_pending()
+            } else {
+                self.appender.has_full_block()
             };
-            if is_data || !is_next() {
+            if !has_more {
                 return;
             }
         }
     }
 
+    /// Returns whether a block that is sealed now could be written at once.
     fn is_due(&self) -> bool {
         self.is_sealing && self.waiting.is_empty() && self.has_slot()
     }
 
     /// Returns whether to seal a full block now, even without a free write slot.
     fn should_seal_ahead(&self) -> bool {
-        let waiting = || self.waiting.iter().map(|block| block.stored().len() as u64).sum::<u64>();
-        self.is_sealing
-            && self.compression.is_on()
-            && self.appender.has_full_block()
-            && waiting() < self.options.max_write_bytes
+        if !self.is_sealing || !self.compression.is_on() || !self.appender.has_full_block() {
+            return false;
+        }
+
+        let waiting_bytes: u64 = self.waiting.iter().map(|block| block.stored().len() as u64).sum();
+        waiting_bytes < self.options.max_write_bytes
+    }
+
+    /// Returns the header values for the next block, which starts at `lsn`.
+    fn seal_at(&self, lsn: Lsn) -> Seal {
+        Seal {
+            log: self.id,
+            lsn,
+            epoch: self.epoch.number,
+            hash_before: self.hash,
+            durable: self.durable,
+            // A replica may know of commits that it never held. Its headers claim no more than the
+            // log holds.
+            commit: self.commit.min(lsn),
+            sealed_micros: self.wall_micros,
+        }
     }
 
     fn seal(&mut self, pending: PendingBlock) -> Block {
-        let seal = |log: &Self, lsn| Seal {
-            log: log.id,
-            lsn,
-            epoch: log.epoch.number,
-            hash_before: log.hash,
-            durable: log.durable,
-            // A replica may know of commits that it never held. Its headers claim no more than the
-            // log holds.
-            commit: log.commit.min(lsn),
-            sealed_micros: log.wall_micros,
-        };
         if let Some(entry) = self.next_epoch.take() {
             self.epoch = entry.epoch;
             self.epochs.push(entry);
         }
+
         match pending {
             PendingBlock::Data { lsn, body } => {
-                let seal = seal(self, lsn);
+                let seal = self.seal_at(lsn);
                 self.compression.seal(body, &seal)
             }
-            PendingBlock::Pad { lsn, extent } => Block::pad(extent, &seal(self, lsn)),
+            PendingBlock::Pad { lsn, extent } => Block::pad(extent, &self.seal_at(lsn)),
             PendingBlock::SegmentHead { lsn } => {
                 let head = SegmentHead {
                     log: self.id,
@@ -118,16 +161,18 @@ impl Log {
                     predecessor_hash: self.hash,
                     epochs: self.recent_epochs(),
                 };
-                Block::segment_head(&head, &seal(self, lsn))
+                Block::segment_head(&head, &self.seal_at(lsn))
             }
-            PendingBlock::EpochBegin { lsn, begin } => Block::epoch_begin(&begin, &seal(self, lsn)),
-            PendingBlock::Open { lsn, open } => Block::open_mark(&open, &seal(self, lsn)),
-            PendingBlock::Watermark { lsn } => Block::watermark(&seal(self, lsn)),
+            PendingBlock::EpochBegin { lsn, begin } => {
+                Block::epoch_begin(&begin, &self.seal_at(lsn))
+            }
+            PendingBlock::Open { lsn, open } => Block::open_mark(&open, &self.seal_at(lsn)),
+            PendingBlock::Watermark { lsn } => Block::watermark(&self.seal_at(lsn)),
         }
     }
 
     fn recent_epochs(&self) -> Vec<EpochEntry> {
-        let skip = self.epochs.len().saturating_sub(64);
+        let skip = self.epochs.len().saturating_sub(MAX_EPOCH_ENTRIES);
         self.epochs.iter().skip(skip).copied().collect()
     }
 
@@ -136,7 +181,7 @@ impl Log {
         debug_assert_eq!(block.lsn(), self.end, "a block does not start at the end of the log");
         debug_assert_eq!(block.hash_before(), self.hash, "a block breaks the running hash");
 
-        let begins = match block.kind() {
+        let new_epoch = match block.kind() {
             Kind::SegmentHead => {
                 block.segment_head_entry().and_then(|head| head.starting_epoch().copied())
             }
@@ -147,11 +192,14 @@ impl Log {
             }),
             _ => None,
         };
-        if let Some(entry) = begins.filter(|entry| self.epochs.last() != Some(entry)) {
+        if let Some(entry) = new_epoch
+            && self.epochs.last() != Some(&entry)
+        {
             self.epoch = entry.epoch;
             self.epochs.push(entry);
         }
-        self.busy_since = (self.is_sealing && block.kind() != Kind::Watermark).then_some(now);
+        let needs_watermark = self.is_sealing && block.kind() != Kind::Watermark;
+        self.busy_since = if needs_watermark { Some(now) } else { None };
         self.end = block.end();
         self.hash = block.hash_after();
         self.index.insert(block.lsn());
@@ -163,62 +211,53 @@ impl Log {
     /// Starts writes while there are slots. Each write holds consecutive blocks.
     pub(super) fn write(&mut self, out: &mut Vec<(OpId, DiskOp)>) {
         while self.has_slot() {
-            let Some(first) = self.waiting.front() else { return };
-            let segment = first.lsn().0 / self.segment_bytes;
+            let Some(start) = self.waiting.front().map(Block::lsn) else { return };
+            let segment = start.0 / self.segment_bytes;
             if !self.segments.is_ready(segment) {
                 return;
             }
-            let at = first.lsn().0 % self.segment_bytes;
-            let mut parts = Vec::new();
-            let mut bytes = 0u64;
-            let mut stored_bytes = 0u64;
-            let mut end = first.lsn();
-            let mut hash = RunningHash::default();
-            while let Some(block) = self.waiting.front() {
-                let length = (block.stored().len() as u64).next_multiple_of(PAGE_BYTES);
-                let fits = parts.is_empty()
-                    || (block.lsn().0 / self.segment_bytes == segment
-                        && bytes.saturating_add(length) <= self.options.max_write_bytes);
-                if !fits {
-                    break;
-                }
-                // A compressed block or a pad stores less than its extent, so a gap follows.
-                let gap = block.end().since(block.lsn()) > length;
-                if let Some(pages) = block.pages() {
-                    parts.push(pages.clone());
-                } else {
-                    parts.push(block.stored().clone());
-                    if block.padding_bytes() > 0 {
-                        parts.push(Bytes::from_static(&ZERO_PAGE).slice(..block.padding_bytes()));
-                    }
-                }
-                bytes = bytes.saturating_add(length);
-                stored_bytes = stored_bytes.saturating_add(block.stored().len() as u64);
-                end = block.end();
-                hash = block.hash_after();
-                self.waiting.pop_front();
-                if gap {
-                    break;
-                }
-            }
-            let start = Lsn(segment.saturating_mul(self.segment_bytes)).saturating_add(at);
-            // Another block would not have fitted.
-            let is_full = bytes.saturating_add(u64::from(self.options.target_block_bytes))
-                > self.options.max_write_bytes;
+
+            let WriteBatch { parts, padded_bytes, stored_bytes, end, hash } =
+                self.take_batch(segment);
+            let with_another_block = padded_bytes + u64::from(self.options.target_block_bytes);
+            let is_full = with_another_block > self.options.max_write_bytes;
             let dsync = self.needs_own_sync(start, end, is_full);
+            if dsync {
+                self.writes = self.writes.saturating_add(1);
+            }
+
             let op = next_op_id(&mut self.next_op);
-            self.in_flight.push_back(WriteInFlight {
-                op,
-                segment,
-                dsync,
-                end,
-                hash,
-                stored_bytes,
-                is_done: false,
-            });
-            self.writes = self.writes.saturating_add(u64::from(dsync));
+            let write =
+                WriteInFlight { op, segment, dsync, end, hash, stored_bytes, is_done: false };
+            self.in_flight.push_back(write);
+
+            let at = start.0 % self.segment_bytes;
             out.push((op, DiskOp::Write { file: FileId::Segment(segment), at, parts, dsync }));
         }
+    }
+
+    /// Takes the first waiting block, and as many after it as fit into the same write.
+    fn take_batch(&mut self, segment: u64) -> WriteBatch {
+        let mut batch = WriteBatch::default();
+
+        while let Some(block) = self.waiting.front() {
+            let length = padded_bytes(block);
+            let fits = block.lsn().0 / self.segment_bytes == segment
+                && batch.padded_bytes + length <= self.options.max_write_bytes;
+            if !fits && !batch.parts.is_empty() {
+                break;
+            }
+
+            // A compressed block or a pad stores less than its extent, so a gap follows.
+            let leaves_gap = block.end().since(block.lsn()) > length;
+            batch.push(block);
+            self.waiting.pop_front();
+            if leaves_gap {
+                break;
+            }
+        }
+
+        batch
     }
 }
 
@@ -240,22 +279,32 @@ mod tests {
     fn appends_fill_free_write_slots_with_and_without_compression() {
         for compress in [Compress::Off, Compress::On] {
             let mut disk = MemoryDisk::new();
-            let (log, shard, segment_bytes) = (LogId(7), ShardId(0), 1 << 20);
+            let log = LogId(7);
+            let shard = ShardId(0);
+            let segment_bytes = 1 << 20;
             create(&mut disk, &CreateOptions { log, shard, segment_bytes }).expect("a log");
+
             let known = RecoverOptions {
                 log: Some(log),
                 shard: Some(shard),
                 segment_bytes: Some(segment_bytes),
                 ..RecoverOptions::default()
             };
+
             let recovered =
                 recover(&mut disk, &known).expect("the log is valid").expect("the log exists");
             let mut log =
                 Log::new(recovered, LogOptions { compress, ..LogOptions::default() }, OpId(0));
             let epoch = Epoch { number: 1, nonce: 1 };
             let _begins = log.begin_epoch(epoch, InstanceId(1)).expect("the epoch is new");
-            let (now, mut end, mut must_step) = (Micros(1), Lsn::ZERO, true);
-            let (mut out, mut done, mut held_writes) = (Vec::new(), Vec::new(), VecDeque::new());
+            let now = Micros(1);
+            let mut end = Lsn::ZERO;
+
+            let mut must_step = true;
+            let mut out = Vec::new();
+            let mut done = Vec::new();
+            let mut held_writes = VecDeque::new();
+
             for turn in 0..400_usize {
                 while std::mem::take(&mut must_step) || log.deadline().is_some_and(|at| at <= now) {
                     log.poll(now, &mut Vec::new(), &mut out);
@@ -267,16 +316,18 @@ mod tests {
                             io => disk.submit(op, io),
                         }
                     }
+
                     disk.reap(None, &mut done);
                     for (op, result) in done.drain(..) {
                         must_step |= log.complete(now, op, &result, &mut out);
                     }
                 }
+
                 assert!(
                     !log.has_slot() || log.end() >= end,
-                    "{compress:?}, turn {turn}: records \
-                    were left unsealed"
+                    "{compress:?}, turn {turn}: records were left unsealed"
                 );
+
                 if turn % 3 == 2 {
                     let writes = held_writes.len().min(turn % 4);
                     held_writes.drain(..writes).for_each(|(op, io)| disk.submit(op, io));
@@ -287,10 +338,12 @@ mod tests {
                 } else {
                     let record = vec![7; [20, 30_000, 9_000, 200_000, 0][turn % 5]];
                     if let Ok((at, is_due)) = log.appender().append_batch_with_hint(&[&record]) {
-                        (end, must_step) = (at.end, is_due);
+                        end = at.end;
+                        must_step = is_due;
                     }
                 }
             }
+
             assert!(log.end().0 > 8 << 20, "{compress:?}: {}", log.end());
         }
     }

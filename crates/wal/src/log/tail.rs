@@ -55,6 +55,7 @@ impl Tail {
             if out.is_empty() && block.lsn() != from {
                 return;
             }
+
             bytes = bytes.saturating_add(block.stored().len() as u64);
             if !out.is_empty() && bytes > max_bytes {
                 return;
@@ -73,13 +74,14 @@ impl Tail {
             .take(LINEAR_SEARCH_BLOCKS)
             .take_while(|block| block.lsn() > lsn)
             .count();
+
         let at = if newer < LINEAR_SEARCH_BLOCKS {
             self.blocks.len().checked_sub(newer)?.checked_sub(1)?
         } else {
             self.blocks.partition_point(|block| block.end() <= lsn)
         };
-        let holds = |block: &Block| block.lsn() <= lsn && lsn < block.end();
-        self.blocks.get(at).is_some_and(holds).then_some(at)
+        let block = self.blocks.get(at)?;
+        if block.lsn() <= lsn && lsn < block.end() { Some(at) } else { None }
     }
 }
 

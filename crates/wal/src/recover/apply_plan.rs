@@ -70,25 +70,29 @@ impl RecoveryPlan {
         if self.remove_clean_mark {
             disk.remove_clean_mark()?;
         }
+
         // ORDER: the saved bytes are durable before the originals are removed.
         let saved = match self.save {
             Some((from, to)) => Some(self.with_room(disk, |disk| save(disk, bytes, from, to))?),
             None => None,
         };
+
         // ORDER: from the last segment down, each durably, so that a crash never leaves a gap.
         for number in self.remove.iter().rev() {
             disk.remove(FileId::Segment(*number))?;
         }
+
         let zero_ranges = std::mem::take(&mut self.zero_ranges);
-        for at in (0..self.rewrites.len()).rev() {
-            let Some(segment) = self.rewrites.get(at).copied() else { break };
-            if segment
-                .unless_on_device
-                .is_none_or(|(from, to)| !is_on_device(disk, bytes, from, to))
-            {
+        for segment in self.rewrites.clone().into_iter().rev() {
+            let is_durable = match segment.unless_on_device {
+                Some((from, to)) => is_on_device(disk, bytes, from, to),
+                None => false,
+            };
+            if !is_durable {
                 self.with_room(disk, |disk| rewrite(disk, bytes, segment, &zero_ranges))?;
             }
         }
+
         if !self.relink.is_empty() {
             let files: Vec<FileId> = self.relink.iter().copied().map(FileId::Segment).collect();
             disk.persist_names(&files)?;
@@ -131,8 +135,10 @@ fn save(
     if let Err(fault) = copy_log_range(disk, bytes, file, from, to) {
         // An incomplete file is useless, and its space may be needed if the disk is full.
         if let Err(removal_error) = disk.run(DiskOp::Remove(file)) {
-            tracing::warn!(%file, %removal_error, "cannot delete an incomplete file of saved bytes; \
-                                          delete it by hand");
+            tracing::warn!(
+                %file, %removal_error,
+                "cannot delete an incomplete file of saved bytes; delete it by hand"
+            );
         }
         return Err(fault);
     }
@@ -151,12 +157,14 @@ fn copy_log_range(
     while at < to {
         let next = at.saturating_add(CHUNK_BYTES).min(to).min(bytes.segment_end(at));
         let chunk = bytes.at(disk, at, next.since(at))?;
+
         // The last byte of the file is not zero, so skipping zeros keeps its length.
         if !is_zero(&chunk) {
             write(disk, file, at.since(from), chunk)?;
         }
         at = next;
     }
+
     disk.run(DiskOp::Sync(file))?;
     disk.run(DiskOp::SyncDir(Dir::Saved))?;
     Ok(())
@@ -167,68 +175,90 @@ fn copy_log_range(
 /// has to be readable.
 fn is_on_device(disk: &mut BlockingDisk<'_>, bytes: &mut LogBytes, from: Lsn, to: Lsn) -> bool {
     let file = bytes.file(from);
-    let mut compare = || -> Result<bool, DiskError> {
-        let mut at = from;
-        while at < to {
-            let next = at.saturating_add(DEVICE_CHUNK_BYTES).min(to);
-            let shown = bytes.at(disk, at, next.since(at))?;
-            let chunk_len = u32::try_from(next.since(at)).unwrap_or(u32::MAX);
-            if shown != disk.read_device(file, at.0 % bytes.segment_bytes(), chunk_len)? {
-                return Ok(false);
-            }
-            at = next;
-        }
-        // ORDER: the device may have read these bytes from a cache that a power cut empties. It is
-        // told to flush before recovery reports them.
-        disk.run(DiskOp::Sync(file))?;
-        Ok(true)
-    };
-    match compare() {
+    match compare_and_flush(disk, bytes, from, to) {
         Ok(true) => true,
         Ok(false) => {
-            tracing::warn!(%file, "the device does not have all bytes that the page cache shows; \
-                                   rewriting the segment");
+            tracing::warn!(
+                %file,
+                "the device does not have all bytes that the page cache shows; rewriting the \
+                 segment"
+            );
             false
         }
         Err(fault) => {
-            tracing::debug!(%file, %fault, "cannot check which bytes the device has; rewriting \
-                                            the segment");
+            tracing::debug!(
+                %file, %fault,
+                "cannot check which bytes the device has; rewriting the segment"
+            );
             false
         }
     }
 }
 
-/// Rewrites a segment: its first `keep` bytes with the given ranges set to zero, then zeros.
+/// Returns whether the device has the same bytes as the page cache, and flushes it if so.
+fn compare_and_flush(
+    disk: &mut BlockingDisk<'_>,
+    bytes: &mut LogBytes,
+    from: Lsn,
+    to: Lsn,
+) -> Result<bool, DiskError> {
+    let file = bytes.file(from);
+
+    let mut at = from;
+    while at < to {
+        let next = at.saturating_add(DEVICE_CHUNK_BYTES).min(to);
+        let cached = bytes.at(disk, at, next.since(at))?;
+        let chunk_len = u32::try_from(next.since(at)).unwrap_or(u32::MAX);
+        if cached != disk.read_device(file, at.0 % bytes.segment_bytes(), chunk_len)? {
+            return Ok(false);
+        }
+        at = next;
+    }
+
+    // ORDER: the device may have read these bytes from a cache that a power cut empties. It is told
+    // to flush before recovery reports them.
+    disk.run(DiskOp::Sync(file))?;
+    Ok(true)
+}
+
+/// Rewrites a segment: its first `keep_bytes` with the given ranges set to zero, then zeros.
 fn rewrite(
     disk: &mut BlockingDisk<'_>,
     bytes: &mut LogBytes,
-    SegmentRewrite { number, keep_bytes: keep, .. }: SegmentRewrite,
+    segment: SegmentRewrite,
     zero_ranges: &[(Lsn, u64)],
 ) -> Result<(), DiskError> {
+    let SegmentRewrite { number, keep_bytes, .. } = segment;
     let size = bytes.segment_bytes();
     let start = Lsn(number.saturating_mul(size));
+
     // ORDER: this marker exists before the segment gets its name. If the sync of the directory
     // fails, the next recovery must not take that name for durable. `remove_leftovers` deletes the
     // marker.
     disk.run(DiskOp::Create(FileId::UNSYNCED_NAMES))?;
+
     let fresh = FileId::RewrittenSegment(number);
     disk.run(DiskOp::Create(fresh))?;
     let mut done = 0;
-    while done < keep {
-        let chunk_len = CHUNK_BYTES.min(keep - done);
+    while done < keep_bytes {
+        let chunk_len = CHUNK_BYTES.min(keep_bytes - done);
         let chunk = bytes.at(disk, start.saturating_add(done), chunk_len)?;
         let got = chunk.len() as u64;
+
         // The file is shorter only if it ends within bytes that mean nothing, after the header of a
         // Pad.
         if got == 0 {
             break;
         }
+
         write(disk, fresh, done, chunk)?;
         done += got;
     }
+
     for (from, len) in zero_ranges.iter().filter(|(from, _)| bytes.segment(*from) == number) {
         disk.run(DiskOp::Zero { file: fresh, at: from.since(start), len: *len })?;
     }
+
     disk.run(DiskOp::Zero { file: fresh, at: done, len: size - done })?;
     disk.publish(fresh, FileId::Segment(number))
 }

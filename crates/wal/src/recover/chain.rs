@@ -66,9 +66,12 @@ impl Chain {
         disk: &mut BlockingDisk<'_>,
         bytes: &mut LogBytes,
     ) -> Result<Step, Error> {
-        let read = read_block(disk, bytes, self.at, self.identity.log)?;
-        match read.and_then(|block| self.accept(&block).map(|()| block)) {
-            Ok(block) => Ok(Step::Block(block)),
+        let block = match read_block(disk, bytes, self.at, self.identity.log)? {
+            Ok(block) => block,
+            Err(reason) => return Ok(Step::End(reason)),
+        };
+        match self.accept(&block) {
+            Ok(()) => Ok(Step::Block(block)),
             Err(reason) => Ok(Step::End(reason)),
         }
     }
@@ -77,11 +80,15 @@ impl Chain {
     pub(crate) fn resume(&mut self, block: &Block) {
         self.at = block.lsn();
         self.hash = Some(block.hash_before());
+
         // An EpochBegin names the epoch before it, except for one right after its segment head.
-        let begin = block.epoch_begin_entry().filter(|begin| begin.from == block.lsn());
-        self.epoch = begin.map_or(block.epoch(), |begin| begin.previous.number);
-        if let Some(head) =
-            block.segment_head_entry().filter(|head| head.starting_epoch().is_some())
+        self.epoch = match block.epoch_begin_entry() {
+            Some(begin) if begin.from == block.lsn() => begin.previous.number,
+            _ => block.epoch(),
+        };
+
+        if let Some(head) = block.segment_head_entry()
+            && head.starting_epoch().is_some()
         {
             let before = head.epochs.iter().rev().nth(1);
             self.epoch = before.map_or(0, |entry| entry.epoch.number);
@@ -94,17 +101,20 @@ impl Chain {
         if self.hash.is_none() {
             self.read_first_head(block)?;
         }
-        let end = ChainTip {
+
+        let tip = ChainTip {
             identity: self.identity,
             at: self.at,
             hash: self.hash.unwrap_or_default(),
             epoch: self.epoch,
             latest_epoch: self.epochs.last(),
         };
-        if let Some(entry) = end.check(block)? {
+
+        if let Some(entry) = tip.check(block)? {
             self.epoch = entry.epoch.number;
             self.epochs.push(entry);
         }
+
         self.at = block.end();
         self.hash = Some(block.hash_after());
         Ok(())
@@ -116,8 +126,10 @@ impl Chain {
         if !is_valid_head(self.identity, self.at, &head, block) {
             return Err(ContinuityError::ForeignHead);
         }
+
         self.hash = Some(head.predecessor_hash);
         self.epochs = head.epochs;
+
         // A head that is sealed together with the first block of an epoch may already list that
         // epoch.
         self.epochs.retain(|entry| entry.start < head.start);
@@ -142,6 +154,7 @@ pub(crate) fn read_block(
         Err(BlockError::TooShort { .. }) => return Ok(Err(too_short(bytes, at))),
         Err(error) => return Ok(Err(ChainBreak::Block(error))),
     };
+
     if header.lsn != at {
         let found = header.lsn;
         return Ok(Err(ChainBreak::Block(BlockError::Stale { found })));
@@ -149,6 +162,7 @@ pub(crate) fn read_block(
     if header.end() > bytes.segment_end(at) {
         return Ok(Err(ContinuityError::CrossesSegment.into()));
     }
+
     let stored = bytes.at(disk, at, u64::from(header.stored_len))?;
     Ok(match Block::open(stored, at, log) {
         Ok(block) => Ok(block),
@@ -158,10 +172,10 @@ pub(crate) fn read_block(
 }
 
 fn too_short(bytes: &LogBytes, at: Lsn) -> ChainBreak {
-    bytes.file_len(at).map_or(ChainBreak::Missing, |found| ChainBreak::Short {
-        found,
-        segment_bytes: bytes.segment_bytes(),
-    })
+    match bytes.file_len(at) {
+        Some(found) => ChainBreak::Short { found, segment_bytes: bytes.segment_bytes() },
+        None => ChainBreak::Missing,
+    }
 }
 
 /// Decodes the header at the start of `page`, whatever position it names.
@@ -181,6 +195,7 @@ pub(crate) fn header_at(
         Err(cause @ (BlockError::UnknownFlags | BlockError::Compression)) => {
             Err(Error::UnknownFeature { file, lsn, cause: cause.to_string() })
         }
+
         // The header claims to be longer than the bytes that exist, so it is corrupt.
         Err(BlockError::TooShort { .. }) if page.len() >= HEADER_BYTES => {
             Ok(Err(BlockError::HeaderChecksum))

@@ -29,6 +29,7 @@ impl CorruptionPolicy {
         {
             !self.truncates_at_first_corrupt_block
         }
+
         #[cfg(not(feature = "seeded-bugs"))]
         {
             true

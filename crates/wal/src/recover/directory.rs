@@ -69,6 +69,7 @@ impl LogDirectory {
             foreign,
             heads: BTreeMap::new(),
         };
+
         for file in ours {
             match file {
                 FileId::Segment(number) => {
@@ -85,6 +86,7 @@ impl LogDirectory {
                 _ => {}
             }
         }
+
         Ok(directory)
     }
 
@@ -117,6 +119,7 @@ impl LogDirectory {
             _ => false,
         });
         let Some(last) = gap.and_then(|at| numbers.get(at).copied()) else { return Vec::new() };
+
         let later = self.segments.split_off(&last.saturating_add(1));
         std::mem::replace(&mut self.segments, later).into_keys().collect()
     }
@@ -126,11 +129,10 @@ impl LogDirectory {
     pub(crate) fn guess_identity(&self) -> Option<LogIdentity> {
         let mark = self.clean_mark.valid()?;
         let longest = self.segments.values().copied().max()?;
-        is_segment_bytes(longest).then_some(LogIdentity {
-            log: mark.log,
-            shard: ShardId::default(),
-            segment_bytes: longest,
-        })
+        if !is_segment_bytes(longest) {
+            return None;
+        }
+        Some(LogIdentity { log: mark.log, shard: ShardId::default(), segment_bytes: longest })
     }
 
     /// Returns a segment whose valid head names another log.
@@ -153,11 +155,8 @@ impl LogDirectory {
     /// Returns a segment that cannot belong to this log, and the reason.
     pub(crate) fn find_invalid_segment(&self, segment_bytes: u64) -> Option<(FileId, String)> {
         self.segments.iter().find_map(|(number, len)| {
-            let cause = if number
-                .checked_add(2)
-                .and_then(|beyond| beyond.checked_mul(segment_bytes))
-                .is_none()
-            {
+            let next_end = number.checked_add(2).and_then(|count| count.checked_mul(segment_bytes));
+            let cause = if next_end.is_none() {
                 "its number is past the last possible LSN".to_owned()
             } else if *len > segment_bytes {
                 format!("it has {len} bytes, but segments of this log have {segment_bytes}")
@@ -175,6 +174,7 @@ fn read_mark(disk: &mut BlockingDisk<'_>) -> Result<CleanMarkState, Error> {
     if bytes.is_empty() {
         return Ok(CleanMarkState::Emptied);
     }
+
     match CleanMark::decode(&bytes) {
         Ok(mark) => Ok(CleanMarkState::Valid(mark)),
         Err(CleanMarkError::Version { found }) => {

@@ -80,43 +80,53 @@ impl DurabilityBounds<'_> {
     pub(crate) fn durable_floor(&self) -> DurableFloor {
         let control = "the control file of this replica";
         let mut best = DurableFloor { lsn: Lsn::ZERO, source: "nobody" };
-        let mut count = |lsn: Lsn, source| {
+        let mut raise_to = |lsn: Lsn, source| {
             let lsn = self.truncate_at.map_or(lsn, |truncate_at| lsn.min(truncate_at));
             if lsn > best.lsn {
                 best = DurableFloor { lsn, source };
             }
         };
         if let Some(mark) = self.evidence.durable {
-            count(self.cap_at_next_epoch(mark), control);
+            raise_to(self.cap_at_next_epoch(mark), control);
         }
+
         if let Some(end) = self.clean_end {
-            count(end, "the clean-close mark");
+            raise_to(end, "the clean-close mark");
         }
-        if let Some(mark) = self.evidence.commit.filter(|_| self.evidence.in_sync) {
-            count(self.cap_at_next_epoch(mark), control);
+
+        if let Some(mark) = self.evidence.commit
+            && self.evidence.in_sync
+        {
+            raise_to(self.cap_at_next_epoch(mark), control);
         }
-        for (epoch, carried) in self.chain_watermarks.iter().chain(&self.tail.watermarks) {
+
+        for (epoch, watermarks) in self.chain_watermarks.iter().chain(&self.tail.watermarks) {
             let cap = |lsn| self.cap_at_next_epoch(DurableMark { epoch: *epoch, lsn });
             if *epoch >= self.evidence.accepted_epoch && self.sealed_here(*epoch) {
-                count(cap(carried.durable), "the durable LSN in a block that this instance sealed");
+                raise_to(
+                    cap(watermarks.durable),
+                    "the durable LSN in a block that this instance sealed",
+                );
             }
+
             if self.evidence.in_sync {
-                count(
-                    cap(carried.commit),
+                raise_to(
+                    cap(watermarks.commit),
                     "the commit LSN in a block, while this replica was in sync",
                 );
             }
         }
+
         best
     }
 
     /// Returns the commit LSN that the valid chain and the control file prove.
     pub(crate) fn commit(&self) -> Lsn {
-        let carried = self
+        let in_blocks = self
             .chain_watermarks
             .iter()
-            .map(|(epoch, carried)| DurableMark { epoch: *epoch, lsn: carried.commit });
-        carried
+            .map(|(epoch, watermarks)| DurableMark { epoch: *epoch, lsn: watermarks.commit });
+        in_blocks
             .chain(self.evidence.commit)
             .map(|mark| self.cap_at_next_epoch(mark))
             .max()
@@ -127,9 +137,9 @@ impl DurabilityBounds<'_> {
     /// epochs in this log limit it, because the control file may already list the epoch for which
     /// the log is truncated.
     pub(crate) fn truncation_limit(&self) -> Lsn {
-        let carried = self.chain_watermarks.iter().chain(&self.tail.watermarks);
-        carried
-            .map(|(epoch, carried)| DurableMark { epoch: *epoch, lsn: carried.commit })
+        let in_blocks = self.chain_watermarks.iter().chain(&self.tail.watermarks);
+        in_blocks
+            .map(|(epoch, watermarks)| DurableMark { epoch: *epoch, lsn: watermarks.commit })
             .chain(self.evidence.commit)
             .map(|mark| cap_at_next_epoch(mark, self.chain_epochs.iter()))
             .max()
@@ -205,6 +215,7 @@ mod tests {
             epochs: vec![entry(5, 70, THERE)],
             ..DurabilityEvidence::default()
         };
+
         let none = TailScan::default();
         assert_eq!(durable_floor(&evidence, &[], &none, None), Lsn(70));
         let chain = [entry(3, 0, HERE), entry(4, 80, THERE)];
@@ -217,13 +228,16 @@ mod tests {
         let mut tail = TailScan::default();
         let carried = super::super::tail::Watermarks { durable: Lsn(50), commit: Lsn(40) };
         tail.watermarks.insert(3, carried);
+
         let mut evidence = DurabilityEvidence::default();
         let there = [entry(3, 0, THERE)];
         assert_eq!(durable_floor(&evidence, &there, &tail, None), Lsn::ZERO);
+
         evidence.in_sync = true;
         assert_eq!(durable_floor(&evidence, &there, &tail, None), Lsn(40));
         let here = [entry(3, 0, HERE)];
         assert_eq!(durable_floor(&evidence, &here, &tail, None), Lsn(50));
+
         evidence.in_sync = false;
         tail.epoch_begins.insert((3, HERE));
         assert_eq!(durable_floor(&evidence, &[], &tail, None), Lsn(50));

@@ -160,8 +160,10 @@ pub fn recover(
         );
     }
     if let CleanMarkState::Unreadable(cause) = &directory.clean_mark {
-        tracing::warn!(%cause, "the clean-close mark is corrupt; recovering the log as after a \
-                                crash");
+        tracing::warn!(
+            %cause,
+            "the clean-close mark is corrupt; recovering the log as after a crash"
+        );
     }
     let Some(identity) = identify(&directory, options)? else {
         return Ok(None);
@@ -173,32 +175,18 @@ pub fn recover(
             disk.wait_for_orphaned_writes(FileId::Segment(*number))?;
         }
     }
-    let leftover = directory.split_off_recycled(options.retain_from.0 / identity.segment_bytes);
+    let recycled = directory.split_off_recycled(options.retain_from.0 / identity.segment_bytes);
     let mut bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
-    let walk = ChainScan::read(disk, &mut bytes, identity, options)?;
-    let verdict = walk.decide(disk, &mut bytes, &directory, options)?;
+    let scan = ChainScan::read(disk, &mut bytes, identity, options)?;
+    let verdict = scan.decide(disk, &mut bytes, &directory, options)?;
+
     // Everything above only reads. From here on, the directory is changed.
-    //
-    // ORDER: interrupted rewrites are deleted before new ones are created. After a power cut, both
-    // names may lead to one file, and emptying the rewrite would empty the segment too.
-    for number in &directory.partial_rewrites {
-        disk.run(DiskOp::Remove(FileId::RewrittenSegment(*number)))?;
-    }
-    for number in leftover {
-        disk.remove(FileId::Segment(number))?;
-    }
-    if directory.clean_mark.valid().is_none() {
-        // Nothing of them counts, and a rewrite may need their space on a full disk.
-        let is_spare = |number: &mut u32| FileId::Prepared(*number) != FileId::UNSYNCED_NAMES;
-        for number in directory.prepared.extract_if(.., is_spare) {
-            disk.run(DiskOp::Remove(FileId::Prepared(number)))?;
-        }
-    }
+    remove_obsolete_files(disk, &mut directory, &recycled)?;
     let mut plan = plan::plan(&verdict, &directory, &bytes);
     let saved = plan.apply(disk, &mut bytes)?;
     if !plan.is_empty() {
         let durable_up_to = verdict.durable_floor.min(verdict.end);
-        let from = walk.index.at_or_before(durable_up_to).unwrap_or(walk.start);
+        let from = scan.index.at_or_before(durable_up_to).unwrap_or(scan.start);
         let mut files = directory.segments.clone();
         files.retain(|number, _| !plan.remove.contains(number));
         reverify(disk, identity.segment_bytes, files, from, &verdict, identity.log)?;
@@ -207,23 +195,23 @@ pub fn recover(
     let spares = remove_leftovers(disk, &directory, was_clean, identity.segment_bytes)?;
     log_saved_range(&saved, &verdict);
     let Verdict { end, hash, .. } = verdict;
-    let mut index = walk.index;
+    let mut index = scan.index;
     index.truncate(end);
     Ok(Some(RecoveredLog {
         log: identity.log,
         shard: identity.shard,
         segment_bytes: identity.segment_bytes,
-        start: walk.start,
+        start: scan.start,
         end,
         hash,
-        epochs: durability::epochs_below(&walk.chain.epochs, end),
+        epochs: durability::epochs_below(&scan.chain.epochs, end),
         commit: verdict.commit,
         durable_floor: verdict.durable_floor,
         segments: bytes.numbers().filter(|number| !plan.remove.contains(number)).collect(),
         spares,
         index,
-        torn_tail: saved.filter(|_| !verdict.is_truncation),
-        truncated: saved.filter(|_| verdict.is_truncation),
+        torn_tail: if verdict.is_truncation { None } else { saved },
+        truncated: if verdict.is_truncation { saved } else { None },
         was_clean,
     }))
 }
@@ -234,8 +222,10 @@ fn identify(
     options: &RecoverOptions,
 ) -> Result<Option<LogIdentity>, Error> {
     if directory.segments.is_empty() {
-        return missing_segments_error(directory, options).map_or(Ok(None), Err);
+        check_nothing_was_durable(directory, options)?;
+        return Ok(None);
     }
+
     let known = directory.identity();
     let given = match (options.log, options.shard, options.segment_bytes) {
         (Some(log), Some(shard), Some(segment_bytes)) => {
@@ -243,6 +233,7 @@ fn identify(
         }
         _ => None,
     };
+
     let Some(identity) = known.or(given) else {
         return Err(Error::Config {
             setting: "log",
@@ -251,24 +242,34 @@ fn identify(
                 .to_owned(),
         });
     };
+
     let log = options.log.unwrap_or(identity.log);
-    let marked = directory.clean_mark.valid().map(|mark| (FileId::CleanMark, mark.log));
-    let other = directory.find_other_log(log);
-    if let Some((file, found)) = other.or(marked.filter(|(_, found)| *found != log)) {
+    if let Some((file, found)) = directory.find_other_log(log) {
         return Err(Error::WrongLog { file, expected: log, found });
     }
-    if let Some(expected) = options.shard.filter(|id| *id != identity.shard) {
+    if let Some(mark) = directory.clean_mark.valid()
+        && mark.log != log
+    {
+        return Err(Error::WrongLog { file: FileId::CleanMark, expected: log, found: mark.log });
+    }
+    if let Some(expected) = options.shard
+        && expected != identity.shard
+    {
         return Err(Error::WrongShard { expected, found: identity.shard });
     }
+
     let size = identity.segment_bytes;
-    if let Some(expected) = options.segment_bytes.filter(|bytes| *bytes != size) {
+    if let Some(expected) = options.segment_bytes
+        && expected != size
+    {
         return Err(Error::Config {
             setting: "segment_bytes",
             cause: format!("the log has segments of {size} bytes, not of {expected}"),
         });
     }
-    if let Some(file) =
-        directory.find_other_writer(options.instance).filter(|_| options.is_standalone)
+
+    if options.is_standalone
+        && let Some(file) = directory.find_other_writer(options.instance)
     {
         return Err(Error::ReplicaLog { file });
     }
@@ -279,7 +280,10 @@ fn identify(
 }
 
 /// Returns an error if the directory has no segment although the log was durable up to some LSN.
-fn missing_segments_error(directory: &LogDirectory, options: &RecoverOptions) -> Option<Error> {
+fn check_nothing_was_durable(
+    directory: &LogDirectory,
+    options: &RecoverOptions,
+) -> Result<(), Error> {
     let bounds = DurabilityBounds {
         instance: options.instance,
         evidence: &options.evidence,
@@ -289,14 +293,46 @@ fn missing_segments_error(directory: &LogDirectory, options: &RecoverOptions) ->
         clean_end: directory.clean_mark.valid().map(|mark| mark.end),
         truncate_at: None,
     };
+
     let floor = bounds.durable_floor();
-    (floor.lsn > Lsn::ZERO).then(|| Error::Corrupt {
+    if floor.lsn == Lsn::ZERO {
+        return Ok(());
+    }
+
+    Err(Error::Corrupt {
         file: FileId::Segment(0),
         lsn: Lsn::ZERO,
         cause: "every segment is missing".to_owned(),
         durable: floor.lsn,
         evidence: floor.source,
     })
+}
+
+/// Deletes the files that must be gone before a segment is rewritten.
+fn remove_obsolete_files(
+    disk: &mut BlockingDisk<'_>,
+    directory: &mut LogDirectory,
+    recycled: &[u64],
+) -> Result<(), Error> {
+    // ORDER: interrupted rewrites are deleted before new ones are created. After a power cut, both
+    // names may lead to one file, and emptying the rewrite would empty the segment too.
+    for number in &directory.partial_rewrites {
+        disk.run(DiskOp::Remove(FileId::RewrittenSegment(*number)))?;
+    }
+
+    for number in recycled {
+        disk.remove(FileId::Segment(*number))?;
+    }
+
+    // Spare files cannot be trusted after a crash, and a rewrite may need their space.
+    if directory.clean_mark.valid().is_none() {
+        let is_spare = |number: &mut u32| FileId::Prepared(*number) != FileId::UNSYNCED_NAMES;
+        for number in directory.prepared.extract_if(.., is_spare) {
+            disk.run(DiskOp::Remove(FileId::Prepared(number)))?;
+        }
+    }
+
+    Ok(())
 }
 
 /// Deletes prepared files and returns those that stay: the complete files of a cleanly closed log.
@@ -313,16 +349,19 @@ fn remove_leftovers(
         if file == FileId::UNSYNCED_NAMES {
             continue;
         }
+
         if was_clean && file != FileId::REPAIRED_SEGMENT && disk.len(file)? == Some(segment_bytes) {
             spares.push(*number);
         } else {
             disk.run(DiskOp::Remove(file))?;
         }
     }
+
     if !was_clean {
         // Names, too, may exist only in the page cache.
         disk.run(DiskOp::SyncDir(Dir::Log))?;
     }
+
     if !was_clean || directory.has_unsynced_names() {
         // ORDER: after the names are durable. If this marker reappears, a segment is merely
         // rewritten without need.
@@ -335,10 +374,13 @@ fn log_saved_range(saved: &Option<SavedRange>, verdict: &Verdict) {
     let Some(SavedRange { from, to, file, .. }) = saved else {
         return;
     };
+
     if verdict.is_truncation {
         tracing::info!(%from, %to, %file, "truncated the log; the removed bytes were saved");
     } else {
-        tracing::warn!(%from, %to, %file, "truncated an incomplete write at the end of the log; \
-                                           its bytes were saved");
+        tracing::warn!(
+            %from, %to, %file,
+            "truncated an incomplete write at the end of the log; its bytes were saved"
+        );
     }
 }

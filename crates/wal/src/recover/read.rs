@@ -52,6 +52,12 @@ impl LogBytes {
         self.files.get(&self.segment(lsn)).copied()
     }
 
+    /// Returns the first segment that has no file, from the one that holds `from` up to the one
+    /// before that which holds `to`.
+    pub(crate) fn first_missing(&self, from: Lsn, to: Lsn) -> Option<u64> {
+        (self.segment(from)..self.segment(to)).find(|number| !self.files.contains_key(number))
+    }
+
     /// Returns the numbers of the segment files, ascending.
     pub(crate) fn numbers(&self) -> impl DoubleEndedIterator<Item = u64> + '_ {
         self.files.keys().copied()
@@ -67,27 +73,30 @@ impl LogBytes {
         let Some(file_len) = self.file_len(lsn) else {
             return Ok(Bytes::new());
         };
+
         let offset = lsn.0 % self.segment_bytes;
-        let there = file_len.min(self.segment_bytes).saturating_sub(offset);
-        let len = len.min(there);
+        let available = file_len.min(self.segment_bytes).saturating_sub(offset);
+        let len = len.min(available);
         if len == 0 {
             return Ok(Bytes::new());
         }
         if let Some(found) = self.in_window(lsn, len) {
             return Ok(found);
         }
+
         // Read as many blocks of this size as fit, and the next header, so that blocks of equal
         // size are read only once.
         let extent = len.next_multiple_of(PAGE_BYTES).max(PAGE_BYTES);
         let blocks = (WINDOW_BYTES / extent).max(1);
-        let ask = blocks.saturating_mul(extent).saturating_add(PAGE_BYTES).min(there);
-        let ask32 = |len: u64| u32::try_from(len).unwrap_or(u32::MAX);
-        self.window = match disk.read(self.file(lsn), offset, ask32(ask)) {
+        let window_len = blocks.saturating_mul(extent).saturating_add(PAGE_BYTES).min(available);
+        let to_u32 = |len: u64| u32::try_from(len).unwrap_or(u32::MAX);
+        self.window = match disk.read(self.file(lsn), offset, to_u32(window_len)) {
             // The device may fail to read bytes that were not requested yet, so read only the
             // requested ones.
-            Err(_) if ask > len => disk.read(self.file(lsn), offset, ask32(len))?,
+            Err(_) if window_len > len => disk.read(self.file(lsn), offset, to_u32(len))?,
             read => read?,
         };
+
         self.at = lsn;
         let whole = self.window.len() as u64;
         Ok(self.in_window(lsn, len.min(whole)).unwrap_or_default())
@@ -106,7 +115,10 @@ impl LogBytes {
         // A window never reaches past its segment, so comparing LSNs is enough.
         let from = usize::try_from(lsn.0.checked_sub(self.at.0)?).ok()?;
         let to = from.checked_add(usize::try_from(len).ok()?)?;
-        (to <= self.window.len()).then(|| self.window.slice(from..to))
+        if to > self.window.len() {
+            return None;
+        }
+        Some(self.window.slice(from..to))
     }
 }
 

@@ -36,15 +36,18 @@ pub(super) fn reverify(
         operation: "recovery",
         cause: format!("the bytes at LSN {at} changed during recovery; run recovery again"),
     };
-    let (mut at, mut hash) = (from, None);
+
+    let mut at = from;
+    let mut hash = None;
     while at < verdict.end {
-        let block = read_block(disk, &mut bytes, at, log)?.ok();
-        let Some(block) = block.filter(|block| hash.is_none_or(|hash| hash == block.hash_before()))
-        else {
-            return Err(changed(&bytes, at).into());
+        let block = match read_block(disk, &mut bytes, at, log)? {
+            Ok(block) if hash.is_none_or(|hash| hash == block.hash_before()) => block,
+            _ => return Err(changed(&bytes, at).into()),
         };
-        (at, hash) = (block.end(), Some(block.hash_after()));
+        at = block.end();
+        hash = Some(block.hash_after());
     }
+
     let page = bytes.page(disk, at)?;
     let has_next_block =
         header_at(&page, at, log, bytes.file(at))?.is_ok_and(|header| header.lsn == at);

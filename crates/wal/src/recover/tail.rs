@@ -79,7 +79,8 @@ pub(crate) fn scan_tail(
     log: LogId,
 ) -> Result<TailScan, Error> {
     let mut tail = TailScan::default();
-    let numbers: Vec<u64> = bytes.numbers().filter(|n| *n >= bytes.segment(end)).collect();
+    let numbers: Vec<u64> =
+        bytes.numbers().filter(|number| *number >= bytes.segment(end)).collect();
     for number in numbers {
         let start = Lsn(number.saturating_mul(bytes.segment_bytes()));
         tail.scan_file(disk, bytes, start.max(end), log)?;
@@ -96,13 +97,17 @@ impl TailScan {
         mut at: Lsn,
         log: LogId,
     ) -> Result<(), Error> {
-        let (mut live, mut all) = (NonZeroRange::default(), NonZeroRange::default());
-        let (mut is_reused, mut stale_to) = (false, at);
+        let mut live = NonZeroRange::default();
+        let mut all = NonZeroRange::default();
+        let mut is_reused = false;
+        let mut stale_to = at;
+
         loop {
             let page = bytes.page(disk, at)?;
             if page.is_empty() {
                 break;
             }
+
             if !is_zero(&page) {
                 match self.classify_page(disk, bytes, &page, at, log)? {
                     Page::Live(stored) => {
@@ -116,10 +121,12 @@ impl TailScan {
                     }
                     Page::Other => {}
                 }
+
                 if at >= stale_to {
                     all.add(at, &page);
                 }
             }
+
             let Some(next) = at.checked_add(PAGE_BYTES) else {
                 break;
             };
@@ -128,6 +135,7 @@ impl TailScan {
             }
             at = next;
         }
+
         // A file that held other blocks is full of their remains, so there only the bytes that a
         // live header covers are torn. The rest can never pass for blocks, because no header is at
         // its position.
@@ -151,14 +159,17 @@ impl TailScan {
         let Ok(header) = header_at(page, at, log, bytes.file(at))? else {
             return Ok(Page::Other);
         };
+
         let stored = bytes.at(disk, at, u64::from(header.stored_len))?;
         let block = Block::open(stored.clone(), header.lsn, log);
         if header.lsn != at {
             let end = at.saturating_add(header.extent()).min(bytes.segment_end(at));
             return Ok(Page::Stale(if block.is_ok() { end } else { at }));
         }
+
         self.first_live_block.get_or_insert(at);
         self.last_live_block = at;
+
         // The watermarks were true when the header was sealed, whether or not the payload survived.
         record_watermarks(&mut self.watermarks, &header);
         if let Some(begin) = block.ok().and_then(|block| block.epoch_begin_entry()) {

@@ -16,6 +16,7 @@ use super::tail::{TailScan, WatermarksByEpoch, record_watermarks, scan_tail};
 use crate::continuity::LogIdentity;
 use crate::disk::{BlockingDisk, FileId};
 use crate::error::Error;
+use crate::format::CleanMark;
 use crate::index::BlockIndex;
 use crate::lsn::{Lsn, RunningHash};
 
@@ -56,17 +57,18 @@ impl ChainScan {
         let start = Lsn(first.saturating_mul(identity.segment_bytes));
         let mut chain = Chain::new(identity, start);
         let mut index = BlockIndex::default();
-        let mut carried = WatermarksByEpoch::new();
+        let mut watermarks = WatermarksByEpoch::new();
         let mut dirty_padding = Vec::new();
         let mut hash_at_truncation = None;
-        let reason = loop {
+        let break_cause = loop {
             if truncate_at == Some(chain.at) {
                 hash_at_truncation = Some(chain.hash.unwrap_or_default());
             }
+
             match chain.step(disk, bytes)? {
                 Step::Block(block) => {
                     index.insert(block.lsn());
-                    record_watermarks(&mut carried, block.header());
+                    record_watermarks(&mut watermarks, block.header());
                     let from = block.lsn().saturating_add(block.stored().len() as u64);
                     let len = block.padding_bytes() as u64;
                     if len > 0 && !is_zero(&bytes.at(disk, from, len)?) {
@@ -79,15 +81,7 @@ impl ChainScan {
                 Step::End(reason) => break reason,
             }
         };
-        Ok(Self {
-            chain,
-            start,
-            break_cause: reason,
-            index,
-            watermarks: carried,
-            dirty_padding,
-            hash_at_truncation,
-        })
+        Ok(Self { chain, start, break_cause, index, watermarks, dirty_padding, hash_at_truncation })
     }
 
     /// Decides what to keep, or refuses the log.
@@ -114,15 +108,16 @@ impl ChainScan {
             clean_end: mark.map(|mark| mark.end),
             truncate_at: options.truncate_at,
         };
+
         let floor = bounds.durable_floor();
         if !options.corruption_policy.uses_evidence() {
+            let hash = match (truncate_at, self.hash_at_truncation) {
+                (Some(_), Some(hash)) => hash,
+                _ => self.chain.hash.unwrap_or_default(),
+            };
             return Ok(Verdict {
                 end,
-                hash: self
-                    .hash_at_truncation
-                    .filter(|_| truncate_at.is_some())
-                    .or(self.chain.hash)
-                    .unwrap_or_default(),
+                hash,
                 commit: bounds.commit(),
                 durable_floor: floor.lsn.min(end),
                 is_truncation: truncate_at.is_some(),
@@ -130,6 +125,7 @@ impl ChainScan {
                 dirty_padding,
             });
         }
+
         if floor.lsn > end {
             return Err(self.corrupt(bytes, self.break_cause.to_string(), floor));
         }
@@ -142,6 +138,7 @@ impl ChainScan {
                 DurableFloor { lsn: end, source },
             ));
         }
+
         let hash = match truncate_at {
             None => self.chain.hash.unwrap_or_default(),
             Some(truncate_at) => self.check_truncation(
@@ -150,22 +147,14 @@ impl ChainScan {
                 bounds.truncation_limit(),
             )?,
         };
+
         if truncate_at.is_none() {
             self.check_no_gap(bytes, &tail)?;
             if let Some(mark) = mark {
-                let has_later_blocks = tail.first_live_block.is_some() || mark.end < end;
-                let cause = if has_later_blocks {
-                    "the log continues after its clean-close mark"
-                } else {
-                    "the running hash differs from the clean-close mark"
-                };
-                if has_later_blocks || mark.hash != hash {
-                    let source = "the clean-close mark";
-                    let floor = DurableFloor { lsn: mark.end, source };
-                    return Err(self.corrupt(bytes, cause.to_owned(), floor));
-                }
+                self.check_clean_mark(bytes, &tail, mark)?;
             }
         }
+
         Ok(Verdict {
             end,
             hash,
@@ -175,6 +164,25 @@ impl ChainScan {
             tail,
             dirty_padding,
         })
+    }
+
+    /// Refuses a log that has changed since it was closed.
+    fn check_clean_mark(
+        &self,
+        bytes: &LogBytes,
+        tail: &TailScan,
+        mark: &CleanMark,
+    ) -> Result<(), Error> {
+        let cause = if tail.first_live_block.is_some() || mark.end < self.chain.at {
+            "the log continues after its clean-close mark"
+        } else if mark.hash != self.chain.hash.unwrap_or_default() {
+            "the running hash differs from the clean-close mark"
+        } else {
+            return Ok(());
+        };
+
+        let floor = DurableFloor { lsn: mark.end, source: "the clean-close mark" };
+        Err(self.corrupt(bytes, cause.to_owned(), floor))
     }
 
     /// Checks whether the log may be truncated at this LSN, and returns the running hash there.
@@ -187,17 +195,21 @@ impl ChainScan {
         if truncate_at < commit {
             return Err(Error::BelowCommit { to: truncate_at, commit });
         }
+
         // The head of the first segment must stay, because nothing else says what came before it.
         if self.start > Lsn::ZERO && truncate_at <= self.start {
             return Err(Error::Recycled { lsn: truncate_at, start: self.start });
         }
+
         let found = self
             .hash_at_truncation
             .ok_or(Error::NotABoundary { lsn: truncate_at, what: "block" })?;
-        match expected.filter(|expected| *expected != found) {
-            Some(expected) => Err(Error::DivergedHistory { lsn: truncate_at, found, expected }),
-            None => Ok(found),
+        if let Some(expected) = expected
+            && expected != found
+        {
+            return Err(Error::DivergedHistory { lsn: truncate_at, found, expected });
         }
+        Ok(found)
     }
 
     /// Refuses a log that lacks a segment before one that holds blocks. The name of a segment is
@@ -207,17 +219,17 @@ impl ChainScan {
         if tail.first_live_block.is_none() {
             return Ok(());
         }
-        let missing = (bytes.segment(self.chain.at)..bytes.segment(tail.last_live_block))
-            .find(|number| !bytes.numbers().any(|there| there == *number));
-        missing.map_or(Ok(()), |number| {
-            Err(Error::Corrupt {
-                file: FileId::Segment(number),
-                lsn: Lsn(number.saturating_mul(bytes.segment_bytes())),
-                cause: ChainBreak::Missing.to_string(),
-                durable: tail.last_live_block,
-                evidence: "a later segment holds blocks, which are written only after this one is \
-                          durable",
-            })
+        let Some(number) = bytes.first_missing(self.chain.at, tail.last_live_block) else {
+            return Ok(());
+        };
+
+        Err(Error::Corrupt {
+            file: FileId::Segment(number),
+            lsn: Lsn(number.saturating_mul(bytes.segment_bytes())),
+            cause: ChainBreak::Missing.to_string(),
+            durable: tail.last_live_block,
+            evidence: "a later segment holds blocks, which are written only after this one is \
+                       durable",
         })
     }
 

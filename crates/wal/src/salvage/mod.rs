@@ -17,6 +17,7 @@ use crate::disk::{BlockingDisk, Dir, Disk, DiskError, DiskExt, FileId};
 use crate::error::Error;
 use crate::format::{Block, CLEAN_MARK_BYTES, CleanMark, SegmentHead, is_segment_bytes};
 use crate::lsn::{LogId, Lsn, PAGE_BYTES, ShardId};
+use crate::recover::is_zero;
 
 /// Relation of a run of blocks to the log before it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -132,14 +133,16 @@ pub fn salvage(
     let Some((identity, is_from_head)) = files.identity() else {
         return report_unidentified(&mut disk, &files);
     };
-    let mut found = SalvageReport {
+
+    let mut report = SalvageReport {
         log: Some(identity.log),
         shard: is_from_head.then_some(identity.shard),
         ..SalvageReport::default()
     };
-    let mark = files.mark.filter(|mark| mark.log == identity.log).map(|mark| mark.end);
-    walk::Walk::new(disk, identity, files.segments).run(mark, take, &mut found)?;
-    Ok(found)
+
+    let closed_at = files.mark.filter(|mark| mark.log == identity.log).map(|mark| mark.end);
+    walk::Walk::new(disk, identity, files.segments).run(closed_at, take, &mut report)?;
+    Ok(report)
 }
 
 /// Readable information in the directory.
@@ -153,12 +156,17 @@ struct Files {
 impl Files {
     fn scan(disk: &mut BlockingDisk<'_>) -> Result<Self, DiskError> {
         let mut files = Self { segments: BTreeMap::new(), heads: Vec::new(), mark: None };
-        for file in disk.list(Dir::Log)?.0 {
+        let (ours, _) = disk.list(Dir::Log)?;
+        for file in ours {
             match file {
                 FileId::Segment(number) => {
                     files.segments.insert(number, disk.len(file)?.unwrap_or_default());
                     let page = disk.read(file, 0, u32::try_from(PAGE_BYTES).unwrap_or(4096));
-                    files.heads.extend(page.ok().and_then(|page| SegmentHead::peek(&page).ok()));
+                    if let Ok(page) = page
+                        && let Ok(head) = SegmentHead::peek(&page)
+                    {
+                        files.heads.push(head);
+                    }
                 }
                 FileId::CleanMark => {
                     let len = u32::try_from(CLEAN_MARK_BYTES).unwrap_or(u32::MAX);
@@ -168,6 +176,7 @@ impl Files {
                 _ => {}
             }
         }
+
         Ok(files)
     }
 
@@ -175,13 +184,20 @@ impl Files {
     /// segments name is taken, so that one misplaced segment does not hide the others. Without any,
     /// the clean-close mark and the file lengths decide.
     fn identity(&self) -> Option<(LogIdentity, bool)> {
-        let of = |head: &SegmentHead| (head.log, head.shard, head.segment_bytes);
-        let votes = |one| self.heads.iter().filter(|head| of(head) == one).count();
-        let majority = self.heads.iter().rev().map(of).max_by_key(|one| votes(*one));
-        if let Some((log, shard, segment_bytes)) = majority {
-            return Some((LogIdentity { log, shard, segment_bytes }, true));
+        let named = self.heads.iter().map(|head| LogIdentity {
+            log: head.log,
+            shard: head.shard,
+            segment_bytes: head.segment_bytes,
+        });
+
+        let votes =
+            |identity: &LogIdentity| named.clone().filter(|other| other == identity).count();
+        if let Some(identity) = named.clone().rev().max_by_key(votes) {
+            return Some((identity, true));
         }
-        let (log, segment_bytes) = (self.mark?.log, self.longest()?);
+
+        let log = self.mark?.log;
+        let segment_bytes = self.longest()?;
         Some((LogIdentity { log, shard: ShardId::default(), segment_bytes }, false))
     }
 
@@ -190,35 +206,37 @@ impl Files {
     }
 }
 
+/// Returns why a segment of an unidentified log is a gap, or `None` if it holds only zeros.
+fn gap_cause(disk: &mut BlockingDisk<'_>, file: FileId, len: u64) -> Result<Option<String>, Error> {
+    const CHUNK_BYTES: u32 = 256 << 10;
+
+    let mut at = 0;
+    while at < len {
+        match disk.read(file, at, CHUNK_BYTES) {
+            Ok(chunk) if chunk.is_empty() => break,
+            Ok(chunk) if is_zero(&chunk) => at = at.saturating_add(chunk.len() as u64),
+            Ok(_) => return Ok(Some("nothing identifies the log".to_owned())),
+            Err(DiskError::Closed) => return Err(DiskError::Closed.into()),
+            Err(fault) => return Ok(Some(fault.to_string())),
+        }
+    }
+    Ok(None)
+}
+
 /// Reports a log that nothing identifies. No block of it can be checked, so it is empty, or each
 /// used segment is a gap.
 fn report_unidentified(disk: &mut BlockingDisk<'_>, files: &Files) -> Result<SalvageReport, Error> {
-    const CHUNK_BYTES: u32 = 256 << 10;
-    let mut found = SalvageReport::default();
+    let mut report = SalvageReport::default();
     let size = files.longest().unwrap_or(crate::format::DEFAULT_SEGMENT_BYTES);
     for (number, len) in &files.segments {
         let start = Lsn(number.saturating_mul(size));
-        let mut at = 0;
-        let cause = loop {
-            if at >= *len {
-                break None;
-            }
-            match disk.read(FileId::Segment(*number), at, CHUNK_BYTES) {
-                Err(DiskError::Closed) => return Err(DiskError::Closed.into()),
-                Err(fault) => break Some(fault.to_string()),
-                Ok(chunk) if !crate::recover::is_zero(&chunk) => {
-                    break Some("nothing identifies the log".to_owned());
-                }
-                Ok(chunk) if chunk.is_empty() => break None,
-                Ok(chunk) => at = at.saturating_add(chunk.len() as u64),
-            }
-        };
-        if let Some(cause) = cause {
+        if let Some(cause) = gap_cause(disk, FileId::Segment(*number), *len)? {
             let to = start.saturating_add(size);
-            found.parts.push(Part::Gap(Gap { from: start, to, cause }));
+            report.parts.push(Part::Gap(Gap { from: start, to, cause }));
         }
     }
+
     let first = files.segments.keys().next().copied().unwrap_or_default();
-    found.start = Lsn(first.saturating_mul(size));
-    Ok(found)
+    report.start = Lsn(first.saturating_mul(size));
+    Ok(report)
 }

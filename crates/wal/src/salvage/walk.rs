@@ -59,6 +59,7 @@ impl<'a> Walk<'a> {
         segments.retain(|number, _| {
             number.checked_add(2).is_some_and(|after| after.checked_mul(size).is_some())
         });
+
         let start_of = |number: u64| Lsn(number.saturating_mul(size));
         let start = segments.keys().next().copied().map_or(Lsn::ZERO, start_of);
         let limit = segments.keys().last().map_or(start, |last| start_of(last.saturating_add(1)));
@@ -77,11 +78,12 @@ impl<'a> Walk<'a> {
         mut self,
         closed_at: Option<Lsn>,
         take: &mut dyn FnMut(&Run, &Block) -> ControlFlow<()>,
-        found: &mut SalvageReport,
+        report: &mut SalvageReport,
     ) -> Result<(), Error> {
-        found.start = self.at;
+        report.start = self.at;
         let mut current: Option<Run> = None;
-        while self.at < self.limit {
+        let mut is_stopped = false;
+        while self.at < self.limit && !is_stopped {
             let (block, records) = match self.block()? {
                 Ok(whole) => whole,
                 Err(failure) => {
@@ -89,36 +91,41 @@ impl<'a> Walk<'a> {
                     continue;
                 }
             };
-            let history = self.link(&block);
-            if !self.pending_gaps.is_empty() || history != Continuity::Proven {
-                found.parts.extend(current.take().map(Part::Run));
-                found.parts.extend(
-                    self.pending_gaps.drain(..).map(|pending_gap| Part::Gap(pending_gap.gap)),
-                );
+
+            let continuity = self.link(&block);
+            if !self.pending_gaps.is_empty() || continuity != Continuity::Proven {
+                if let Some(run) = current.take() {
+                    report.parts.push(Part::Run(run));
+                }
+                report
+                    .parts
+                    .extend(self.pending_gaps.drain(..).map(|pending| Part::Gap(pending.gap)));
             }
+
             let run = current.get_or_insert_with(|| Run {
                 from: block.lsn(),
                 to: block.lsn(),
                 epochs: Vec::new(),
                 blocks: 0,
                 records: 0,
-                continuity: history,
+                continuity,
             });
-            let is_stopped = take(run, &block).is_break();
+            is_stopped = take(run, &block).is_break();
             run.to = block.end();
             run.blocks += 1;
             run.records += records;
             if run.epochs.last() != Some(&block.epoch()) {
                 run.epochs.push(block.epoch());
             }
-            if is_stopped {
-                found.parts.extend(current.map(Part::Run));
-                return Ok(());
-            }
             self.at = block.end();
         }
-        found.parts.extend(current.map(Part::Run));
-        self.finish(closed_at, found);
+
+        if let Some(run) = current {
+            report.parts.push(Part::Run(run));
+        }
+        if !is_stopped {
+            self.finish(closed_at, report);
+        }
         Ok(())
     }
 
@@ -143,7 +150,7 @@ impl<'a> Walk<'a> {
     /// Returns the relation of the block to the log before it, and advances the chain past the
     /// block.
     fn link(&mut self, block: &Block) -> Continuity {
-        let history = if self.chain.at == block.lsn() {
+        let continuity = if self.chain.at == block.lsn() {
             match self.chain.accept(block) {
                 Ok(()) => return Continuity::Proven,
                 Err(reason) => Continuity::Diverged(reason.to_string()),
@@ -151,19 +158,21 @@ impl<'a> Walk<'a> {
         } else {
             self.contradiction(block).map_or(Continuity::Unproven, Continuity::Diverged)
         };
+
         // The gap may hold the beginning of an epoch. The list of epochs therefore starts again
         // here, or comes from this segment's head.
         let head = block.segment_head_entry();
         self.chain.epochs = head.map(|head| head.epochs).unwrap_or_default();
         self.chain.epochs.retain(|entry| entry.start < block.lsn());
         self.chain.resume(block);
+
         if self.chain.accept(block).is_err() {
             // An EpochBegin whose segment head is lost, or a block of a faulty sealer.
             self.chain.at = block.end();
             self.chain.hash = Some(block.hash_after());
             self.chain.epoch = block.epoch();
         }
-        history
+        continuity
     }
 
     /// Returns the proof that a block after a gap belongs to another history, although the gap
@@ -173,17 +182,20 @@ impl<'a> Walk<'a> {
         if block.epoch() < epoch {
             return Some(format!("a block of epoch {} after epoch {epoch}", block.epoch()));
         }
+
         // Both tables know the epochs that began before the gap, as far back as both go.
         let head = block.segment_head_entry()?;
         let since = epochs.first()?.start.max(head.epochs.first()?.start);
         let shared = |entries: &[EpochEntry]| -> Vec<EpochEntry> {
-            entries.iter().filter(|one| since <= one.start && one.start < at).copied().collect()
+            entries.iter().filter(|entry| (since..at).contains(&entry.start)).copied().collect()
         };
-        (shared(epochs) != shared(&head.epochs))
-            .then(|| "its segment head lists other epochs before the gap".to_owned())
+        if shared(epochs) == shared(&head.epochs) {
+            return None;
+        }
+        Some("its segment head lists other epochs before the gap".to_owned())
     }
 
-    /// Skips what is no valid block.
+    /// Skips bytes that are not a valid block, and records them as a possible gap.
     fn skip_failed_block(&mut self, failure: BlockFailure) -> Result<(), Error> {
         let from = self.at;
         let is_missing = matches!(failure, BlockFailure::Missing);
@@ -195,13 +207,10 @@ impl<'a> Walk<'a> {
         } else {
             self.skip_by_header()?.unwrap_or(from.saturating_add(PAGE_BYTES))
         };
-        match self
-            .pending_gaps
-            .last_mut()
-            .filter(|pending_gap| pending_gap.is_missing == is_missing)
-        {
-            Some(pending_gap) => pending_gap.gap.to = self.at,
-            None => {
+
+        match self.pending_gaps.last_mut() {
+            Some(last) if last.is_missing == is_missing => last.gap.to = self.at,
+            _ => {
                 let gap = Gap { from, to: self.at, cause: failure.cause() };
                 self.pending_gaps.push(PendingGap { gap, is_missing, is_unwritten });
             }
@@ -213,46 +222,53 @@ impl<'a> Walk<'a> {
     /// running hash needs no more than the header, so later blocks can still be linked to earlier
     /// ones.
     fn skip_by_header(&mut self) -> Result<Option<Lsn>, Error> {
-        let (at, log) = (self.at, self.chain.identity.log);
+        let at = self.at;
+        let log = self.chain.identity.log;
         let page = match self.bytes.page(&mut self.disk, at) {
             Err(DiskError::Closed) => return Err(DiskError::Closed.into()),
             page => page.unwrap_or_default(),
         };
-        let header = BlockHeader::decode(&page, log).ok().filter(|header| {
-            at == self.chain.at
-                && header.lsn == at
-                && Some(header.hash_before) == self.chain.hash
-                && header.epoch == self.chain.epoch
-                && header.end() <= self.bytes.segment_end(at)
-        });
-        let after = header.and_then(|header| Some((header.end(), header.hash_after(&page)?)));
-        Ok(after.map(|(end, hash)| {
-            (self.chain.at, self.chain.hash) = (end, Some(hash));
-            end
-        }))
+        let Ok(header) = BlockHeader::decode(&page, log) else { return Ok(None) };
+
+        let continues_chain = at == self.chain.at
+            && header.lsn == at
+            && Some(header.hash_before) == self.chain.hash
+            && header.epoch == self.chain.epoch
+            && header.end() <= self.bytes.segment_end(at);
+        if !continues_chain {
+            return Ok(None);
+        }
+
+        let Some(hash) = header.hash_after(&page) else { return Ok(None) };
+        self.chain.at = header.end();
+        self.chain.hash = Some(hash);
+        Ok(Some(header.end()))
     }
 
     /// Decides which of the pending gaps after the last run are gaps.
-    fn finish(self, closed_at: Option<Lsn>, found: &mut SalvageReport) {
-        let mut reached = found.runs().last().map_or(found.start, |run| run.to);
+    fn finish(self, closed_at: Option<Lsn>, report: &mut SalvageReport) {
+        let mut reached = report.runs().last().map_or(report.start, |run| run.to);
         let Some(closed_at) = closed_at else {
-            let pending_gap = self.pending_gaps.into_iter().next();
-            let pending_gap = pending_gap
-                .filter(|pending_gap| !pending_gap.is_missing && !pending_gap.is_unwritten);
-            found.tail =
-                pending_gap.map(|pending_gap| (pending_gap.gap.from, pending_gap.gap.cause));
+            if let Some(first) = self.pending_gaps.into_iter().next()
+                && !first.is_missing
+                && !first.is_unwritten
+            {
+                report.tail = Some((first.gap.from, first.gap.cause));
+            }
             return;
         };
+
         for PendingGap { mut gap, .. } in self.pending_gaps {
             if gap.from < closed_at {
                 gap.to = gap.to.min(closed_at);
                 reached = gap.to;
-                found.parts.push(Part::Gap(gap));
+                report.parts.push(Part::Gap(gap));
             }
         }
+
         if reached < closed_at {
             let cause = ChainBreak::Missing.to_string();
-            found.parts.push(Part::Gap(Gap { from: reached, to: closed_at, cause }));
+            report.parts.push(Part::Gap(Gap { from: reached, to: closed_at, cause }));
         }
     }
 }
@@ -262,7 +278,9 @@ fn count_records(block: &Block) -> Result<u64, String> {
     let mut records = 0;
     for record in block.records().map_err(|error| error.to_string())? {
         let record = record.map_err(|error| error.to_string())?;
-        records += u64::from(record.flag != RecordFlag::Void);
+        if record.flag != RecordFlag::Void {
+            records += 1;
+        }
     }
     Ok(records)
 }

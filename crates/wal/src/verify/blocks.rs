@@ -37,10 +37,12 @@ pub fn blocks(disk: &mut dyn Disk, from: Lsn) -> Result<Blocks<'_>, Error> {
         if from < start {
             return Err(Error::Recycled { lsn: from, start });
         }
+
         // A segment head says what came before it, so the chain can start at any segment.
         let head = Lsn(bytes.segment(from).saturating_mul(identity.segment_bytes));
         walk = Some((bytes, Chain::new(identity, head)));
     }
+
     Ok(Blocks {
         disk,
         walk,
@@ -62,6 +64,7 @@ impl Blocks<'_> {
         let Some((bytes, chain)) = &mut self.walk else {
             return Ok(None);
         };
+
         loop {
             match chain.step(&mut self.disk, bytes)? {
                 Step::Block(block) if block.end() <= self.from => {}
@@ -69,16 +72,16 @@ impl Blocks<'_> {
                 Step::End(reason) => {
                     let at = chain.at;
                     self.stopped = Some((at, reason.to_string()));
-                    let closed_at = self.closed_at.filter(|closed| at < *closed);
-                    return closed_at.map_or(Ok(None), |promised| {
-                        Err(Error::Corrupt {
+                    return match self.closed_at {
+                        Some(closed_at) if at < closed_at => Err(Error::Corrupt {
                             file: bytes.file(at),
                             lsn: at,
                             cause: reason.to_string(),
-                            durable: promised,
+                            durable: closed_at,
                             evidence: "the clean-close mark",
-                        })
-                    });
+                        }),
+                        _ => Ok(None),
+                    };
                 }
             }
         }

@@ -26,10 +26,14 @@ pub(super) fn check_files(
         let cause = format!("belongs to log {found}, not to {}", identity.log);
         report.add_finding(file, Lsn::ZERO, cause);
     }
-    if let Some(mark) = directory.clean_mark.valid().filter(|mark| mark.log != identity.log) {
+
+    if let Some(mark) = directory.clean_mark.valid()
+        && mark.log != identity.log
+    {
         let cause = format!("belongs to log {}, not to {}", mark.log, identity.log);
         report.add_finding(FileId::CleanMark, Lsn::ZERO, cause);
     }
+
     for (number, len) in &directory.segments {
         if *len != identity.segment_bytes {
             let cause = format!("has {len} bytes instead of {}", identity.segment_bytes);
@@ -46,6 +50,7 @@ pub(super) fn check_unidentified(
     report: &mut VerifyReport,
 ) -> Result<(), Error> {
     const CHUNK_BYTES: u32 = 256 << 10;
+
     for (number, len) in &directory.segments {
         let file = FileId::Segment(*number);
         let mut at = 0;
@@ -66,6 +71,7 @@ pub(super) fn check_unidentified(
             at = at.saturating_add(chunk.len() as u64);
         }
     }
+
     Ok(())
 }
 
@@ -86,15 +92,19 @@ pub(super) fn check_chain(
     let mut watermarks = WatermarksByEpoch::new();
     let mut expected = None;
     let mut dirty_padding = Vec::new();
+
     loop {
         let reason = match chain.step(disk, bytes)? {
             Step::Block(block) => {
                 record_watermarks(&mut watermarks, block.header());
-                dirty_padding.extend(check_block(disk, bytes, &block, report)?);
+                if let Some(lsn) = check_block(disk, bytes, &block, report)? {
+                    dirty_padding.push(lsn);
+                }
                 continue;
             }
             Step::End(reason) => reason,
         };
+
         // The first break shows how far the log should reach. Up to there, every further break is
         // corruption.
         let expected_end = match expected {
@@ -108,12 +118,14 @@ pub(super) fn check_chain(
         if chain.at >= expected_end {
             break;
         }
+
         report.add_finding(bytes.file(chain.at), chain.at, &reason);
         let Some(next) = next_block(disk, bytes, &chain, expected_end)? else {
             break;
         };
         chain.resume(&next);
     }
+
     // In a recycled file, a torn write may leave old bytes after its last valid block, and recovery
     // removes them. A committed block was written up to the end of its page, so there such bytes
     // are corruption.
@@ -122,6 +134,7 @@ pub(super) fn check_chain(
     for lsn in dirty_padding.into_iter().filter(|lsn| *lsn < committed) {
         report.add_finding(bytes.file(lsn), lsn, DIRTY_PADDING);
     }
+
     report.end = chain.at;
     report.hash = chain.hash.unwrap_or_default();
     report.epochs = chain.epochs;
@@ -143,20 +156,25 @@ fn first_break(
         check_mark(report, bytes, chain, tail, mark);
         return mark.end;
     }
-    let highest = |of: fn(&Watermarks) -> Lsn| {
+
+    let highest = |select: fn(&Watermarks) -> Lsn| {
         watermarks
             .iter()
             .chain(&tail.watermarks)
-            .map(|(epoch, watermarks)| DurableMark { epoch: *epoch, lsn: of(watermarks) })
+            .map(|(epoch, watermarks)| DurableMark { epoch: *epoch, lsn: select(watermarks) })
             .map(|floor| cap_at_next_epoch(floor, chain.epochs.iter()))
             .max()
             .unwrap_or_default()
     };
+
     let mut to = highest(|watermarks| watermarks.commit);
     let lacks_first_head = report.start > Lsn::ZERO && end == report.start;
-    if lacks_first_head || missing_before(bytes, end, tail).is_some() {
+    let lacks_segment =
+        tail.first_live_block.is_some() && bytes.first_missing(end, tail.last_live_block).is_some();
+    if lacks_first_head || lacks_segment {
         to = to.max(tail.last_live_block).max(end.saturating_add(1));
     }
+
     if to <= end && tail.torn_from.is_some() {
         let durable = highest(|watermarks| watermarks.durable);
         report.tail = Some(TornTail {
@@ -171,6 +189,7 @@ fn first_break(
             }),
         });
     }
+
     to
 }
 
@@ -187,21 +206,17 @@ fn check_mark(
     if mark.end < end {
         let cause = format!("the log was closed at {} but continues", mark.end);
         report.add_finding(bytes.file(mark.end), mark.end, cause);
-    } else if let (true, Some(live)) = (mark.end == end, tail.first_live_block) {
+    } else if mark.end == end
+        && let Some(live) = tail.first_live_block
+    {
         let cause = format!("a block after the end at which the log was closed, {end}");
         report.add_finding(bytes.file(live), live, cause);
     }
+
     if mark.end == end && chain.hash.unwrap_or_default() != mark.hash {
         let cause = "the running hash differs from the clean-close mark";
         report.add_finding(FileId::CleanMark, end, cause);
     }
-}
-
-/// Returns a missing segment before one that holds blocks.
-fn missing_before(bytes: &LogBytes, end: Lsn, tail: &TailScan) -> Option<u64> {
-    tail.first_live_block?;
-    (bytes.segment(end)..bytes.segment(tail.last_live_block))
-        .find(|number| !bytes.numbers().any(|there| there == *number))
 }
 
 /// Returns the next valid block after a corrupt one, below `to`.
@@ -222,6 +237,7 @@ fn next_block(
         }
         at = at.saturating_add(PAGE_BYTES);
     }
+
     Ok(None)
 }
 
@@ -237,6 +253,7 @@ fn check_block(
     report.blocks += 1;
     report.bytes += stored;
     report.plain_bytes += u64::from(block.header().plain_len());
+
     let padding_at = block.lsn().saturating_add(stored);
     let padding = bytes.at(disk, padding_at, block.padding_bytes() as u64)?;
     let file = bytes.file(block.lsn());
@@ -245,6 +262,7 @@ fn check_block(
     } else if report.clean && !is_zero(&padding) {
         report.add_finding(file, padding_at, DIRTY_PADDING);
     }
+
     match block.records() {
         Ok(records) => {
             for record in records {
@@ -256,5 +274,6 @@ fn check_block(
         }
         Err(cause) => report.add_finding(file, block.lsn(), cause),
     }
-    Ok((!report.clean && !is_zero(&padding)).then_some(padding_at))
+
+    if report.clean || is_zero(&padding) { Ok(None) } else { Ok(Some(padding_at)) }
 }

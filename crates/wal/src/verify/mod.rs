@@ -117,16 +117,20 @@ pub fn verify(disk: &mut dyn Disk, options: &VerifyOptions) -> Result<VerifyRepo
         clean: directory.clean_mark.valid().is_some(),
         ..VerifyReport::default()
     };
+
     if directory.segments.is_empty() && directory.clean_mark == CleanMarkState::Absent {
         return Err(Error::NoLog { directory: "the directory".to_owned() });
     }
+
     if let CleanMarkState::Unreadable(cause) = &directory.clean_mark {
         report.add_finding(FileId::CleanMark, Lsn::ZERO, cause);
     }
+
     if directory.segments.is_empty() {
         report.add_finding(FileId::Segment(0), Lsn::ZERO, "every segment is missing");
         return Ok(report);
     }
+
     let known = directory.identity();
     report.shard = known.map(|identity| identity.shard);
     if let Some(identity) = known.or_else(|| directory.guess_identity()) {
@@ -137,6 +141,7 @@ pub fn verify(disk: &mut dyn Disk, options: &VerifyOptions) -> Result<VerifyRepo
     } else {
         check::check_unidentified(&mut disk, &directory, &mut report)?;
     }
+
     report.findings.truncate(options.max_findings);
     Ok(report)
 }

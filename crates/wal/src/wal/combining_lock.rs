@@ -23,20 +23,24 @@ impl<T> CombiningLock<T> {
     /// Runs `step` on the value, or leaves that to the thread that holds the lock. `after`
     /// processes the result of each step once the lock is free.
     pub fn drive<R>(&self, mut step: impl FnMut(&mut T) -> R, mut after: impl FnMut(R)) {
-        // This is no plain store, which would hide what other threads did before they set the flag.
+        // A plain store would hide what other threads did before they set the flag.
         self.dirty.swap(true, Ordering::Release);
         loop {
             // Pairs with the fence below: either this thread gets the lock, or the thread that
             // holds it sees `dirty`.
             fence(Ordering::SeqCst);
+
             let Some(mut value) = self.value.try_lock() else { return };
+
             // ORDER: the flag is swapped and not only cleared, so that the step sees what was done
             // before the flag was set.
             self.dirty.swap(false, Ordering::AcqRel);
+
             let result = step(&mut value);
             drop(value);
             after(result);
             fence(Ordering::SeqCst);
+
             if !self.dirty.load(Ordering::Relaxed) {
                 return;
             }

@@ -88,17 +88,23 @@ impl Core {
         for (op, io) in caller_writes.drain(..) {
             self.disk.submit(op, io);
         }
+
         self.disk.reap(None, &mut self.completions);
         for (op, result) in self.completions.drain(..) {
             self.metrics.record_completed(now, op);
             self.log.complete(now, op, &result, &mut self.out);
         }
+
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.log.set_wall_clock(u64::try_from(wall.as_micros()).unwrap_or(u64::MAX));
         self.log.set_awaited(awaited);
         self.log.poll(now, &mut self.sealed, &mut self.out);
+
         // A standalone log has no replicas to send the blocks to.
-        self.sealed.drain(..).for_each(|block| self.metrics.record_sealed(&block));
+        for block in self.sealed.drain(..) {
+            self.metrics.record_sealed(&block);
+        }
+
         self.metrics.set_pending_bytes(self.log.end().since(self.log.durable()));
         self.metrics.set_segments_ready(self.log.segments_ready());
         for (op, io) in self.out.drain(..) {
@@ -158,6 +164,7 @@ impl Core {
     pub(super) fn mark_clean(&mut self) -> Result<(), DiskError> {
         let mark =
             CleanMark { log: self.log.id(), end: self.log.end(), hash: self.log.hash() }.encode();
+
         // After a power cut, there is either no mark or this one.
         self.disk.blocking().replace(
             FileId::NEW_CLEAN_MARK,
@@ -207,11 +214,13 @@ impl Shared {
             core.step(self.timer.now(), self.durable.awaited(), caller_writes, max_caller_writes);
             Some((core.log.durable(), core.log.poison().cloned(), core.log.deadline()))
         };
+
         self.core.drive(step, |stepped| {
             let Some((durable, poison, deadline)) = stepped else { return };
             if self.durable.sleeping_threads(durable) > MANY_SLEEPERS {
                 self.disk.hand_off_next();
             }
+
             self.durable.advance(durable);
             if let Some(cause) = poison {
                 self.durable.fail(Error::Poisoned { cause });
@@ -225,7 +234,11 @@ impl Shared {
     /// Records that an append has waited for space since `began`.
     pub(super) fn record_stall_since(&self, began: Micros) {
         let micros = self.timer.now().since(began);
-        self.with_core(|core| core.map(|core| core.metrics.record_stall(micros)));
+        self.with_core(|core| {
+            if let Some(core) = core {
+                core.metrics.record_stall(micros);
+            }
+        });
     }
 
     /// Calls `look` with the log, without a step. A thread that finds the log locked meanwhile
@@ -241,7 +254,8 @@ impl Shared {
     /// Takes the log away from all handles. Returns `None` if another thread has already done so.
     pub(super) fn take_core(&self) -> Option<Core> {
         self.appender.close();
-        self.core.visit(Option::take).0
+        let (core, _) = self.core.visit(Option::take);
+        core
     }
 
     /// Returns the disk and the directory lock for the next opening. The handles of this opening

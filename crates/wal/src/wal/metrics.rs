@@ -28,9 +28,15 @@ pub(super) struct WalMetrics {
     stall_seconds: Histogram,
     pending_bytes: Gauge,
     segments_ready: Gauge,
-    /// Id and start of each operation, and whether it is only a sync.
-    in_flight: Vec<(OpId, Micros, bool)>,
+    in_flight: Vec<TimedOp>,
     sealed_records: u64,
+}
+
+/// A write or a sync of a segment.
+struct TimedOp {
+    op: OpId,
+    began: Micros,
+    is_sync: bool,
 }
 
 impl WalMetrics {
@@ -60,30 +66,34 @@ impl WalMetrics {
     }
 
     pub(super) fn record_started(&mut self, now: Micros, op: OpId, io: &DiskOp) {
-        let is_sync = matches!(io, DiskOp::Sync(FileId::Segment(_)));
-        if is_sync {
-            self.in_flight.push((op, now, true));
-        } else if matches!(io, DiskOp::Write { file: FileId::Segment(_), .. }) {
-            self.writes.increment(1);
-            let records = std::mem::take(&mut self.sealed_records);
-            self.records_per_write.record(f64::from(u32::try_from(records).unwrap_or(u32::MAX)));
-            self.in_flight.push((op, now, false));
+        match io {
+            DiskOp::Sync(FileId::Segment(_)) => {
+                self.in_flight.push(TimedOp { op, began: now, is_sync: true });
+            }
+            DiskOp::Write { file: FileId::Segment(_), .. } => {
+                let records = std::mem::take(&mut self.sealed_records);
+                self.writes.increment(1);
+                self.records_per_write.record(u32::try_from(records).unwrap_or(u32::MAX));
+                self.in_flight.push(TimedOp { op, began: now, is_sync: false });
+            }
+            _ => {}
         }
     }
 
     pub(super) fn record_completed(&mut self, now: Micros, op: OpId) {
-        let Some(at) = self.in_flight.iter().position(|(started, ..)| *started == op) else {
+        let Some(at) = self.in_flight.iter().position(|timed| timed.op == op) else {
             return;
         };
-        let (_, began, is_sync) = self.in_flight.swap_remove(at);
+
+        let TimedOp { began, is_sync, .. } = self.in_flight.swap_remove(at);
         let took = now.since(began);
         let histogram = if is_sync { &self.sync_seconds } else { &self.write_seconds };
         histogram.record(Duration::from_micros(took));
+
         if took > SLOW_MICROS {
             tracing::warn!(
                 took_ms = took / 1000,
-                "a durable write took longer than a second; \
-                                                   check the disk"
+                "a durable write took longer than a second; check the disk"
             );
         }
     }

@@ -1,7 +1,7 @@
 //! Standalone log in a directory: append, wait until durable, read, truncate, recycle, close.
 //!
 //! Guarantees:
-//! - A record is durable once the durable LSN has reached its end. It then survives any end of the
+//! - A record is durable once the durable LSN has reached its end. It then survives a crash of the
 //!   process or the machine.
 //! - Records are read in the order of their LSNs, each once. A batch is read completely or not at
 //!   all.
@@ -130,9 +130,10 @@ impl Wal {
 
     fn start(dir: &Path, opened: OpenedLog, options: &WalOptions) -> Result<Self, Error> {
         let recovered = opened.recovered.clone();
-        let (log, segment_bytes) = (recovered.log, recovered.segment_bytes);
+        let log = recovered.log;
+        let segment_bytes = recovered.segment_bytes;
         let shared = open::start(opened, options)?;
-        let scrubbing = match options.scrub_bytes_per_second {
+        let scrub_thread = match options.scrub_bytes_per_second {
             0 => ScrubThread::default(),
             rate => ScrubThread::start(ScrubWorker::new(&shared, dir, log, segment_bytes, rate)),
         };
@@ -144,7 +145,7 @@ impl Wal {
                 log,
                 segment_bytes,
                 segment_cache: SegmentCache::new(dir, log, segment_bytes),
-                scrub_thread: scrubbing,
+                scrub_thread,
                 recovered,
             }),
         })
@@ -230,7 +231,8 @@ impl Wal {
     /// # Durability
     /// The record is durable when this returns.
     pub fn append_durable(&self, record: impl AsRef<[u8]>) -> Result<DurableRange, Error> {
-        let (shared, record) = (self.shared(), record.as_ref());
+        let shared = self.shared();
+        let record = record.as_ref();
         let appended = match shared.appender.append(record) {
             Err(Error::Full { .. }) => self.append(record)?,
             appended => appended?,
@@ -239,6 +241,7 @@ impl Wal {
             shared.durable.announce_wait(appended.end);
             shared.drive_and_write();
         }
+
         self.wait_durable(appended.end).blocking()?;
         Ok(DurableRange(appended))
     }
@@ -269,8 +272,10 @@ impl Wal {
     /// # Errors
     /// The wait returns [`Error::Poisoned`] or [`Error::Closed`] if this will never happen.
     pub fn wait_durable(&self, end: impl Into<Lsn>) -> Wait {
-        let (shared, end) = (self.shared(), end.into());
+        let shared = self.shared();
+        let end = end.into();
         let wait = shared.durable.wait(end);
+
         // The write starts here and not with the append. So a caller can append many records before
         // it waits for the first one.
         if end > self.durable() && shared.appender.claim_flush() {
@@ -363,13 +368,16 @@ impl Wal {
         self.check_truncation(to)?;
         self.handle.scrub_thread.stop();
         let Some(mut core) = self.shared().take_core() else { return Err(Error::Closed) };
+
         self.handle.segment_cache.evict_below(Lsn(u64::MAX));
+
         // Callers that still wait for a higher LSN wait for records that are being truncated.
         self.shared().durable.fail(Error::Closed);
-        let finished = core.flush(self.shared().timer());
-        let truncated = finished.and_then(|()| {
+        let flushed = core.flush(self.shared().timer());
+        let truncated = flushed.and_then(|()| {
             recover(&mut core.disk, &open::recover_options(&self.handle.options, Some(to)))
         });
+
         match truncated {
             Ok(Some(recovered)) => {
                 let (disk, lock) = self.shared().release(core);
@@ -395,6 +403,7 @@ impl Wal {
             let log = &core.ok_or(Error::Closed)?.log;
             Ok::<_, Error>((log.start(), log.commit(), log.durable()))
         })?;
+
         // The first block of a log must stay, because it identifies the log.
         if to <= start {
             return Err(Error::Recycled { lsn: to, start });
@@ -417,12 +426,12 @@ impl Wal {
     /// # Errors
     /// [`Error::Closed`], [`Error::Poisoned`].
     pub fn recycle_below(&self, floor: Lsn) -> Result<Lsn, Error> {
-        let cold = &self.handle.segment_cache;
-        cold.evict_below(floor.min(self.durable()));
+        let cache = &self.handle.segment_cache;
+        cache.evict_below(floor.min(self.durable()));
         self.shared().with_core(|core| {
             let core = core.ok_or(Error::Closed)?;
             let floor = floor.min(core.log.durable());
-            core.recycle_below(cold.recycle_limit(core.log.start(), floor))
+            core.recycle_below(cache.recycle_limit(core.log.start(), floor))
         })
     }
 
@@ -435,7 +444,7 @@ impl Wal {
     pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
         let start = self.start_lsn().unwrap_or_default();
         let mut findings = self.handle.scrub_thread.corrupt_ranges();
-        findings.retain(|found| found.to > start);
+        findings.retain(|range| range.to > start);
         findings
     }
 
@@ -450,9 +459,10 @@ impl Wal {
         self.handle.scrub_thread.stop();
         let Some(mut core) = self.shared().take_core() else { return Err(Error::Closed) };
         self.handle.segment_cache.evict_below(Lsn(u64::MAX));
-        let finished = core.flush(self.shared().timer());
+
+        let flushed = core.flush(self.shared().timer());
         self.shared().durable.advance(core.log.durable());
-        let closed = finished.and_then(|()| Ok(core.mark_clean()?));
+        let closed = flushed.and_then(|()| Ok(core.mark_clean()?));
         self.shared().shut_down(core, closed.clone().err().unwrap_or(Error::Closed));
         closed
     }

@@ -34,6 +34,7 @@ pub(super) struct OpenedLog {
 pub(super) fn open(dir: &Path, options: &WalOptions) -> Result<OpenedLog, Error> {
     let mut plain =
         PlainOptions { threads: options.threads, create: options.create, ..PlainOptions::new(dir) };
+
     // ORDER: the directory exists before it is locked, and it is locked before write methods are
     // measured in it.
     let directory = match PlainDisk::open(plain.clone()) {
@@ -42,14 +43,19 @@ pub(super) fn open(dir: &Path, options: &WalOptions) -> Result<OpenedLog, Error>
         }
         opened => opened?,
     };
+
     let lock = DirLock::acquire(dir).map_err(lock_error)?;
     drop(directory);
     plain.method = choose_method(dir, options.disk.with_environment()?);
+
     // One more thread is for slow operations, such as writing the zeros of the next segment.
     plain.threads = plain.threads.max(plain.method.in_flight.saturating_add(1));
     let mut disk = PlainDisk::open(plain)?;
-    tracing::info!(dir = %dir.display(), method = %disk.method(), "selected the write method of \
-        the log");
+    tracing::info!(
+        dir = %dir.display(), method = %disk.method(),
+        "selected the write method of the log"
+    );
+
     let recovered = match recover(&mut disk, &recover_options(options, None))? {
         Some(recovered) => recovered,
         None if options.create => create_log(&mut disk, options)?,
@@ -74,10 +80,12 @@ pub(super) fn start(opened: OpenedLog, options: &WalOptions) -> Result<Arc<Share
     // ORDER: the clean-close mark says where the log ends, so it is removed before the first byte
     // after that is written.
     disk.blocking().remove_clean_mark()?;
+
     let max_writes_in_flight = disk.method().in_flight;
     let log_options = LogOptions { standalone: true, max_writes_in_flight, ..options.log.clone() };
     let mut log = Log::new(recovered, log_options, OpId(0));
     log.reopen(INSTANCE)?;
+
     let timer = Timer::new();
     let disk_handle = disk.clone();
     let shared = Arc::new(Shared::new(Core::new(log, disk, lock), Arc::clone(&timer)));
@@ -88,12 +96,10 @@ pub(super) fn start(opened: OpenedLog, options: &WalOptions) -> Result<Arc<Share
             shared.drive();
         }
     }));
-    timer.start(move || match weak.upgrade() {
-        Some(shared) => {
-            shared.drive();
-            true
-        }
-        None => false,
+    timer.start(move || {
+        let Some(shared) = weak.upgrade() else { return false };
+        shared.drive();
+        true
     })?;
     shared.drive();
     Ok(shared)
@@ -104,7 +110,9 @@ fn create_log(disk: &mut dyn Disk, options: &WalOptions) -> Result<RecoveredLog,
     let log = LogId(random()?);
     let epoch = Epoch { number: 1, nonce: random()? };
     let entry = EpochEntry { epoch, start: Lsn::ZERO, instance: INSTANCE };
-    let (shard, segment_bytes) = (options.shard, options.segment_bytes);
+    let shard = options.shard;
+    let segment_bytes = options.segment_bytes;
+
     let seal = |lsn, hash_before| Seal {
         log,
         lsn,
@@ -114,6 +122,7 @@ fn create_log(disk: &mut dyn Disk, options: &WalOptions) -> Result<RecoveredLog,
         commit: Lsn::ZERO,
         sealed_micros: 0,
     };
+
     let head = SegmentHead {
         log,
         shard,
@@ -123,10 +132,13 @@ fn create_log(disk: &mut dyn Disk, options: &WalOptions) -> Result<RecoveredLog,
         predecessor_hash: RunningHash::default(),
         epochs: vec![entry],
     };
+
     let begin = EpochBegin { epoch, instance: INSTANCE, from: Lsn::ZERO, previous: Epoch::NONE };
     let head = Block::segment_head(&head, &seal(Lsn::ZERO, RunningHash::default()));
     let begin = Block::epoch_begin(&begin, &seal(Lsn(PAGE_BYTES), head.hash_after()));
-    let (end, hash) = (begin.end(), begin.hash_after());
+    let end = begin.end();
+    let hash = begin.hash_after();
+
     create_with_blocks(disk, &CreateOptions { log, shard, segment_bytes }, &[head, begin])?;
     let mut index = BlockIndex::default();
     index.insert(Lsn::ZERO);

@@ -62,7 +62,7 @@ impl ReadOnlyWal {
         Ok(records.filter(move |record| !record.as_ref().is_ok_and(|record| record.lsn < from)))
     }
 
-    /// Checks every stored byte. A log that is being written may show findings that are none.
+    /// Checks every stored byte. A log that is being written may show false findings.
     ///
     /// # Errors
     /// There is no log, it has a newer format, or the disk fails.
@@ -75,12 +75,22 @@ impl ReadOnlyWal {
     /// # Errors
     /// There is no log, its files cannot be listed, or a valid block cannot be decoded.
     pub fn salvage(&mut self, mut take: impl FnMut(Record)) -> Result<SalvageReport, Error> {
-        let mut decoded = Ok(());
-        let report = salvage(&mut self.disk, &mut |_, block| {
-            decoded = decode(block).map(|records| records.into_iter().for_each(&mut take));
-            if decoded.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        let mut failure = None;
+        let report = salvage(&mut self.disk, &mut |_, block| match decode(block) {
+            Ok(records) => {
+                records.into_iter().for_each(&mut take);
+                ControlFlow::Continue(())
+            }
+            Err(error) => {
+                failure = Some(error);
+                ControlFlow::Break(())
+            }
         });
-        decoded.and(report)
+
+        match failure {
+            Some(error) => Err(error),
+            None => report,
+        }
     }
 }
 
@@ -94,7 +104,13 @@ impl std::fmt::Debug for ReadOnlyWal {
 fn decode(block: &Block) -> Result<Vec<Record>, Error> {
     // The checksums are valid, so the block was written that way.
     let foreign = |cause| Error::Foreign { name: format!("the block at {}", block.lsn()), cause };
-    let records = block.records().map_err(|error| foreign(error.to_string()))?;
-    let records = records.filter(|it| !it.as_ref().is_ok_and(|it| it.flag == RecordFlag::Void));
-    records.map(|record| record.map_err(|error| foreign(error.to_string()))).collect()
+
+    let mut records = Vec::new();
+    for record in block.records().map_err(|error| foreign(error.to_string()))? {
+        let record = record.map_err(|error| foreign(error.to_string()))?;
+        if record.flag != RecordFlag::Void {
+            records.push(record);
+        }
+    }
+    Ok(records)
 }

@@ -6,7 +6,6 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
@@ -17,6 +16,7 @@ use parking_lot::{Condvar, Mutex};
 use rustix::fs::{Mode, OFlags, open};
 
 use super::driver::Shared;
+use super::reader::read_at;
 use crate::buffer_pool::BufferPool;
 use crate::disk::{DiskError, FileId};
 use crate::lsn::{LogId, Lsn, Micros};
@@ -49,11 +49,10 @@ impl ScrubThread {
                 }
             }
         });
-        let thread = started.map_err(|error| {
-            tracing::warn!(%error, "cannot start the scrub thread; old segments \
-                                                     are not verified")
-        });
-        Self { shared, thread: Mutex::new(thread.ok()) }
+        if let Err(error) = &started {
+            tracing::warn!(%error, "cannot start the scrub thread; old segments are not verified");
+        }
+        Self { shared, thread: Mutex::new(started.ok()) }
     }
 
     pub(super) fn corrupt_ranges(&self) -> Vec<CorruptRange> {
@@ -66,8 +65,11 @@ impl ScrubThread {
         *self.shared.is_stopped.lock() = true;
         self.shared.stop.notify_all();
         let thread = self.thread.lock().take();
+
         // This may be the scrub thread: a query of the log can wake a task that closes it.
-        if let Some(thread) = thread.filter(|other| other.thread().id() != thread::current().id()) {
+        if let Some(thread) = thread
+            && thread.thread().id() != thread::current().id()
+        {
             // The panic was already reported.
             drop(thread.join());
         }
@@ -116,7 +118,7 @@ impl ScrubWorker {
     /// Does the step that is due, and returns the time of the next one. Returns `None` if the log
     /// is closed.
     pub(super) fn step(&mut self, now: Micros) -> Option<Micros> {
-        let (start, durable) = self.log_now()?;
+        let (start, durable) = self.start_and_durable()?;
         let sealed = durable.0 - durable.0 % self.segment_bytes;
         let due = match self.scrub.next_step(now, &(start..Lsn(sealed))) {
             ScrubStep::Wait { until } => {
@@ -129,11 +131,12 @@ impl ScrubWorker {
                 let read = self.read(file, at, len);
                 // ORDER: the log is queried after the read, so that a segment that was recycled
                 // meanwhile is recognized.
-                let (start, _) = self.log_now()?;
+                let (start, _) = self.start_and_durable()?;
                 self.scrub.complete_read(now, start, read.as_ref());
                 now
             }
         };
+
         let findings = self.scrub.corrupt_ranges();
         let mut published = self.shared.corrupt_ranges.lock();
         if *published != findings {
@@ -143,7 +146,7 @@ impl ScrubWorker {
     }
 
     /// Returns the start of the log, and the LSN up to which it is durable.
-    fn log_now(&self) -> Option<(Lsn, Lsn)> {
+    fn start_and_durable(&self) -> Option<(Lsn, Lsn)> {
         let log = self.log.upgrade()?;
         log.with_core(|core| core.map(|core| (core.log.start(), core.log.durable())))
     }
@@ -152,33 +155,46 @@ impl ScrubWorker {
         self.try_read(file, at, len).map_err(|error| match error.kind() {
             ErrorKind::NotFound => DiskError::NotFound { file: file.name() },
             _ => {
-                let (file, cause) = (file.name(), error.to_string());
+                let file = file.name();
+                let cause = error.to_string();
                 DiskError::Failed { file, operation: "read", cause }
             }
         })
     }
 
     fn try_read(&mut self, file: FileId, at: u64, len: u32) -> io::Result<Bytes> {
-        let known = self.file.take().filter(|(open, _)| *open == file).map(|(_, open)| open);
-        let path = self.dir.join(file.name());
-        let opened = known.map_or_else(|| open_for(&path, OFlags::DIRECT), Ok);
         let len = usize::try_from(len).map_err(io::Error::other)?;
         let mut buffer = BufferPool::default().acquire(len);
         buffer.resize(len, 0);
-        let (opened, filled) =
-            match opened.and_then(|open| Ok((read_at(&open, &mut buffer, at)?, open))) {
-                Ok((filled, open)) => (open, filled),
-                // This file system does not support reads past the page cache.
-                Err(error) if error.kind() == ErrorKind::InvalidInput => {
-                    let open = open_for(&path, OFlags::empty())?;
-                    let filled = read_at(&open, &mut buffer, at)?;
-                    (open, filled)
-                }
-                Err(error) => return Err(error),
-            };
-        self.file = Some((file, opened));
+
+        let filled = match self.read_into(&mut buffer, file, at, OFlags::DIRECT) {
+            // This file system does not support reads past the page cache.
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {
+                self.read_into(&mut buffer, file, at, OFlags::empty())?
+            }
+            read => read?,
+        };
+
         buffer.truncate(filled);
         Ok(buffer.freeze())
+    }
+
+    /// Opens the file with `flags` unless it is open, and keeps it open if the read succeeds.
+    fn read_into(
+        &mut self,
+        buffer: &mut [u8],
+        file: FileId,
+        at: u64,
+        flags: OFlags,
+    ) -> io::Result<usize> {
+        let opened = match self.file.take() {
+            Some((id, opened)) if id == file => opened,
+            _ => open_for(&self.dir.join(file.name()), flags)?,
+        };
+
+        let filled = read_at(&opened, buffer, at)?;
+        self.file = Some((file, opened));
+        Ok(filled)
     }
 }
 
@@ -187,22 +203,10 @@ fn open_for(path: &Path, flags: OFlags) -> io::Result<File> {
     Ok(open(path, flags, Mode::empty())?.into())
 }
 
-/// Returns the number of bytes that were read; fewer than requested at the end of the file.
-fn read_at(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-    let mut filled = 0;
-    while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-        match file.read_at(rest, at.saturating_add(filled as u64)) {
-            Ok(0) => break,
-            Ok(read) => filled += read,
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(filled)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
     use crate::{Wal, WalOptions};
 
@@ -245,7 +249,8 @@ mod tests {
     fn flipped_bit_in_a_sealed_segment_is_reported_until_it_is_recycled() {
         let dir = tempfile::tempdir().unwrap();
         let wal = Wal::open(dir.path(), &options(0)).unwrap();
-        let (shared, id) = (&wal.handle.shared, wal.id());
+        let shared = &wal.handle.shared;
+        let id = wal.id();
         let mut worker = ScrubWorker::new(shared, dir.path(), id, SEGMENT, 100 << 20);
         fill(&wal, 5 * SEGMENT / 2);
         let mut now = Micros(0);
@@ -286,6 +291,7 @@ mod tests {
         let wal = Wal::open(dir.path(), &options(0)).unwrap();
         fill(&wal, 5 * SEGMENT / 2);
         wal.close().unwrap();
+
         // The bit is in the padding after a block, which is not checked when the log is opened.
         flip(dir.path(), 0, 4095);
         let wal = Wal::open(dir.path(), &options(1 << 40)).unwrap();
@@ -293,7 +299,9 @@ mod tests {
             thread::yield_now();
         }
         assert!(wal.corrupt_ranges().iter().all(|found| found.file == FileId::Segment(0)));
+
         wal.close().unwrap();
+
         // A scrub that would rest for hours is woken by the close.
         Wal::open(dir.path(), &options(1)).unwrap().close().unwrap();
     }

@@ -19,7 +19,7 @@ fn options() -> WalOptions {
 }
 
 fn fail_with(wal: &Wal, fails: FaultInjector) {
-    wal.shared().with_core(|core| core.expect("it is open").disk.set_fault_injector(fails));
+    wal.shared().with_core(|core| core.expect("the log is open").disk.set_fault_injector(fails));
 }
 
 fn record(n: u64) -> Vec<u8> {
@@ -48,11 +48,11 @@ fn reopened(dir: &Path) -> Wal {
 }
 
 fn no_space() -> DiskError {
-    DiskError::NoSpace { file: "it".to_owned(), operation: "write" }
+    DiskError::NoSpace { file: "a file".to_owned(), operation: "write" }
 }
 
 fn broken() -> DiskError {
-    DiskError::Failed { file: "it".to_owned(), operation: "write", cause: "broken".to_owned() }
+    DiskError::Failed { file: "a file".to_owned(), operation: "write", cause: "broken".to_owned() }
 }
 
 #[test]
@@ -63,6 +63,7 @@ fn disk_error_poisons_the_log_and_acked_records_stay_readable() {
     // This includes a block write that finds no space. The file already has its size, so that is an
     // error of the device and not a full disk.
     type Which = fn(&DiskOp) -> bool;
+
     let cases: [(&str, Which, DiskError); 6] = [
         ("a block's write", |io| matches!(io, DiskOp::Write { .. }), broken()),
         ("a block's write, no room", |io| matches!(io, DiskOp::Write { .. }), no_space()),
@@ -71,6 +72,7 @@ fn disk_error_poisons_the_log_and_acked_records_stay_readable() {
         ("its name", |io| matches!(io, DiskOp::Rename(..)), broken()),
         ("its name's sync", |io| matches!(io, DiskOp::SyncDir(_)), broken()),
     ];
+
     for (name, which, fault) in cases {
         let dir = tempfile::tempdir().expect("a directory");
         let wal = Wal::open(dir.path(), &options()).expect("a new log");
@@ -79,7 +81,8 @@ fn disk_error_poisons_the_log_and_acked_records_stay_readable() {
             put(&wal, n).expect("nothing has failed yet");
             acked += 1;
         }
-        let (once, answer) = (AtomicBool::new(true), fault.clone());
+        let once = AtomicBool::new(true);
+        let answer = fault.clone();
         let fails = move |io: &DiskOp| {
             (which(io) && once.swap(false, Ordering::Relaxed)).then(|| answer.clone())
         };
@@ -96,8 +99,7 @@ fn disk_error_poisons_the_log_and_acked_records_stay_readable() {
             assert_eq!(
                 put(&wal, n),
                 Err(poisoned.clone()),
-                "{name}: a poisoned log accepted a \
-                record"
+                "{name}: a poisoned log accepted a record"
             );
             assert_eq!(wal.recycle_below(wal.durable()), Err(poisoned.clone()), "{name}");
         }
@@ -117,14 +119,17 @@ fn on_a_full_disk_acked_records_are_readable_and_writing_resumes_when_there_is_r
     let wal = Wal::open(dir.path(), &options()).expect("a new log");
     put(&wal, 0).expect("there is room");
     let is_full = Arc::new(AtomicBool::new(true));
-    let (told, hears) = mpsc::channel();
+    let (refusal, refusals) = mpsc::channel();
     let full = Arc::clone(&is_full);
     let fails = move |io: &DiskOp| {
         let grows = matches!(io, DiskOp::Zero { file: FileId::Prepared(_), .. });
-        let refused = grows && full.load(Ordering::Relaxed);
+        if !grows || !full.load(Ordering::Relaxed) {
+            return None;
+        }
+
         // The receiver may be gone, because the test is over.
-        let _heard = refused.then(|| told.send(()).is_ok());
-        refused.then(no_space)
+        refusal.send(()).ok();
+        Some(no_space())
     };
     fail_with(&wal, Box::new(fails));
     // More than the existing segments can take.
@@ -132,9 +137,9 @@ fn on_a_full_disk_acked_records_are_readable_and_writing_resumes_when_there_is_r
     for n in 1..40 {
         last = wal.append(record(n)).expect("fewer bytes are pending than allowed").end;
     }
-    hears.recv().expect("the log creates a segment");
+    refusals.recv().expect("the log creates a segment");
     // The log retries, and is refused again.
-    hears.recv().expect("the log tries again to create a segment");
+    refusals.recv().expect("the log tries again to create a segment");
     // Other threads write the blocks that fit, so the refusals do not show that they are done.
     let acked = wal.wait_durable(Lsn(1 << 20)).blocking().expect("the first segment has room");
     assert!(acked < last && acked >= Lsn(1 << 20), "{acked} of {last}");
@@ -160,7 +165,9 @@ fn interrupted_truncation_removes_only_a_suffix() {
     let mut truncate_at = Lsn::ZERO;
     for n in 0..RECORDS {
         put(&wal, n).expect("the disk works");
-        truncate_at = if n < KEPT { wal.durable() } else { truncate_at };
+        if n < KEPT {
+            truncate_at = wal.durable();
+        }
     }
     wal.close().expect("the disk works");
 
@@ -206,14 +213,18 @@ fn a_poisoned_log_fails_every_waiter_and_every_later_caller() {
     let dir = tempfile::tempdir().expect("a directory");
     let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(dir.path(), &options).expect("a new log");
-    let (mut reader, mut durable) = (wal.reader(Lsn::ZERO).expect("a reader"), wal.subscribe());
+    let mut reader = wal.reader(Lsn::ZERO).expect("a reader");
+    let mut durable = wal.subscribe();
     let cause = broken();
     let poisoned = Error::Poisoned { cause: cause.clone() };
 
     let end = wal.shared().with_core(|core| {
-        let log = &mut core.expect("it is open").log;
-        let end = log.appender().append(b"lost").expect("it is sound").end;
-        let (now, mut sealed, mut out) = (crate::Micros(0), Vec::new(), Vec::new());
+        let log = &mut core.expect("the log is open").log;
+        let end = log.appender().append(b"lost").expect("the log accepts records").end;
+        let now = crate::Micros(0);
+        let mut sealed = Vec::new();
+        let mut out = Vec::new();
+
         while log.end() < end {
             // The writes are not carried out, and this one fails.
             log.poll(now, &mut sealed, &mut out);
@@ -246,9 +257,12 @@ fn append_during_a_concurrent_read_is_written() {
     // checks for it.
     let dir = tempfile::tempdir().expect("a directory");
     let wal = Wal::open(dir.path(), &options()).expect("a new log");
+
     for n in 0..20 {
-        let end = wal.shared().with_core(|_| wal.append(record(n)).expect("it is sound").end);
-        let (waiting, (tell, told)) = (wal.wait_durable(end), mpsc::channel());
+        let end =
+            wal.shared().with_core(|_| wal.append(record(n)).expect("the log accepts records").end);
+        let waiting = wal.wait_durable(end);
+        let (tell, told) = mpsc::channel();
         std::thread::spawn(move || tell.send(waiting.blocking()));
         let received = told.recv_timeout(std::time::Duration::from_secs(20));
         assert!(matches!(received, Ok(Ok(_))), "append {n}: {received:?}");
@@ -260,19 +274,23 @@ fn waiter_is_woken_only_for_its_own_record() {
     // Records of 16 KiB lie four or five pages apart. With only 32 futex words, each wake-up woke
     // eight threads.
     const THREADS: u64 = 64;
+
     for record_pages in [4, 5] {
         let end = |n: u64| Lsn(n * record_pages * PAGE_BYTES);
         let mark = Arc::new(Watermark::new(Lsn::ZERO));
         let threads: Vec<_> = (1..=THREADS)
             .map(|n| {
-                let (mark, end) = (Arc::clone(&mark), end(n));
+                let mark = Arc::clone(&mark);
+                let end = end(n);
                 std::thread::spawn(move || mark.wait(end).blocking())
             })
             .collect();
+
         while u64::from(mark.sleeping_threads(end(THREADS))) < THREADS {
             std::thread::yield_now();
         }
         assert_eq!(mark.sleeping_threads(end(1)), 1, "records of {record_pages} pages");
+
         mark.advance(end(THREADS));
         assert!(threads.into_iter().all(|thread| matches!(thread.join(), Ok(Ok(_)))));
     }

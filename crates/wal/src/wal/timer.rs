@@ -52,6 +52,7 @@ impl Timer {
         let started = thread::Builder::new()
             .name("outrigger-timer".to_owned())
             .spawn(move || while timer.sleep() && due() {});
+
         match started {
             Ok(thread) => {
                 *self.thread.lock() = Some(thread);
@@ -76,6 +77,7 @@ impl Timer {
         if self.alarm_at.load(Ordering::Relaxed) <= deadline.0 {
             return;
         }
+
         let mut alarm = self.alarm.lock();
         if alarm.at.is_none_or(|at| deadline < at) {
             alarm.at = Some(deadline);
@@ -85,12 +87,14 @@ impl Timer {
         }
     }
 
-    /// Stops the thread and waits for its end, except when called on that thread.
+    /// Stops the thread and waits until it exits, except when called on that thread.
     pub(super) fn stop(&self) {
         self.alarm.lock().stopped = true;
         self.changed.notify_one();
         let thread = self.thread.lock().take();
-        if let Some(thread) = thread.filter(|other| other.thread().id() != thread::current().id()) {
+        if let Some(thread) = thread
+            && thread.thread().id() != thread::current().id()
+        {
             // The panic was already reported.
             drop(thread.join());
         }
@@ -103,6 +107,7 @@ impl Timer {
             if alarm.stopped {
                 return false;
             }
+
             match alarm.at {
                 Some(at) if self.now() >= at => break,
                 Some(at) => match self.began.checked_add(Duration::from_micros(at.0)) {
@@ -114,6 +119,7 @@ impl Timer {
                 None => self.changed.wait(&mut alarm),
             }
         }
+
         alarm.at = None;
         self.alarm_at.store(NEVER, Ordering::Relaxed);
         true

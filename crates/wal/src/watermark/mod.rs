@@ -108,16 +108,14 @@ impl Watermark {
         if from >= to {
             return;
         }
+
         self.threads.wake(from, to);
+
         // Pairs with the fence of a task that begins to wait: either the task sees the new LSN, or
         // this thread sees the task.
         fence(Ordering::SeqCst);
         if self.lowest_task.load(Ordering::Relaxed) < to.0 {
-            let mut tasks = self.tasks.lock();
-            let woken = tasks.take(to);
-            self.update_lowest_task(&tasks);
-            drop(tasks);
-            woken.into_iter().for_each(std::task::Waker::wake);
+            self.wake_tasks(to);
         }
     }
 
@@ -128,27 +126,39 @@ impl Watermark {
         // ORDER: a thread that sees the flag finds the error.
         self.has_failed.store(true, Ordering::Release);
         self.threads.wake_all();
+        self.wake_tasks(Lsn(u64::MAX));
+    }
+
+    /// Wakes the tasks that wait for `reached` or less, outside the lock.
+    fn wake_tasks(&self, reached: Lsn) {
         let mut tasks = self.tasks.lock();
-        let woken = tasks.take(Lsn(u64::MAX));
+        let wakers = tasks.take(reached);
         self.update_lowest_task(&tasks);
         drop(tasks);
-        woken.into_iter().for_each(std::task::Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     fn update_lowest_task(&self, tasks: &Tasks) {
-        self.lowest_task
-            .store(tasks.first().map_or(NO_TASK, |lsn| lsn.0.saturating_sub(1)), Ordering::Relaxed);
+        let lowest = tasks.first().map_or(NO_TASK, |lsn| lsn.0.saturating_sub(1));
+        self.lowest_task.store(lowest, Ordering::Relaxed);
     }
 
     /// Returns the result of a wait for `lsn`, if it has one.
     fn outcome(&self, lsn: Lsn) -> Option<Result<Lsn, Error>> {
         let has_failed = self.has_failed.load(Ordering::Acquire);
+
         // An LSN that was reached before the end counts as reached.
         let reached = self.reached();
         if reached >= lsn {
             return Some(Ok(reached));
         }
-        has_failed.then(|| Err(self.failed.lock().clone().unwrap_or(Error::Closed)))
+        if has_failed {
+            return Some(Err(self.failed.lock().clone().unwrap_or(Error::Closed)));
+        }
+        None
     }
 
     /// Waits until the watermark has reached `lsn`.
@@ -188,7 +198,8 @@ impl Wait {
     /// # Errors
     /// The error that ended the log before the LSN was reached.
     pub fn blocking(self) -> Result<Lsn, Error> {
-        let (mark, lsn) = (&self.mark, self.lsn);
+        let mark = &self.mark;
+        let lsn = self.lsn;
         loop {
             if let Some(outcome) = mark.outcome(lsn) {
                 return outcome;
@@ -210,12 +221,16 @@ impl Future for Wait {
             *key = None;
             return Poll::Ready(outcome);
         }
+
         let mut tasks = mark.tasks.lock();
-        if !key.is_some_and(|key| tasks.update_waker(key, context.waker())) {
+        let is_registered = key.is_some_and(|key| tasks.update_waker(key, context.waker()));
+        if !is_registered {
             *key = Some(tasks.insert(*lsn, context.waker().clone()));
             mark.update_lowest_task(&tasks);
         }
+
         drop(tasks);
+
         // Pairs with the fence of a thread that advances or fails the watermark: either that thread
         // sees this task, or this task sees the change.
         fence(Ordering::SeqCst);

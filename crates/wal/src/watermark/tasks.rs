@@ -77,6 +77,7 @@ mod tests {
         let keys: Vec<Key> =
             [5, 9, 7, 5, 12, 1].map(|lsn| tasks.insert(Lsn(lsn), Waker::noop().clone())).into();
         assert_eq!(lsns(&tasks), [1, 5, 5, 7, 9, 12]);
+
         tasks.remove(keys[2]);
         tasks.remove(keys[2]);
         assert!(

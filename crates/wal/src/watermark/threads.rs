@@ -35,24 +35,31 @@ impl Threads {
         word.sleepers.fetch_add(1, Ordering::Relaxed);
         loop {
             let seen = word.wakeups.load(Ordering::Acquire);
+
             // Pairs with the fence of the waking thread: either this thread sees what was done, or
             // the other thread sees this one.
             fence(Ordering::SeqCst);
+
             if is_over() {
                 break;
             }
             sleep_while(&word.wakeups, seen);
         }
+
         word.sleepers.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Wakes the threads that wait for an LSN after `from` and up to `to`.
     pub(super) fn wake(&self, from: Lsn, to: Lsn) {
         fence(Ordering::SeqCst);
-        let (first, last) = (from.0 / PAGE_BYTES, page_before(to));
+        let first = from.0 / PAGE_BYTES;
+        let last = page_before(to);
+
         // If there are more pages than words, each word is woken once.
         for page in first..=last.min(first.saturating_add(WORDS - 1)) {
-            self.word(page).into_iter().for_each(Word::wake);
+            if let Some(word) = self.word(page) {
+                word.wake();
+            }
         }
     }
 
@@ -63,7 +70,8 @@ impl Threads {
 
     /// Returns how many threads may wait for an LSN after `from` and up to `to`.
     pub(super) fn waiting(&self, from: Lsn, to: Lsn) -> u32 {
-        let (first, last) = (from.0 / PAGE_BYTES, page_before(to));
+        let first = from.0 / PAGE_BYTES;
+        let last = page_before(to);
         (first..=last.min(first.saturating_add(WORDS - 1)))
             .filter_map(|page| self.word(page))
             .fold(0, |sum, word| sum.saturating_add(word.sleepers.load(Ordering::Relaxed)))

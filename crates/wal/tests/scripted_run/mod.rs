@@ -35,7 +35,7 @@ use outrigger_wal::{
 };
 
 const LOG: LogId = LogId(0xB0A7);
-const CONTENT: ShardId = ShardId(2);
+const SHARD: ShardId = ShardId(2);
 const HERE: InstanceId = InstanceId(4);
 pub(crate) const SEGMENT: u64 = 1 << 20;
 /// More steps than any part of the run needs, to detect a log that hangs.
@@ -67,16 +67,19 @@ impl ExpectedLog {
             }
             Err(error) => panic!("{at}: {error}\n{self:?}"),
         };
+
         assert!(
             found.end >= self.acked,
             "{at}: ends at {}, acknowledged up to {}",
             found.end,
             self.acked
         );
+
         let hash = self.ends.get(&found.end).copied();
         let empty = (found.end == Lsn::ZERO).then(RunningHash::default);
         assert_eq!(hash.or(empty), Some(found.hash), "{at}: another history, up to {}", found.end);
         assert!(found.start <= self.floor, "{at}: starts at {}", found.start);
+
         disk.power_cut_to(|_| false, |_| 0);
         let report = verify(&mut disk.reopen(), &VerifyOptions::default());
         let report = report.unwrap_or_else(|error| panic!("{at}: {error}"));
@@ -88,7 +91,7 @@ impl ExpectedLog {
 fn recover_options(truncate_at: Option<Lsn>) -> RecoverOptions {
     RecoverOptions {
         log: Some(LOG),
-        shard: Some(CONTENT),
+        shard: Some(SHARD),
         segment_bytes: Some(SEGMENT),
         instance: HERE,
         truncate_at,
@@ -140,7 +143,8 @@ pub(crate) struct WatchedDisk<B> {
 
 impl<B: DiskHook> WatchedDisk<B> {
     pub(crate) fn new(disk: SimDisk, hook: B) -> Self {
-        let (expected, refused) = (ExpectedLog::default(), Vec::new());
+        let expected = ExpectedLog::default();
+        let refused = Vec::new();
         Self { disk, hook, expected, operations: 0, unsynced: 0, now: Micros(0), refused }
     }
 
@@ -159,7 +163,9 @@ impl<B: DiskHook + Send> Disk for WatchedDisk<B> {
         self.operations += 1;
         let is_unsynced =
             matches!(&io, DiskOp::Write { file: FileId::Segment(_), dsync: false, .. });
-        self.unsynced += u64::from(is_unsynced);
+        if is_unsynced {
+            self.unsynced += 1;
+        }
         if let Err(fault) = self.hook.submit(nth, op, io, &mut self.disk) {
             self.refused.push((op, Err(fault)));
         }
@@ -173,7 +179,8 @@ impl<B: DiskHook + Send> Disk for WatchedDisk<B> {
     ) {
         done.append(&mut self.refused);
         let mut ended = Vec::new();
-        self.disk.reap(wait.filter(|_| done.is_empty()), &mut ended);
+        let wait = if done.is_empty() { wait } else { None };
+        self.disk.reap(wait, &mut ended);
         done.extend(ended.into_iter().map(|(op, result)| (op, self.hook.answer(op, result))));
     }
 }
@@ -200,23 +207,29 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
             assert_eq!(truncate_at, Some(recovered.end));
             disk.expected.ends.retain(|end, _| *end <= recovered.end);
         }
+
         // Everything that can be read is durable.
         disk.expected.acked = recovered.end;
         disk.blocking().remove_clean_mark()?;
+
         let mut options = LogOptions::default();
         options.standalone = true;
         options.target_block_bytes = 4096;
         options.max_write_bytes = 8192;
-        let (from, is_new) = (recovered.end, recovered.epochs.is_empty());
+
+        let from = recovered.end;
+        let is_new = recovered.epochs.is_empty();
         let log = Log::new(recovered, options, OpId(0));
         let durable = Arc::new(Watermark::new(from));
         let mut session = Self { disk, log, durable, waiting: Vec::new() };
+
         if is_new {
             session.log.begin_epoch(Epoch { number: 1, nonce: 7 }, HERE)?;
         } else {
             session.fill(room_bytes)?;
             session.log.reopen(HERE)?;
         }
+
         session.step()?;
         Ok(session)
     }
@@ -229,6 +242,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
         if room <= room_bytes + 8192 || room == SEGMENT {
             return Ok(());
         }
+
         let seal = Seal {
             log: LOG,
             lsn: end,
@@ -238,6 +252,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
             commit: Lsn::ZERO,
             sealed_micros: 0,
         };
+
         let block = compressed_block(usize::try_from(room - room_bytes).unwrap(), &seal);
         self.disk.expected.ends.insert(block.end(), block.hash_after());
         self.log.receive(self.disk.now, block)
@@ -247,25 +262,32 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
     fn step(&mut self) -> Result<(), Error> {
         self.disk.now = self.disk.now.plus(150);
         self.disk.disk.advance(self.disk.now);
-        let (mut done, mut sealed, mut out) = (Vec::new(), Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut sealed = Vec::new();
+        let mut out = Vec::new();
+
         self.disk.reap(None, &mut done);
         for (op, result) in done {
             assert!(self.log.complete(self.disk.now, op, &result, &mut out));
         }
+
         self.log.set_awaited(self.durable.awaited());
         self.log.poll(self.disk.now, &mut sealed, &mut out);
         for block in sealed {
             self.disk.expected.ends.insert(block.end(), block.hash_after());
         }
+
         for (op, io) in out {
             self.disk.submit(op, io);
         }
+
         self.durable.advance(self.log.durable());
         self.disk.expected.acked = self.disk.expected.acked.max(self.log.durable());
         let poison = self.log.poison().cloned().map(|cause| Error::Poisoned { cause });
         if let Some(error) = &poison {
             self.durable.fail(error.clone());
         }
+
         let mut context = Context::from_waker(Waker::noop());
         for (end, mut wait) in std::mem::take(&mut self.waiting) {
             match wait.as_mut().poll(&mut context) {
@@ -274,10 +296,10 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
                 Poll::Pending => self.waiting.push((end, wait)),
             }
         }
-        poison.map_or(Ok(()), |error| {
-            assert!(self.waiting.is_empty(), "every waiter has an answer");
-            Err(error)
-        })
+
+        let Some(error) = poison else { return Ok(()) };
+        assert!(self.waiting.is_empty(), "every waiter has an answer");
+        Err(error)
     }
 
     /// Appends a batch and starts to wait for it.
@@ -297,11 +319,13 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
             if is_all && self.waiting.is_empty() && self.log.is_idle() {
                 return Ok(());
             }
+
             if self.log.space_fault().is_some() && !self.log.is_busy() {
                 self.disk.hook.make_room();
                 self.disk.now = self.disk.now.plus(1_000_000);
             }
         }
+
         panic!("the log hangs: {:?}", self.log);
     }
 
@@ -319,6 +343,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
             }
             assert_eq!(self.disk.operations, operations, "an operation was retried");
         }
+
         error
     }
 
@@ -340,7 +365,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
 /// # Errors
 /// The first error of the log. The log may then be opened again.
 pub(crate) fn run<B: DiskHook + Send>(disk: &mut WatchedDisk<B>) -> Result<(), Error> {
-    create(disk, &CreateOptions { log: LOG, shard: CONTENT, segment_bytes: SEGMENT })?;
+    create(disk, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT })?;
     disk.expected.is_made = true;
 
     Session::open(disk, None, 0)?.run(|session| {
@@ -357,11 +382,13 @@ pub(crate) fn run<B: DiskHook + Send>(disk: &mut WatchedDisk<B>) -> Result<(), E
         for size in [3000, 3900, 3500, 3000, 3900, 3000, 3000] {
             end = session.log.appender().append(&vec![5; size])?.end;
         }
+
         session.settle()?;
         assert!(session.log.durable() >= end, "nothing stays unsynced");
         for size in [3000, 200, 4000, 9000, 50, 3000, 3000] {
             session.append(&[size])?;
         }
+
         session.settle()?;
         session.append(&[700])
     })?;
@@ -374,15 +401,18 @@ pub(crate) fn run<B: DiskHook + Send>(disk: &mut WatchedDisk<B>) -> Result<(), E
         for size in [6000, 100, 3000] {
             session.append(&[size])?;
         }
+
         session.settle()?;
         truncate_at = session.log.end();
         let mut out = Vec::new();
         let floor = session.log.recycle_below(truncate_at, &mut out);
         assert!(floor >= Lsn(SEGMENT), "{floor}");
+
         session.disk.expected.floor = floor;
         for (op, io) in out {
             session.disk.submit(op, io);
         }
+
         session.append(&[3000])?;
         session.append(&[10, 4000])?;
         session.settle()
@@ -404,16 +434,20 @@ fn compressed_block(extent: usize, seal: &Seal) -> Block {
     const RECORD_BYTES: usize = 200_000;
     type Payload = (Bytes, u32, u32);
     static PAYLOADS: LazyLock<Mutex<BTreeMap<usize, Payload>>> = LazyLock::new(Mutex::default);
+
     let mut payloads = PAYLOADS.lock().unwrap();
     let (payload, true_len, record_count) = payloads.entry(extent).or_insert_with(|| {
         let mut plain = BlockBuilder::new();
         while let Some(room) = extent.checked_sub(plain.true_len() as usize + 16) {
             plain.push(&vec![3; room.min(RECORD_BYTES)], RecordFlag::Record);
         }
-        let (true_len, count) = (plain.true_len(), plain.record_count());
+
+        let true_len = plain.true_len();
+        let count = plain.record_count();
         let plain = plain.seal(seal).plain().unwrap();
         (zstd::bulk::compress(&plain, 1).unwrap().into(), true_len, count)
     });
+
     let mut small = BlockBuilder::new();
     small.push(&[], RecordFlag::Record);
     let header = BlockHeader {

@@ -20,7 +20,7 @@ use outrigger_wal::recover::{
 use outrigger_wal::{Epoch, Error, InstanceId, LogId, Lsn, RunningHash, ShardId};
 
 pub(crate) const LOG: LogId = LogId(0x5EED);
-pub(crate) const CONTENT: ShardId = ShardId(3);
+pub(crate) const SHARD: ShardId = ShardId(3);
 pub(crate) const SEGMENT: u64 = 1 << 20;
 pub(crate) const HERE: InstanceId = InstanceId(1);
 pub(crate) const THERE: InstanceId = InstanceId(2);
@@ -81,7 +81,7 @@ impl Sealer {
         if self.at.0.is_multiple_of(SEGMENT) {
             let head = SegmentHead {
                 log: LOG,
-                shard: CONTENT,
+                shard: SHARD,
                 segment_bytes: SEGMENT,
                 start: self.at,
                 predecessor_end: self.at,
@@ -96,6 +96,7 @@ impl Sealer {
         let previous = self.epoch;
         let nonce = u128::from(number) << 64 | instance.0;
         self.epoch = Epoch { number, nonce };
+
         let from = self.at;
         // If an epoch begins at a segment boundary, the segment head is its first block.
         self.epochs.push(EpochEntry { epoch: self.epoch, start: from, instance });
@@ -121,11 +122,13 @@ impl Sealer {
         let mut builder = BlockBuilder::new();
         let fill = (self.at.0 / 4096 % 251) as u8 + 1;
         builder.push(&vec![fill; body_bytes], RecordFlag::Record);
+
         let extent = u64::from(builder.true_len()).next_multiple_of(4096);
         if self.room() < extent {
             self.pad();
             self.head();
         }
+
         let seal = self.seal();
         self.push(builder.seal(&seal))
     }
@@ -259,7 +262,7 @@ pub(crate) fn snapshot(disk: &mut dyn Disk) -> BTreeMap<FileId, Bytes> {
 pub(crate) fn options(instance: InstanceId, evidence: DurabilityEvidence) -> RecoverOptions {
     RecoverOptions {
         log: Some(LOG),
-        shard: Some(CONTENT),
+        shard: Some(SHARD),
         segment_bytes: Some(SEGMENT),
         instance,
         is_standalone: false,

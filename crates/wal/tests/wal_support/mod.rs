@@ -26,7 +26,7 @@ use outrigger_wal::{
 };
 
 pub(crate) const LOG: LogId = LogId(0xA11CE);
-pub(crate) const CONTENT: ShardId = ShardId(5);
+pub(crate) const SHARD: ShardId = ShardId(5);
 pub(crate) const HERE: InstanceId = InstanceId(9);
 pub(crate) const SEGMENT: u64 = 1 << 20;
 
@@ -80,7 +80,7 @@ pub(crate) fn options(rng: &mut Rng) -> LogOptions {
 pub(crate) fn recover_options(promised: Option<DurableMark>) -> RecoverOptions {
     RecoverOptions {
         log: Some(LOG),
-        shard: Some(CONTENT),
+        shard: Some(SHARD),
         segment_bytes: Some(SEGMENT),
         instance: HERE,
         evidence: DurabilityEvidence { durable: promised, ..DurabilityEvidence::default() },
@@ -93,10 +93,12 @@ impl Story {
         let mut rng = Rng::new(seed).fork("story");
         let mut disk_options = SimDiskOptions::new(seed);
         disk_options.ordered_names = rng.chance(500);
+
         let disk = SimDisk::new(disk_options);
         let mut handle = disk.reopen();
-        let made = CreateOptions { log: LOG, shard: CONTENT, segment_bytes: SEGMENT };
+        let made = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT };
         create(&mut handle, &made).unwrap();
+
         let recovered = recover(&mut handle, &recover_options(None)).unwrap().unwrap();
         let log = Log::new(recovered, options(&mut rng), OpId(0));
         let mut story = Self {
@@ -145,28 +147,36 @@ impl Story {
     pub(crate) fn step(&mut self, micros: u64) {
         self.now = self.now.plus(micros);
         self.disk.advance(self.now);
-        let (mut done, mut sealed, mut out) = (Vec::new(), Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut sealed = Vec::new();
+        let mut out = Vec::new();
+
         self.handle.reap(None, &mut done);
         for (op, result) in done {
             assert!(self.log.complete(self.now, op, &result, &mut out));
         }
+
         if let Some(awaited) = &mut self.awaited {
             if self.rng.chance(100) {
                 *awaited = Lsn(self.rng.range(awaited.0..self.log.appender().end().0 + 1));
             }
             self.log.set_awaited(*awaited);
         }
+
         self.log.poll(self.now, &mut sealed, &mut out);
         for (op, io) in out {
-            self.created += u64::from(matches!(io, DiskOp::Create(_)));
-            let file = |file: &FileId| matches!(file, FileId::Segment(_));
-            self.unsynced +=
-                u64::from(matches!(&io, DiskOp::Write { file: to, dsync: false, .. } if file(to)));
-            self.syncs += u64::from(matches!(&io, DiskOp::Sync(of) if file(of)));
+            match io {
+                DiskOp::Create(_) => self.created += 1,
+                DiskOp::Write { file: FileId::Segment(_), dsync: false, .. } => self.unsynced += 1,
+                DiskOp::Sync(FileId::Segment(_)) => self.syncs += 1,
+                _ => {}
+            }
             self.handle.submit(op, io);
         }
+
         if self.rng.chance(20) {
-            let (epoch, lsn) = (self.log.epoch().number, self.log.durable());
+            let epoch = self.log.epoch().number;
+            let lsn = self.log.durable();
             self.promised = Some(DurableMark { epoch, lsn });
         }
     }
@@ -179,6 +189,7 @@ impl Story {
             Err(Error::RecordTooLarge { .. } | Error::Full { .. }) => return,
             Err(error) => panic!("{error}"),
         };
+
         let mut start = whole.start;
         for body in bodies {
             let frame = outrigger_wal::format::record_frame_bytes(body.len());
@@ -216,16 +227,19 @@ impl Story {
             } else {
                 self.disk.power_cut();
             }
+
             self.handle = self.disk.reopen();
             if self.rng.chance(300) {
                 self.disk.crash_after(self.rng.below(30));
             }
+
             match recover(&mut self.handle, &recover_options(self.promised)) {
                 Ok(recovered) => {
                     // A crash was scheduled and did not happen yet.
                     if self.disk.is_crashed() {
                         continue;
                     }
+
                     self.disk.crash_after(u64::MAX);
                     let recovered = recovered.expect("the log exists");
                     self.go_on(recovered, durable);
@@ -240,21 +254,28 @@ impl Story {
     pub(crate) fn go_on(&mut self, recovered: RecoveredLog, durable: Lsn) {
         assert!(recovered.end >= durable, "{} is lost, {durable} was durable", recovered.end);
         assert!(recovered.start <= self.floor.max(Lsn::ZERO));
-        self.torn += u64::from(recovered.torn_tail.is_some());
+        if recovered.torn_tail.is_some() {
+            self.torn += 1;
+        }
+
         let read = self.read_back(recovered.start, recovered.end);
         while self.known.front().is_some_and(|known| known.at.start < recovered.start) {
             self.known.pop_front();
         }
+
         let acked = self.known.iter().take_while(|known| known.at.end <= durable).count();
         assert!(read.len() >= acked, "{} of {acked} acked records are there", read.len());
         assert!(read.len() <= self.known.len());
+
         for (known, (at, body)) in self.known.iter().zip(&read) {
             assert_eq!(known.at, *at);
             assert!(known.body == *body, "another record at {}", at.start);
         }
+
         if let Some(next) = self.known.get(read.len()) {
             assert_eq!(next.batch, next.at.start, "half a batch was recovered");
         }
+
         self.known.truncate(read.len());
         assert!(verify(&mut self.handle, &VerifyOptions::default()).unwrap().is_sound());
         self.log = Log::new(recovered, options(&mut self.rng), OpId(0));
@@ -268,7 +289,10 @@ impl Story {
             let block = block.unwrap();
             assert_eq!(block.lsn(), at);
             at = block.end();
-            self.compressed += u64::from(block.header().compression != COMPRESSION_NONE);
+            if block.header().compression != COMPRESSION_NONE {
+                self.compressed += 1;
+            }
+
             if block.kind() == Kind::Data {
                 for record in block.records().unwrap() {
                     let record = record.unwrap();
@@ -278,6 +302,7 @@ impl Story {
                 }
             }
         }
+
         assert_eq!(at, end);
         read
     }
@@ -305,7 +330,11 @@ impl Story {
         let mut out = Vec::new();
         let start = self.log.recycle_below(floor, &mut out);
         assert!(start <= self.log.durable());
-        self.deleted += u64::from(start > self.floor);
+
+        if start > self.floor {
+            self.deleted += 1;
+        }
+
         self.floor = self.floor.max(start);
         for (op, io) in out {
             self.handle.submit(op, io);

@@ -59,6 +59,7 @@ fn execute(files: &mut BTreeMap<FileId, SparseBytes>, io: DiskOp) -> Result<Disk
             let total =
                 parts.iter().try_fold(0_u64, |sum, part| sum.checked_add(part.len() as u64));
             check_end(file, "write", at, total)?;
+
             let mut at = at;
             for part in &parts {
                 bytes.write(at, part);
@@ -70,11 +71,15 @@ fn execute(files: &mut BTreeMap<FileId, SparseBytes>, io: DiskOp) -> Result<Disk
             check_end(file, "zero", at, Some(len))?;
             bytes.zero(at, len);
         }
-        DiskOp::Sync(file) => drop(find(files, file)?),
+        DiskOp::Sync(file) => {
+            find(files, file)?;
+        }
         DiskOp::Read { file, at, len } | DiskOp::ReadDevice { file, at, len } => {
             return Ok(DiskOutput::Bytes(find(files, file)?.read(at, u64::from(len))));
         }
-        DiskOp::Create(file) => drop(files.insert(file, SparseBytes::default())),
+        DiskOp::Create(file) => {
+            files.insert(file, SparseBytes::default());
+        }
         DiskOp::Rename(from, to) if from.dir() != to.dir() => {
             return Err(DiskError::Failed {
                 file: from.name(),
@@ -87,7 +92,9 @@ fn execute(files: &mut BTreeMap<FileId, SparseBytes>, io: DiskOp) -> Result<Disk
                 files.remove(&from).ok_or_else(|| DiskError::NotFound { file: from.name() })?;
             files.insert(to, bytes);
         }
-        DiskOp::Remove(file) => drop(files.remove(&file)),
+        DiskOp::Remove(file) => {
+            files.remove(&file);
+        }
         DiskOp::SyncDir(_) => {}
         DiskOp::Len(file) => return Ok(DiskOutput::Len(files.get(&file).map(SparseBytes::len))),
         DiskOp::List(dir) => {
@@ -95,6 +102,7 @@ fn execute(files: &mut BTreeMap<FileId, SparseBytes>, io: DiskOp) -> Result<Disk
             return Ok(DiskOutput::Files { ours, foreign: Vec::new() });
         }
     }
+
     Ok(DiskOutput::Done)
 }
 
@@ -146,9 +154,11 @@ mod tests {
         let mut one = MemoryDisk::new();
         let mut two = one.clone();
         one.submit(OpId(1), DiskOp::Create(FileId::CleanMark));
+
         let mut done = Vec::new();
         two.reap(None, &mut done);
         assert_eq!(done, []);
+
         one.reap(None, &mut done);
         assert_eq!(done, [(OpId(1), Ok(DiskOutput::Done))]);
     }
@@ -158,9 +168,11 @@ mod tests {
         let mut disk = MemoryDisk::new();
         let file = FileId::Segment(0);
         disk.blocking().run(DiskOp::Create(file)).unwrap();
+
         let parts = vec![Bytes::from_static(b"x")];
         let write = DiskOp::Write { file, at: u64::MAX, parts, dsync: true };
         assert!(matches!(disk.blocking().run(write), Err(DiskError::Failed { .. })));
+
         let zero = DiskOp::Zero { file, at: 1, len: u64::MAX };
         assert!(matches!(disk.blocking().run(zero), Err(DiskError::Failed { .. })));
         assert_eq!(disk.blocking().len(file).unwrap(), Some(0));

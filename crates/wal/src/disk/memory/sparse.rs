@@ -8,12 +8,10 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::lsn::PAGE_BYTES;
-
-const PAGE_USIZE: usize = 4096;
+use crate::lsn::{PAGE, PAGE_BYTES};
 
 /// The bytes of one page.
-pub type Page = Arc<[u8; PAGE_USIZE]>;
+pub type Page = Arc<[u8; PAGE]>;
 
 /// A file's bytes in pages; an absent page holds zeros.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
@@ -51,12 +49,12 @@ impl SparseBytes {
 
     /// Writes `bytes` at offset `at`, and extends the file if necessary.
     pub fn write(&mut self, at: u64, bytes: &[u8]) {
-        let (mut at, mut rest) = (at, bytes);
+        let mut at = at;
+        let mut rest = bytes;
         while !rest.is_empty() {
             let inside = offset_in_page(at);
-            let (piece, later) = rest.split_at(rest.len().min(PAGE_USIZE - inside));
-            let page =
-                self.pages.entry(at / PAGE_BYTES).or_insert_with(|| Arc::new([0; PAGE_USIZE]));
+            let (piece, later) = rest.split_at(rest.len().min(PAGE - inside));
+            let page = self.pages.entry(at / PAGE_BYTES).or_insert_with(|| Arc::new([0; PAGE]));
             Arc::make_mut(page)[inside..inside + piece.len()].copy_from_slice(piece);
             at = at.saturating_add(piece.len() as u64);
             rest = later;
@@ -67,18 +65,23 @@ impl SparseBytes {
     /// Writes `len` zeros at offset `at`, and extends the file if necessary.
     pub fn zero(&mut self, at: u64, len: u64) {
         let end = at.saturating_add(len);
-        let touched: Vec<u64> =
-            self.pages.range(at / PAGE_BYTES..end.div_ceil(PAGE_BYTES)).map(|(n, _)| *n).collect();
+        let touched: Vec<u64> = self
+            .pages
+            .range(at / PAGE_BYTES..end.div_ceil(PAGE_BYTES))
+            .map(|(number, _)| *number)
+            .collect();
+
         for number in touched {
             let start = number.saturating_mul(PAGE_BYTES);
             if at <= start && start.saturating_add(PAGE_BYTES) <= end {
                 self.pages.remove(&number);
             } else if let Some(page) = self.pages.get_mut(&number) {
                 let from = offset_in_page(at.max(start));
-                let to = usize::try_from(end - start).unwrap_or(PAGE_USIZE).min(PAGE_USIZE);
+                let to = usize::try_from(end - start).unwrap_or(PAGE).min(PAGE);
                 Arc::make_mut(page)[from..to].fill(0);
             }
         }
+
         self.len = self.len.max(end);
     }
 
@@ -87,10 +90,12 @@ impl SparseBytes {
     pub fn read(&self, at: u64, len: u64) -> Bytes {
         let end = at.saturating_add(len).min(self.len);
         let capacity = usize::try_from(end.saturating_sub(at)).unwrap_or(0);
-        let (mut got, mut at) = (BytesMut::with_capacity(capacity), at);
+        let mut got = BytesMut::with_capacity(capacity);
+        let mut at = at;
+
         while at < end {
             let inside = offset_in_page(at);
-            let piece = usize::try_from(end - at).unwrap_or(PAGE_USIZE).min(PAGE_USIZE - inside);
+            let piece = usize::try_from(end - at).unwrap_or(PAGE).min(PAGE - inside);
             match self.pages.get(&(at / PAGE_BYTES)) {
                 Some(page) => got.extend_from_slice(&page[inside..inside + piece]),
                 None => got.resize(got.len() + piece, 0),
@@ -109,9 +114,9 @@ impl SparseBytes {
     /// Replaces a page without changing the length; `None` is a page of zeros.
     pub fn set_page(&mut self, number: u64, page: Option<Page>) {
         match page {
-            Some(page) => drop(self.pages.insert(number, page)),
-            None => drop(self.pages.remove(&number)),
-        }
+            Some(page) => self.pages.insert(number, page),
+            None => self.pages.remove(&number),
+        };
     }
 }
 
@@ -127,12 +132,11 @@ mod tests {
     fn sparse_bytes_behave_like_a_vector() {
         let mut sparse = SparseBytes::default();
         let mut plain: Vec<u8> = Vec::new();
-        let mut state = 7_u64;
-        for round in 0..400_u64 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(round | 1);
-            let at = usize::try_from((state >> 33) % 20_000).unwrap();
-            let len = usize::try_from((state >> 17) % 9_000).unwrap();
-            match state >> 61 {
+        let mut rng = fastrand::Rng::with_seed(7);
+        for _ in 0..400 {
+            let at = rng.usize(..20_000);
+            let len = rng.usize(1..9_000);
+            match rng.u8(..8) {
                 0 => {
                     sparse.set_len(at as u64);
                     plain.resize(at, 0);
@@ -143,14 +147,13 @@ mod tests {
                     plain[at..at + len].fill(0);
                 }
                 _ => {
-                    let bytes = vec![state.to_le_bytes()[1] | 1; len];
+                    let bytes = vec![rng.u8(1..); len];
                     sparse.write(at as u64, &bytes);
-                    if len > 0 {
-                        plain.resize(plain.len().max(at + len), 0);
-                        plain[at..at + len].copy_from_slice(&bytes);
-                    }
+                    plain.resize(plain.len().max(at + len), 0);
+                    plain[at..at + len].copy_from_slice(&bytes);
                 }
             }
+
             assert_eq!(sparse.len(), plain.len() as u64);
             assert_eq!(sparse.read(0, u64::MAX), plain);
             let middle = plain.get(at..(at + len).min(plain.len())).unwrap_or_default();
@@ -163,6 +166,7 @@ mod tests {
         let mut sparse = SparseBytes::default();
         sparse.zero(0, 1 << 40);
         assert_eq!(sparse.pages.len(), 0);
+
         sparse.write(1 << 30, b"here");
         let before = sparse.clone();
         sparse.write(1 << 30, b"gone");

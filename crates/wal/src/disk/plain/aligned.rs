@@ -6,10 +6,8 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::lsn::PAGE_BYTES;
+use crate::lsn::{PAGE, PAGE_BYTES};
 
-const PAGE: usize = 4096;
-const _: () = assert!(PAGE as u64 == PAGE_BYTES);
 /// How many idle buffers are kept for reuse, and the largest size of one.
 const MAX_IDLE_BUFFERS: usize = 4;
 const MAX_IDLE_BUFFER_BYTES: usize = 2 << 20;
@@ -54,9 +52,12 @@ impl AlignedBuffers {
         let len: usize = parts.iter().map(Bytes::len).sum();
         memory.clear();
         memory.reserve(len.saturating_add(PAGE));
+
         let start = memory.as_ptr().align_offset(PAGE).min(PAGE);
         memory.resize(start, 0);
-        parts.iter().for_each(|part| memory.extend_from_slice(part));
+        for part in parts {
+            memory.extend_from_slice(part);
+        }
         AlignedBuffer { memory, start, len }
     }
 

@@ -42,7 +42,10 @@ impl OpenDirectory {
     /// replaced.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
-        let (Ok(own), Ok(found)) = (self.file.metadata(), self.path.metadata()) else {
+        let Ok(own) = self.file.metadata() else {
+            return false;
+        };
+        let Ok(found) = self.path.metadata() else {
             return false;
         };
         (own.dev(), own.ino()) != (found.dev(), found.ino())
@@ -91,22 +94,22 @@ pub fn replace(from: &Path, to: &Path) -> Result<(), DiskError> {
 /// The error of the operating system, with the path.
 pub fn link(from: &Path, to: &Path) -> Result<bool, DiskError> {
     let is_new = match std::fs::hard_link(from, to) {
+        Ok(()) => true,
         Err(error) if error.kind() == ErrorKind::AlreadyExists => false,
-        linked => linked.map(|()| true).map_err(|error| disk_error(to, "link", &error))?,
+        Err(error) => return Err(disk_error(to, "link", &error)),
     };
+
     // The process that took the name may have been killed before its own sync.
-    let directory = to.parent().filter(|directory| !directory.as_os_str().is_empty());
-    sync_directory(directory.unwrap_or(Path::new("."))).map(|()| is_new)
+    sync_parent(to)?;
+    Ok(is_new)
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
     std::fs::rename(from, to).map_err(|error| disk_error(from, "rename", &error))?;
+
     // ORDER: the new name is durable before the old one is durably gone.
-    for path in [to, from] {
-        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-        sync_directory(directory.unwrap_or(Path::new(".")))?;
-    }
-    Ok(())
+    sync_parent(to)?;
+    sync_parent(from)
 }
 
 /// Removes a file, or a directory with everything in it, durably. Succeeds if there is none.
@@ -119,12 +122,12 @@ pub fn remove_all(path: &Path) -> Result<(), DiskError> {
         Ok(_) => std::fs::remove_file(path),
         Err(error) => Err(error),
     };
+
     match removed {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        removed => removed.map_err(|error| disk_error(path, "remove", &error))?,
+        Ok(()) => sync_parent(path),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(disk_error(path, "remove", &error)),
     }
-    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    sync_directory(directory.unwrap_or(Path::new(".")))
 }
 
 /// Returns how many bytes an unprivileged process can still write on the file system of `path`;
@@ -135,7 +138,12 @@ pub fn free_bytes(path: &Path) -> Option<u64> {
     Some(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-fn sync_directory(directory: &Path) -> Result<(), DiskError> {
+/// Makes a change of this name durable, by a sync of the directory that holds it.
+fn sync_parent(path: &Path) -> Result<(), DiskError> {
+    let directory = match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    };
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
     synced.map_err(|error| disk_error(directory, "sync of the directory", &error))
 }
@@ -157,9 +165,11 @@ fn make_dir_with(
             made => made.map_err(|error| disk_error(path, "creation of the directory", &error))?,
         }
     }
+
     if exists && is_mount(path, parent) {
         return Ok(());
     }
+
     // ORDER: the directory's own name is durable before anything in it claims to be.
     match sync(parent) {
         // Directories that this call created have readable parents. So another process created this
@@ -196,13 +206,15 @@ mod tests {
     #[test]
     fn each_directory_name_is_durable_before_its_child_is_made() {
         let home = tempfile::tempdir().unwrap();
-        let (one, two) = (home.path().join("one"), home.path().join("one/two"));
+        let one = home.path().join("one");
+        let two = one.join("two");
         let mut seen = Vec::new();
         make_dir_with(&two.join("three"), &mut |parent| {
             seen.push((parent.to_owned(), two.exists()));
             Ok(())
         })
         .unwrap();
+
         let above = home.path().parent().unwrap().to_owned();
         seen.retain(|(parent, _)| *parent != above);
         assert_eq!(seen, [(home.path().to_owned(), false), (one, true), (two, true)]);
@@ -221,6 +233,7 @@ mod tests {
     fn a_parent_that_cannot_be_synced_is_an_error_that_names_it() {
         let home = tempfile::tempdir().unwrap();
         let data = home.path().join("data");
+
         // The second time, the directory exists and is still not durable.
         for _ in 0..2 {
             let full = |parent: &Path| match parent == home.path() {

@@ -16,7 +16,7 @@ pub struct InlineDisk {
 
 impl std::fmt::Debug for InlineDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Aside").finish_non_exhaustive()
+        f.debug_struct("InlineDisk").finish_non_exhaustive()
     }
 }
 

@@ -15,7 +15,7 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Once};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::io::Errno;
 
@@ -118,9 +118,7 @@ impl PlainDisk {
         let pool = Pool::start(threads, files)?;
         let ring = match method.backend {
             Backend::Plain => None,
-            Backend::IoUring => {
-                Ring::start(&pool).map_err(|error| warn_ring_unavailable(&error)).ok()
-            }
+            Backend::IoUring => Ring::start(&pool).inspect_err(warn_ring_unavailable).ok(),
         };
         if ring.is_none() {
             method.backend = Backend::Plain;
@@ -203,15 +201,14 @@ impl Disk for PlainDisk {
         wait: Option<Micros>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
-        // A wait that exceeds the range of the clock has no end.
-        let until = wait.map(|wait| Instant::now().checked_add(Duration::from_micros(wait.0)));
-        self.owner.pool.reap(until, done);
+        self.owner.pool.reap(wait.map(|wait| Duration::from_micros(wait.0)), done);
     }
 }
 
 /// Logs once per process why there is no io_uring.
 fn warn_ring_unavailable(error: &std::io::Error) {
     static WARNED: Once = Once::new();
+
     WARNED.call_once(|| {
         let cause = match error.raw_os_error().map(Errno::from_raw_os_error) {
             Some(Errno::PERM | Errno::ACCESS) => {
@@ -219,13 +216,15 @@ fn warn_ring_unavailable(error: &std::io::Error) {
                  kernel.io_uring_disabled forbids io_uring"
             }
             Some(Errno::NOSYS) => "this kernel does not support io_uring",
-            Some(Errno::NOMEM) => {
-                "the limit for locked memory (ulimit -l) is too low for \
-                                   io_uring"
-            }
+            Some(Errno::NOMEM) => "the limit for locked memory (ulimit -l) is too low for io_uring",
             _ => "the kernel refused to set up io_uring",
         };
-        tracing::warn!(%error, cause, "io_uring is not available; the log writes with threads \
-                                       instead, which is slower under load");
+
+        tracing::warn!(
+            %error,
+            cause,
+            "io_uring is not available; the log writes with threads instead, which is slower \
+             under load"
+        );
     });
 }

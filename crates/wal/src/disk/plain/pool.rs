@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::time::Instant;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
@@ -77,11 +77,13 @@ impl Pool {
             #[cfg(test)]
             fault_injector: Mutex::default(),
         });
+
         for number in 0..threads {
             let shared = Arc::clone(&pool);
             let started = thread::Builder::new()
                 .name(format!("outrigger-disk-{number}"))
                 .spawn(move || shared.work());
+
             match started {
                 Ok(thread) => pool.threads.lock().push(thread),
                 Err(error) => {
@@ -94,6 +96,7 @@ impl Pool {
                 }
             }
         }
+
         Ok(pool)
     }
 
@@ -110,6 +113,7 @@ impl Pool {
             self.complete(op, Err(DiskError::Closed));
             return;
         }
+
         queue.waiting.push_back((op, io));
         drop(queue);
         if !self.claim_for_this_worker() {
@@ -120,41 +124,30 @@ impl Pool {
     /// Reserves the new operation for the calling thread, if it is a worker in its hook and has
     /// none reserved yet. No other worker needs to be woken then.
     fn claim_for_this_worker(&self) -> bool {
-        IN_HOOK.with(|cell| match cell.get() {
-            Some(in_hook) if in_hook.pool == self.address() && !in_hook.has_next => {
-                cell.set(Some(InHook { has_next: true, ..in_hook }));
-                true
-            }
-            _ => false,
-        })
+        let Some(in_hook) = IN_HOOK.get() else { return false };
+        if in_hook.pool != self.address() || in_hook.has_next {
+            return false;
+        }
+
+        IN_HOOK.set(Some(InHook { has_next: true, ..in_hook }));
+        true
     }
 
     /// Wakes another worker for the operation that is reserved for this one, which stays busy for a
     /// while.
     pub(super) fn hand_off_next(&self) {
-        let was_claimed = IN_HOOK.with(|cell| match cell.get() {
-            Some(in_hook) if in_hook.pool == self.address() && in_hook.has_next => {
-                cell.set(Some(InHook { has_next: false, ..in_hook }));
-                true
-            }
-            _ => false,
-        });
-        if was_claimed {
+        let Some(in_hook) = IN_HOOK.get() else { return };
+        if in_hook.pool == self.address() && in_hook.has_next {
+            IN_HOOK.set(Some(InHook { has_next: false, ..in_hook }));
             self.queued.notify_one();
         }
     }
 
-    /// `until`: `None` returns at once, `Some(None)` waits without a limit.
-    pub(super) fn reap(&self, until: Option<Option<Instant>>, into: &mut Vec<Completion>) {
+    /// Takes the completions. If there are none, waits up to `max_wait` for one.
+    pub(super) fn reap(&self, max_wait: Option<Duration>, into: &mut Vec<Completion>) {
         let mut done = self.done.lock();
-        if let Some(until) = until {
-            while done.completions.is_empty() {
-                match until {
-                    None => self.reapable.wait(&mut done),
-                    Some(until) if self.reapable.wait_until(&mut done, until).timed_out() => break,
-                    Some(_) => {}
-                }
-            }
+        if let Some(max_wait) = max_wait {
+            self.reapable.wait_while_for(&mut done, |done| done.completions.is_empty(), max_wait);
         }
         into.append(&mut done.completions);
     }
@@ -170,19 +163,21 @@ impl Pool {
                 drop(thread.join());
             }
         }
+
         let mut queue = self.queue.lock();
         while queue.inline_callers > 0 {
             self.inline_done.wait(&mut queue);
         }
     }
 
-    /// Completes all queued operations with an error, and lets the workers end.
+    /// Completes all queued operations with an error, and lets the workers exit.
     fn stop(&self) {
         let waiting = {
             let mut queue = self.queue.lock();
             queue.closed = true;
             std::mem::take(&mut queue.waiting)
         };
+
         self.queued.notify_all();
         for (op, _) in waiting {
             self.complete(op, Err(DiskError::Closed));
@@ -207,6 +202,7 @@ impl Pool {
                 self.0.inline_done.notify_all();
             }
         }
+
         let mut queue = self.queue.lock();
         let closed = queue.closed;
         queue.inline_callers = queue.inline_callers.saturating_add(1);
@@ -221,7 +217,10 @@ impl Pool {
 
     /// Queues completions of operations that were performed elsewhere, and calls the hook once.
     pub(super) fn complete_all(&self, done: &mut Vec<Completion>) {
-        let hook = done.drain(..).fold(None, |_, (op, result)| self.complete(op, result));
+        let mut hook = None;
+        for (op, result) in done.drain(..) {
+            hook = self.complete(op, result);
+        }
         if let Some(hook) = hook {
             hook();
         }

@@ -41,13 +41,16 @@ fn a_directory_that_takes_the_place_of_the_open_one_is_never_changed() {
     let dir = tempfile::tempdir().unwrap();
     let mut disk = open(dir.path());
     std::fs::rename(dir.path().join("instance"), dir.path().join("hidden")).unwrap();
+
     let mut other = open(dir.path());
     other.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
     write(&mut other, SEGMENT, "theirs", true);
+
     let zero = DiskOp::Zero { file: SEGMENT, at: 0, len: 6 };
     for change in [zero, DiskOp::Create(SEGMENT), DiskOp::Remove(SEGMENT)] {
         assert!(matches!(disk.blocking().run(change), Err(DiskError::Failed { .. })));
     }
+
     let path = dir.path().join("instance/wal").join(SEGMENT.name());
     assert_eq!(std::fs::read(path).unwrap(), b"theirs");
 }
@@ -84,6 +87,7 @@ fn foreign_names_are_listed_and_helper_files_are_not() {
     std::fs::write(wal.join("notes.txt"), "").unwrap();
     std::fs::create_dir(wal.join("0000000000000009.seg")).unwrap();
     std::os::unix::fs::symlink("/etc/passwd", wal.join("0000000000000008.seg")).unwrap();
+
     let (ours, foreign) = disk.blocking().list(Dir::Log).unwrap();
     assert_eq!(ours, [SEGMENT]);
     assert_eq!(foreign, ["0000000000000008.seg", "0000000000000009.seg", "notes.txt"]);
@@ -111,8 +115,10 @@ fn a_standalone_log_opens_without_an_instance_directory() {
     assert_eq!(disk.blocking().list(Dir::Instance).unwrap(), (vec![], vec![]));
     assert_eq!(disk.blocking().list(Dir::Saved).unwrap(), (vec![], vec![]));
     assert_eq!(disk.blocking().len(FileId::Control(0)).unwrap(), None);
+
     let read = disk.blocking().read(FileId::Control(0), 0, 1);
     assert!(matches!(read, Err(DiskError::NotFound { .. })));
+
     // The directory `saved` is created with its first file.
     let saved = FileId::Saved(Lsn(4096), 0);
     disk.blocking().run(DiskOp::Create(saved)).unwrap();
@@ -128,12 +134,14 @@ fn open_handles_follow_renames() {
         disk.blocking().run(DiskOp::Create(file)).unwrap();
         write(&mut disk, file, bytes, true);
     }
+
     disk.blocking().run(DiskOp::Rename(FileId::RewrittenSegment(3), SEGMENT)).unwrap();
     assert_eq!(disk.blocking().read(SEGMENT, 0, 9).unwrap(), "new");
     assert!(matches!(
         disk.blocking().read(FileId::RewrittenSegment(3), 0, 9),
         Err(DiskError::NotFound { .. })
     ));
+
     disk.blocking().run(DiskOp::Remove(SEGMENT)).unwrap();
     assert!(matches!(disk.blocking().read(SEGMENT, 0, 9), Err(DiskError::NotFound { .. })));
 }
@@ -144,6 +152,7 @@ fn open_files_are_bounded_but_those_with_unsynced_writes_stay_open() {
     let files = Files::open(options(dir.path())).unwrap();
     let run = |io: &DiskOp| files.execute(io).unwrap();
     let total = 3 * files::MAX_IDLE_FILES as u64;
+
     for number in 0..total {
         let file = FileId::Segment(number);
         run(&DiskOp::Create(file));
@@ -152,6 +161,7 @@ fn open_files_are_bounded_but_those_with_unsynced_writes_stay_open() {
             run(&DiskOp::Sync(file));
         }
     }
+
     assert_eq!(files.open_count() as u64, total / 2);
     for number in 0..total {
         run(&DiskOp::Sync(FileId::Segment(number)));
@@ -170,6 +180,7 @@ fn rebuild_chunks_do_not_stay_open() {
         let parts = vec![Bytes::from_static(b"pairs")];
         files.execute(&DiskOp::Write { file, at: 0, parts, dsync: false }).unwrap();
     }
+
     assert!(files.open_count() <= files::MAX_IDLE_FILES);
     let first = DiskOp::Read { file: FileId::Chunk(0), at: 0, len: 9 };
     assert_eq!(files.execute(&first).unwrap(), DiskOutput::Bytes("pairs".into()));
@@ -184,6 +195,7 @@ fn unsynced_direct_writes_keep_every_byte_of_unaligned_parts() {
             .unwrap();
     disk.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
     disk.blocking().run(DiskOp::Zero { file: SEGMENT, at: 0, len: 1 << 16 }).unwrap();
+
     let bytes = Bytes::from((0..3 * 4096_u32).map(|n| (n % 251) as u8).collect::<Vec<_>>());
     for (at, len) in [(4096, 3 * 4096), (20_480, 3 * 4096), (40_000, 5000)] {
         let parts = vec![bytes.slice(..100), bytes.slice(100..len)];
@@ -257,6 +269,7 @@ fn a_chain_of_operations_runs_from_the_hook() {
         }
     }));
     owner.lock().disk.submit(OpId(0), DiskOp::Create(SEGMENT));
+
     let worker = wait.recv().unwrap();
     assert_ne!(worker, std::thread::current().id());
     drop(owner);
@@ -273,10 +286,12 @@ fn ring_writes_survive_the_end_of_their_thread() {
     let method = WriteMethod { backend: Backend::IoUring, direct: true, ..WriteMethod::BUFFERED };
     let mut disk = PlainDisk::open(PlainOptions { method, ..options(dir.path()) }).unwrap();
     disk.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
+
     let page = Bytes::from(vec![7; 4096]);
     let mut done = Vec::new();
     for round in 0..500 {
-        let (mut disk, page) = (disk.clone(), page.clone());
+        let mut disk = disk.clone();
+        let page = page.clone();
         let submits = std::thread::spawn(move || {
             for at in 0..8 {
                 let write = DiskOp::Write {
@@ -290,6 +305,7 @@ fn ring_writes_survive_the_end_of_their_thread() {
         });
         submits.join().unwrap();
     }
+
     while done.len() < 4_000 {
         disk.reap(None, &mut done);
     }
@@ -301,14 +317,17 @@ fn ring_writes_survive_the_end_of_their_thread() {
 #[test]
 fn ring_writes_complete_once_under_concurrent_polling_and_close() {
     const WRITES: u64 = 60;
+
     for round in 0..40 {
         let dir = tempfile::tempdir().unwrap();
         let method =
             WriteMethod { backend: Backend::IoUring, direct: true, ..WriteMethod::BUFFERED };
         let mut disk = PlainDisk::open(PlainOptions { method, ..options(dir.path()) }).unwrap();
         disk.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
+
         let page = Bytes::from(vec![7; 4096]);
-        let (is_over, mut done) = (AtomicBool::new(false), Vec::new());
+        let is_over = AtomicBool::new(false);
+        let mut done = Vec::new();
         std::thread::scope(|scope| {
             let others = disk.clone();
             let is_over = &is_over;
@@ -317,6 +336,7 @@ fn ring_writes_complete_once_under_concurrent_polling_and_close() {
                     others.poll_completions();
                 }
             });
+
             for at in 0..WRITES {
                 let parts = vec![page.clone()];
                 disk.submit(
@@ -324,12 +344,15 @@ fn ring_writes_complete_once_under_concurrent_polling_and_close() {
                     DiskOp::Write { file: SEGMENT, at: at * 4096, parts, dsync: true },
                 );
             }
+
             if round % 2 == 0 {
                 disk.reap(None, &mut done);
             }
+
             disk.close();
             is_over.store(true, Ordering::SeqCst);
         });
+
         disk.reap(None, &mut done);
         let mut answered: Vec<_> = done.iter().map(|(op, _)| op.0).collect();
         answered.sort_unstable();
@@ -343,6 +366,7 @@ fn further_operations_from_a_hook_run_on_other_threads() {
     let disk = open(dir.path());
     let mut submitter = disk.clone();
     submitter.submit(OpId(0), DiskOp::Create(SEGMENT));
+
     let mut done = Vec::new();
     submitter.reap(Some(Micros(u64::MAX)), &mut done);
     let submitter = Mutex::new(Some(submitter));
@@ -351,8 +375,10 @@ fn further_operations_from_a_hook_run_on_other_threads() {
         let Some(mut disk) = submitter.lock().take() else {
             return;
         };
+
         disk.submit(OpId(2), DiskOp::Len(SEGMENT));
         disk.submit(OpId(3), DiskOp::Len(SEGMENT));
+
         // This thread is busy until another one has completed an operation.
         let mut done = Vec::new();
         while !done.iter().any(|(op, _)| *op != OpId(1)) {
@@ -360,6 +386,7 @@ fn further_operations_from_a_hook_run_on_other_threads() {
         }
         finished.send(done.len()).unwrap();
     }));
+
     disk.clone().submit(OpId(1), DiskOp::Len(SEGMENT));
     assert!(wait.recv().unwrap() >= 1);
 }
@@ -369,15 +396,18 @@ fn every_operation_completes_even_when_the_disk_closes() {
     let dir = tempfile::tempdir().unwrap();
     let mut disk = open(dir.path());
     disk.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
+
     for op in 0..200 {
         disk.submit(OpId(op), DiskOp::Zero { file: SEGMENT, at: op * 4096, len: 4096 });
     }
+
     disk.close();
     disk.submit(OpId(200), DiskOp::Len(SEGMENT));
     let mut done = Vec::new();
     disk.reap(Some(Micros(0)), &mut done);
     done.sort_by_key(|(op, _)| *op);
     assert_eq!(done.len(), 201);
+
     for (index, (op, result)) in done.iter().enumerate() {
         assert_eq!(op.0, index as u64);
         assert!(matches!(result, Ok(DiskOutput::Done) | Err(DiskError::Closed)), "{result:?}");
@@ -411,6 +441,7 @@ fn a_worker_may_drop_the_last_handle() {
             dropped.send(()).unwrap();
         }
     }));
+
     *last.lock() = Some(disk.clone());
     disk.submit(OpId(1), DiskOp::List(Dir::Log));
     drop(disk);
@@ -430,8 +461,10 @@ fn a_hook_that_panics_closes_the_disk_instead_of_hanging_it() {
             std::panic::resume_unwind(Box::new("the hook panicked"));
         }
     }));
+
     disk.submit(OpId(0), DiskOp::List(Dir::Log));
     wait.recv().unwrap();
+
     // Eventually every operation completes with `Closed`.
     let answered = AtomicU64::new(0);
     loop {
@@ -449,9 +482,11 @@ fn close_waits_for_inline_writes() {
     let dir = tempfile::tempdir().unwrap();
     let mut disk = open(dir.path());
     disk.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
+
     let is_over = Arc::new(AtomicBool::new(false));
     let (began, begun) = mpsc::channel();
     let over = Arc::clone(&is_over);
+
     // The close drops the hook, and this marker with it.
     let hook_marker = Arc::new(());
     let is_open = Arc::downgrade(&hook_marker);
@@ -468,6 +503,7 @@ fn close_waits_for_inline_writes() {
         }
         None
     }));
+
     std::thread::scope(|scope| {
         let caller = disk.clone();
         scope.spawn(move || {

@@ -33,6 +33,7 @@ fn every_flipped_bit_of_a_block_is_detected() {
             assert_eq!(found, expected, "{} bit {bit}", block.kind());
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
+
         assert!(open(bytes, SEGMENT).is_ok());
     }
 }
@@ -83,6 +84,7 @@ fn a_newer_version_is_distinguished_from_garbage() {
         newer[8..10].copy_from_slice(&version.to_le_bytes());
         newer[10..12].copy_from_slice(&length.to_le_bytes());
         assert_eq!(open(newer.clone(), 0).unwrap_err(), BlockError::HeaderChecksum);
+
         let newer = with_checksum(newer, LOG);
         assert_eq!(open(newer.clone(), 0).unwrap_err(), BlockError::Version { found: version });
         if length > 96 {
@@ -90,6 +92,7 @@ fn a_newer_version_is_distinguished_from_garbage() {
             assert_eq!(open(newer[..100].to_vec(), 0).unwrap_err(), BlockError::TooShort { need });
         }
     }
+
     for length in [0_u16, 63, 513, u16::MAX] {
         let mut odd = old.clone();
         odd[8..10].copy_from_slice(&2_u16.to_le_bytes());
@@ -107,6 +110,7 @@ fn unknown_flags_are_skipped_or_rejected_by_class() {
         open(with_checksum(bytes, LOG), 0)
     };
     assert_eq!(set(13, 0xFF).unwrap().header().skip_flags, 0xFF);
+
     for (at, value) in [(12, 0), (12, 7), (14, 1), (14, 0x80), (15, 0), (15, 2), (17, 1), (19, 9)] {
         assert_eq!(set(at, value).unwrap_err(), BlockError::UnknownFlags, "byte {at} = {value}");
     }
@@ -115,12 +119,15 @@ fn unknown_flags_are_skipped_or_rejected_by_class() {
 
 #[test]
 fn the_running_hash_depends_on_all_history() {
-    let (first, other) = (data(0, &[b"a"]), data(0, &[b"b"]));
+    let first = data(0, &[b"a"]);
+    let other = data(0, &[b"b"]);
     assert_ne!(first.hash_after(), other.hash_after());
+
     let follow = |before: &Block| {
         Block::watermark(&Seal { hash_before: before.hash_after(), ..seal_at(4096) }).hash_after()
     };
     assert_ne!(follow(&first), follow(&other));
+
     let header = first.stored().slice(..HEADER_BYTES);
     assert_eq!(first.hash_after().0, xxhash_rust::xxh3::xxh3_128(&header));
     let head = Block::segment_head(&head_at(0, 1), &seal_at(0));

@@ -4,14 +4,9 @@ use super::*;
 
 /// Returns incompressible bytes.
 fn noise(len: usize) -> Vec<u8> {
-    let mut state = 0x9E37_79B9_7F4A_7C15_u64;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()[3]
-    };
-    (0..len).map(|_| next()).collect()
+    let mut bytes = vec![0; len];
+    fastrand::Rng::with_seed(1).fill(&mut bytes);
+    bytes
 }
 
 fn builder(body: &[u8]) -> BlockBuilder {
@@ -37,12 +32,14 @@ fn compressed_blocks_decompress_to_the_original_at_every_level() {
             (block.end(), block.header().plain_len()),
             (plain.end(), plain.header().true_len)
         );
+
         let read = open(block.stored().clone(), SEGMENT).unwrap();
         assert_eq!(read.plain().unwrap(), plain.plain().unwrap());
         let records = |block: &Block| block.records().unwrap().collect::<Result<Vec<_>, _>>();
         assert_eq!(records(&read).unwrap(), records(&plain).unwrap());
         found.push(block.stored().clone());
     }
+
     // A level out of range counts as the nearest one.
     assert_eq!((&found[0], &found[3]), (&found[1], &found[4]));
 }
@@ -55,6 +52,7 @@ fn compressed_blocks_fill_whole_pages_padded_with_zeros() {
         let body = [noise(n * 61 % 5_000), vec![7; 200_000]].concat();
         let block = sealer.seal(builder(&body), &seal_at(0));
         assert_eq!(block.header().compression, COMPRESSION_ZSTD);
+
         let pages = block.pages().expect("it consists of whole pages");
         assert!(pages.as_ptr().addr().is_multiple_of(4096) && pages.len().is_multiple_of(4096));
         let (stored, zeros) = pages.split_at(block.stored().len());
@@ -74,16 +72,19 @@ fn blocks_are_stored_plain_unless_compression_saves_a_page() {
             let plain = builder(&body).seal(&seal_at(0));
             let block = sealer.seal(builder(&body), &seal_at(0));
             let is_compressed = block.header().compression == COMPRESSION_ZSTD;
+
             if is_compressed {
                 assert!(pages(&block) < pages(&plain), "{len} bytes, {noisy} of noise");
             } else {
                 assert_eq!(block.stored(), plain.stored());
             }
+
             assert!(!(is_compressed && plain.stored().len() <= 4096));
             assert!(is_compressed || noisy > 0 || plain.stored().len() <= 4096, "{len}");
             seen[usize::from(is_compressed)] += 1;
         }
     }
+
     assert!(seen.iter().all(|seen| *seen > 50), "{seen:?}");
 }
 
@@ -122,6 +123,7 @@ fn a_zstd_frame_with_the_wrong_length_is_rejected() {
         let lying = open(stored_as(BlockHeader { true_len, ..header }, &payload), 0).unwrap();
         assert_eq!(lying.plain(), Err(BlockError::Compression), "{true_len}");
     }
+
     // Two frames, no frame, and an incomplete frame header.
     for payload in [[&payload[..], &payload[..]].concat(), Vec::new(), vec![0x28, 0xB5, 0x2F, 0xFD]]
     {

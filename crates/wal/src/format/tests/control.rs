@@ -10,6 +10,7 @@ fn peek_reads_a_segment_head_without_knowing_its_log() {
     let mut page = Block::segment_head(&head, &seal_at(SEGMENT)).stored().to_vec();
     page.resize(4096, 0);
     assert_eq!(SegmentHead::peek(&page), Ok(head.clone()));
+
     let foreign = SegmentHead { log: OTHER_LOG, ..head };
     let seal = Seal { log: OTHER_LOG, ..seal_at(SEGMENT) };
     let page = Block::segment_head(&foreign, &seal).stored().clone();
@@ -22,12 +23,14 @@ fn peeking_at_other_bytes_reports_the_cause() {
         let peeked = SegmentHead::peek(block.stored());
         assert_eq!(peeked.is_ok(), block.kind() == Kind::SegmentHead, "{}", block.kind());
     }
+
     let page = Block::segment_head(&head_at(0, 1), &seal_at(0)).stored().to_vec();
     for bit in 0..page.len() * 8 {
         let mut page = page.clone();
         page[bit / 8] ^= 1 << (bit % 8);
         assert!(SegmentHead::peek(&page).is_err(), "bit {bit}");
     }
+
     let mut newer = page.clone();
     newer[8] = 2;
     let newer = with_checksum(newer, LOG);
@@ -61,6 +64,7 @@ fn a_control_block_that_contradicts_itself_is_refused() {
         Block::epoch_begin(&EpochBegin { epoch: other_epoch, ..begin }, &seal),
         Block::open_mark(&OpenMark { epoch: other_epoch, instance: INSTANCE }, &seal),
     ];
+
     for block in wrong {
         let found = open(block.stored().clone(), SEGMENT).unwrap_err();
         assert_eq!(found, BlockError::MalformedPayload);
@@ -90,20 +94,24 @@ fn a_clean_mark_is_whole_or_refused() {
     let mark = CleanMark { log: LOG, end: Lsn(123 * 4096), hash: RunningHash(5) };
     let bytes = mark.encode();
     assert_eq!(CleanMark::decode(&bytes), Ok(mark));
+
     for bit in 0..bytes.len() * 8 {
         let mut flipped = bytes;
         flipped[bit / 8] ^= 1 << (bit % 8);
         let expected = if bit < 64 { CleanMarkError::NotAMark } else { CleanMarkError::Checksum };
         assert_eq!(CleanMark::decode(&flipped), Err(expected), "bit {bit}");
     }
+
     for length in (0..64).chain([65, 4096]) {
         let found = CleanMark::decode(&vec![0; length]);
         assert_eq!(found, Err(CleanMarkError::Length { found: length }));
     }
+
     assert_eq!(CleanMark::decode(&[0; 64]), Err(CleanMarkError::NotAMark));
     let mut newer = bytes;
     newer[8] = 2;
     newer[12..16].fill(0);
+
     let checksum = crc32fast::hash(&newer);
     newer[12..16].copy_from_slice(&checksum.to_le_bytes());
     assert_eq!(CleanMark::decode(&newer), Err(CleanMarkError::Version { found: 2 }));

@@ -16,19 +16,24 @@ fn impossible_lengths_are_rejected_from_the_header_alone() {
     for true_len in [0, 95, header.true_len - 1, header.true_len + 1, largest + 1, u32::MAX] {
         refused(BlockHeader { true_len, ..header });
     }
+
     for stored_len in [0, 95, header.stored_len - 1, header.stored_len + 1, u32::MAX] {
         refused(BlockHeader { stored_len, ..header });
     }
+
     refused(BlockHeader { true_len: largest + 1, stored_len: largest + 1, ..header });
     refused(BlockHeader { record_count: (header.true_len - 96) / 2 + 1, ..header });
     refused(BlockHeader { record_count: u32::MAX, ..header });
+
     for lsn in [1, 4095, 4097, u64::MAX, u64::MAX - 4095] {
         refused(BlockHeader { lsn: Lsn(lsn), ..header });
     }
+
     let packed = BlockHeader { compression: COMPRESSION_ZSTD, ..header };
     for stored_len in [0, 95, 4097, u32::MAX] {
         refused(BlockHeader { stored_len, ..packed });
     }
+
     refused(BlockHeader { true_len: largest + 1, ..packed });
     refused(BlockHeader { true_len: u32::MAX, stored_len: u32::MAX, ..packed });
 }
@@ -44,6 +49,7 @@ fn control_blocks_and_pads_accept_only_their_exact_lengths() {
         let packed = BlockHeader { compression: COMPRESSION_ZSTD, ..header };
         assert_eq!(BlockHeader::decode(&packed.encode(LOG), LOG), Err(BlockError::Compression));
     }
+
     refused(BlockHeader { true_len: 4097, ..*Block::pad(4096, &seal_at(0)).header() });
     refused(BlockHeader { true_len: (1 << 30) + 4096, ..*Block::pad(4096, &seal_at(0)).header() });
 }
@@ -55,6 +61,7 @@ fn watermarks_beyond_the_block_are_rejected() {
     let sound = *data(8192, &[]).header();
     let edge = BlockHeader { durable: Lsn(8192), commit: Lsn(8192), ..sound };
     assert_eq!(BlockHeader::decode(&edge.encode(LOG), LOG), Ok(edge));
+
     for wrong in [
         BlockHeader { durable: Lsn(8193), ..sound },
         BlockHeader { commit: Lsn(8193), ..sound },

@@ -43,6 +43,7 @@ fn head_at(start: u64, epochs: usize) -> SegmentHead {
         start: Lsn(number as u64 * 4096),
         instance: INSTANCE,
     };
+
     SegmentHead {
         log: LOG,
         shard: ShardId(-1),
@@ -62,6 +63,7 @@ fn one_of_each() -> Vec<Block> {
         from: Lsn(SEGMENT),
         previous: Epoch { number: 2, nonce: 1 },
     };
+
     vec![
         data(SEGMENT, &[b"one", b"", b"three"]),
         compressed(SEGMENT, &[7; 500]),

@@ -69,6 +69,7 @@ fn the_largest_record_fits_and_one_byte_more_does_not() {
     let largest = MAX_RECORD_BYTES as usize;
     let mut open_block = BlockBuilder::new();
     assert!(open_block.fits(largest));
+
     open_block.push(&vec![7; largest], RecordFlag::Record);
     assert!(!open_block.fits(4096) && open_block.fits(0));
     let block = open(open_block.seal(&seal_at(0)).stored().clone(), 0).unwrap();
@@ -84,6 +85,7 @@ fn the_largest_record_fits_after_the_head_of_any_segment() {
         let framed = record_frame_bytes(max_record_bytes(segment_bytes) as usize);
         assert!((96 + framed).next_multiple_of(4096) + 2 * 4096 <= segment_bytes);
     }
+
     assert_eq!(max_record_bytes(MIN_SEGMENT_BYTES), 256 << 10);
     assert_eq!(max_record_bytes(DEFAULT_SEGMENT_BYTES), MAX_RECORD_BYTES);
     for odd in [0, MIN_SEGMENT_BYTES / 2, MIN_SEGMENT_BYTES + 1, 3 << 20, MAX_SEGMENT_BYTES * 2] {
@@ -108,6 +110,7 @@ fn a_compressed_payload_of_another_length_is_refused() {
     let bomb = packed(&vec![0; 64 << 20]);
     let whole = packed(&vec![0; 5003]);
     let trailing = [&whole[..], b"more"].concat();
+
     for payload in [
         &bomb[..],
         &packed(&[0; 5002]),

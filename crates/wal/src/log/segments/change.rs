@@ -50,8 +50,8 @@ pub(super) enum ChangeProgress {
 }
 
 impl Change {
-    pub(super) fn start(what: SegmentOp, op: OpId, out: &mut Vec<(OpId, DiskOp)>) -> Self {
-        let io = match what {
+    pub(super) fn start(segment_op: SegmentOp, op: OpId, out: &mut Vec<(OpId, DiskOp)>) -> Self {
+        let io = match segment_op {
             SegmentOp::Link { spare, segment } => {
                 DiskOp::Rename(FileId::Prepared(spare), FileId::Segment(segment))
             }
@@ -62,7 +62,7 @@ impl Change {
             SegmentOp::Discard(spare) => DiskOp::Remove(FileId::Prepared(spare)),
         };
         out.push((op, io));
-        Self { segment_op: what, step: Step::Rename, op }
+        Self { segment_op, step: Step::Rename, op }
     }
 
     pub(super) fn awaits(&self, op: OpId) -> bool {
@@ -88,6 +88,7 @@ impl Change {
             }
             Err(fault) => return Err(fault.clone()),
         }
+
         // ORDER: a new name is durable before the file is written, and a removal is durable before
         // the next one.
         let (step, io) = match (self.step, self.segment_op) {
@@ -99,6 +100,7 @@ impl Change {
                 return Ok(ChangeProgress::Complete(self.segment_op));
             }
         };
+
         let op = next_op();
         out.push((op, io));
         Ok(ChangeProgress::InProgress(Self { step, op, ..self }))
@@ -119,6 +121,7 @@ fn write_stale_marker(log: LogId, segment_bytes: u64, segment: u64, spare: u32) 
         commit: Lsn::ZERO,
         sealed_micros: 0,
     });
+
     let mut page = block.stored().to_vec();
     page.resize(page.len().saturating_add(block.padding_bytes()), 0);
     DiskOp::Write { file: FileId::Prepared(spare), at, parts: vec![Bytes::from(page)], dsync: true }

@@ -100,18 +100,25 @@ impl Segments {
 
     /// Returns when [`Segments::prepare`] must be called again if nothing else happens.
     pub(crate) fn deadline(&self) -> Option<Micros> {
-        let fill = self.preallocation.as_ref().filter(|_| {
-            self.retry_preallocation_at.is_none() && self.segment_to_create().is_some()
-        });
-        let paced = fill.and_then(Preallocation::deadline);
+        let paced = match &self.preallocation {
+            Some(file)
+                if self.retry_preallocation_at.is_none() && self.segment_to_create().is_some() =>
+            {
+                file.deadline()
+            }
+            _ => None,
+        };
         [self.retry_change_at, self.retry_preallocation_at, paced].into_iter().flatten().min()
     }
 
     /// The log retries twice per second, and one warning is enough.
     fn warn_once(&self, fault: &DiskError) {
         if self.fault.is_none() {
-            tracing::warn!(%fault, "the log's disk is full, so records that no longer fit wait; \
-                                    free some space, and they are written");
+            tracing::warn!(
+                %fault,
+                "the log's disk is full, so records that no longer fit wait; free some space, and \
+                 they are written"
+            );
         }
     }
 
@@ -152,7 +159,7 @@ impl Segments {
         next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) -> Option<Result<(), DiskError>> {
-        if self.preallocation.as_ref().is_some_and(|fill| fill.awaits(op)) {
+        if self.preallocation.as_ref().is_some_and(|file| file.awaits(op)) {
             return Some(self.complete_preallocation(now, result));
         }
         let change = self.change.take_if(|change| change.awaits(op))?;
@@ -162,9 +169,8 @@ impl Segments {
     /// Discards a completion, because the log is poisoned. Returns `false` if the operation was not
     /// started here.
     pub(crate) fn abandon(&mut self, op: OpId) -> bool {
-        let fill = self.preallocation.take_if(|fill| fill.awaits(op)).is_some();
-        let change = self.change.take_if(|change| change.awaits(op)).is_some();
-        fill || change
+        self.preallocation.take_if(|file| file.awaits(op)).is_some()
+            || self.change.take_if(|change| change.awaits(op)).is_some()
     }
 
     /// Recycles the segments below `first`: their files are reused for later segments, or deleted.
@@ -175,7 +181,8 @@ impl Segments {
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
         let retained = self.ready.split_off(&first);
-        self.retired.append(&mut std::mem::replace(&mut self.ready, retained));
+        self.retired.append(&mut self.ready);
+        self.ready = retained;
         self.start_change(&mut op, out);
     }
 
@@ -186,8 +193,9 @@ impl Segments {
 
     /// Returns the same segment if it needs a new file, because no existing file can be reused.
     fn segment_to_create(&self) -> Option<u64> {
-        let is_left = !self.spares.is_empty() || !self.retired.is_empty() || self.change.is_some();
-        self.missing().filter(|_| !is_left)
+        let can_reuse =
+            !self.spares.is_empty() || !self.retired.is_empty() || self.change.is_some();
+        if can_reuse { None } else { self.missing() }
     }
 
     const fn new_spare(&mut self) -> u32 {
@@ -200,8 +208,8 @@ impl Segments {
         if self.change.is_some() || self.retry_change_at.is_some() {
             return;
         }
-        if let Some(what) = self.next_change() {
-            self.change = Some(Change::start(what, op(), out));
+        if let Some(segment_op) = self.next_change() {
+            self.change = Some(Change::start(segment_op, op(), out));
         }
     }
 
@@ -213,16 +221,23 @@ impl Segments {
             return Some(SegmentOp::Link { spare, segment });
         }
         let Some(segment) = self.retired.first().copied() else {
-            let has_surplus = self.spares.len() > self.max_spares;
-            return has_surplus.then(|| self.spares.pop_last()).flatten().map(SegmentOp::Discard);
+            if self.spares.len() > self.max_spares {
+                return self.spares.pop_last().map(SegmentOp::Discard);
+            }
+            return None;
         };
+
         // A file that is needed now does not count as a spare.
-        let room = self.max_spares.saturating_add(usize::from(missing.is_some()));
-        Some(if self.spares.len() < room {
-            SegmentOp::Recycle { segment, spare: self.new_spare() }
+        let wanted_files = match missing {
+            Some(_) => self.max_spares.saturating_add(1),
+            None => self.max_spares,
+        };
+
+        if self.spares.len() < wanted_files {
+            Some(SegmentOp::Recycle { segment, spare: self.new_spare() })
         } else {
-            SegmentOp::Remove(segment)
-        })
+            Some(SegmentOp::Remove(segment))
+        }
     }
 
     fn complete_change(
@@ -252,15 +267,16 @@ impl Segments {
                 self.retired.remove(&segment);
             }
             ChangeProgress::Complete(SegmentOp::Discard(_)) => {}
-            ChangeProgress::NoSpace(what, fault) => {
+            ChangeProgress::NoSpace(segment_op, fault) => {
                 self.warn_once(&fault);
                 self.retry_change_at = Some(now.plus(RETRY_MICROS));
-                if let SegmentOp::Link { spare, .. } | SegmentOp::Discard(spare) = what {
+                if let SegmentOp::Link { spare, .. } | SegmentOp::Discard(spare) = segment_op {
                     self.spares.insert(spare);
                 }
-                self.fault = self.missing().map(|_| fault);
+                self.fault = if self.missing().is_some() { Some(fault) } else { None };
             }
         }
+
         self.start_change(&mut next_op, out);
         Ok(())
     }
@@ -272,19 +288,20 @@ impl Segments {
         op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
-        let segment = self.segment_to_create();
-        if self.retry_preallocation_at.is_some()
-            || (self.preallocation.is_none() && segment.is_none())
-        {
+        if self.retry_preallocation_at.is_some() {
             return;
         }
-        let number = if self.preallocation.is_none() { self.new_spare() } else { 0 };
-        let fill = self
-            .preallocation
-            .get_or_insert_with(|| Preallocation::new(number, self.segment_bytes));
-        // Log space that is left before the log needs the file.
-        let room = segment.map(|n| Lsn(n.saturating_mul(self.segment_bytes)).since(end));
-        fill.advance(now, end, room, op, out);
+
+        let segment = self.segment_to_create();
+        if self.preallocation.is_none() && segment.is_some() {
+            self.preallocation = Some(Preallocation::new(self.new_spare(), self.segment_bytes));
+        }
+
+        if let Some(preallocation) = &mut self.preallocation {
+            let needed_at = segment.map(|number| Lsn(number.saturating_mul(self.segment_bytes)));
+            let headroom = needed_at.map(|lsn| lsn.since(end));
+            preallocation.advance(now, end, headroom, op, out);
+        }
     }
 
     fn complete_preallocation(
@@ -292,8 +309,8 @@ impl Segments {
         now: Micros,
         result: &Result<DiskOutput, DiskError>,
     ) -> Result<(), DiskError> {
-        let Some(fill) = &mut self.preallocation else { return Ok(()) };
-        match fill.complete(result)? {
+        let Some(preallocation) = &mut self.preallocation else { return Ok(()) };
+        match preallocation.complete(result)? {
             PreallocationProgress::InProgress => {}
             PreallocationProgress::Complete(spare) => {
                 self.spares.insert(spare);
@@ -308,6 +325,7 @@ impl Segments {
                 self.retry_preallocation_at = Some(now.plus(RETRY_MICROS));
             }
         }
+
         Ok(())
     }
 }

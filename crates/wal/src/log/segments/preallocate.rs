@@ -13,8 +13,8 @@ use crate::disk::{DiskError, DiskOp, DiskOutput, FileId, OpId};
 use crate::lsn::{Lsn, Micros, PAGE_BYTES};
 
 /// Bytes per write. Commits wait for the zeros, so a log with small writes gets small chunks.
-const MIN_PIECE_BYTES: u64 = 32 << 10;
-const MAX_PIECE_BYTES: u64 = 256 << 10;
+const MIN_CHUNK_BYTES: u64 = 32 << 10;
+const MAX_CHUNK_BYTES: u64 = 256 << 10;
 /// Bytes that may wait in the page cache. Syncing more at once would delay the syncs of the log.
 const SYNC_BYTES: u64 = 4 << 20;
 /// Idle time of the log after which a chunk is written anyway.
@@ -82,7 +82,7 @@ impl Preallocation {
 
     /// Returns when the next chunk is due if the log stays idle.
     pub(super) fn deadline(&self) -> Option<Micros> {
-        self.op.is_none().then_some(self.quiet_at)
+        if self.is_busy() { None } else { Some(self.quiet_at) }
     }
 
     /// Starts the next operation if it is due. `end` is the end of the log. `headroom` is how far
@@ -98,10 +98,12 @@ impl Preallocation {
         if self.op.is_some() {
             return;
         }
+
         if self.last_end != end {
             self.last_end = end;
             self.quiet_at = now.plus(QUIET_MICROS);
         }
+
         let file = FileId::Prepared(self.number);
         let io = match (self.step, headroom) {
             // After a clean close, a file of full length counts as complete, so it must be synced.
@@ -119,6 +121,7 @@ impl Preallocation {
             }
             (Step::Create | Step::Zero, _) => return,
         };
+
         let op = op();
         self.op = Some(op);
         out.push((op, io));
@@ -134,10 +137,14 @@ impl Preallocation {
         let reserve = self.segment_bytes / 8;
         let is_late = headroom <= (self.left_bytes() / 2).saturating_add(reserve);
         if is_late || now >= self.quiet_at {
-            return Some(MAX_PIECE_BYTES);
+            return Some(MAX_CHUNK_BYTES);
         }
-        let paced = end.since(self.last_write_end).saturating_mul(2).min(MAX_PIECE_BYTES);
-        (paced >= MIN_PIECE_BYTES).then_some(paced - paced % PAGE_BYTES)
+
+        let paced = end.since(self.last_write_end).saturating_mul(2).min(MAX_CHUNK_BYTES);
+        if paced < MIN_CHUNK_BYTES {
+            return None;
+        }
+        Some(paced - paced % PAGE_BYTES)
     }
 
     /// Processes the completion of the current operation.
@@ -160,6 +167,7 @@ impl Preallocation {
             }
             Err(fault) => return Err(fault.clone()),
         }
+
         self.step = match self.step {
             Step::Create => Step::Zero,
             Step::Zero => {

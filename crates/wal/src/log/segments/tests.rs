@@ -51,6 +51,7 @@ impl Harness {
         if self.pending_ops.is_empty() {
             return false;
         }
+
         let (op, io) = self.pending_ops.remove(0);
         self.completed_ops.push(describe(&io));
         let next = &mut self.next;
@@ -104,7 +105,9 @@ fn retired_file_is_reused_only_after_its_renames_are_durable() {
     let mut harness = Harness::new(0..4, 2);
     harness.retire_below(1);
     harness.settle(3 * SIZE + 1);
-    let (old, kept, new) = (FileId::Segment(0), FileId::Prepared(0), FileId::Segment(4));
+    let old = FileId::Segment(0);
+    let kept = FileId::Prepared(0);
+    let new = FileId::Segment(4);
     let steps = [
         format!("{old} -> {kept}"),
         "sync directory".to_owned(),
@@ -133,10 +136,13 @@ fn surplus_segments_are_removed_in_order_and_durably() {
         harness.prepare(5 * SIZE + 1);
         harness.retire_below(5);
         harness.settle(5 * SIZE + 1);
+
         let spares = (0..kept).map(|n| {
-            let (old, kept) = (FileId::Segment(n), FileId::Prepared(u32::try_from(n).unwrap()));
+            let old = FileId::Segment(n);
+            let kept = FileId::Prepared(u32::try_from(n).unwrap());
             vec![format!("{old} -> {kept}"), "sync directory".to_owned(), format!("stamp {kept}")]
         });
+
         let gone = (kept..5)
             .map(|n| vec![format!("remove {}", FileId::Segment(n)), "sync directory".to_owned()]);
         assert_eq!(harness.completed_ops, spares.chain(gone).flatten().collect::<Vec<_>>());
@@ -154,16 +160,19 @@ fn only_a_full_disk_is_retried() {
                 harness.prepare(3 * SIZE + 1);
                 harness.complete(Ok(DiskOutput::Done));
             }
+
             let (op, io) = harness.pending_ops.remove(0);
             let mut out = Vec::new();
             let next = || OpId(1_000);
             let result = Err(fault.clone());
             let told = harness.segments.complete(harness.now, op, &result, next, &mut out).unwrap();
+
             // A rename is retried after the disk was full. A sync or a write is not, whatever its
             // error.
             let is_retried = fault == full() && matches!(io, DiskOp::Rename(..));
             assert_eq!(told.is_ok(), is_retried, "{fault} at {io:?}");
             assert!(out.is_empty());
+
             if is_retried {
                 harness.now = harness.segments.deadline().expect("a retry is scheduled");
                 harness.settle(3 * SIZE + 1);
@@ -177,21 +186,25 @@ fn only_a_full_disk_is_retried() {
 #[test]
 fn preallocation_is_paced_and_finishes_in_time() {
     let mut harness = Harness::new(0..1, 2);
-    let (mut whole_at, mut filled) = (None, 0);
+    let mut whole_at = None;
+    let mut filled = 0;
     for page in 1..SIZE / 4096 {
         let end = page * 4096;
         harness.prepare(end);
         assert!(harness.pending_ops.len() <= 1, "one operation at a time");
+
         if let Some((_, DiskOp::Zero { at, len, .. })) = harness.pending_ops.first() {
             assert!(*at == filled && *len <= 32 << 10, "{len} bytes at {at}, after {filled}");
             filled += len;
         }
+
         harness.complete(Ok(DiskOutput::Done));
         assert!(filled <= 2 * end + (512 << 10), "{filled} bytes of zeros for {end} of log");
         if harness.segments.is_ready(1) {
             whole_at.get_or_insert(end);
         }
     }
+
     let whole_at = whole_at.expect("the next segment is ready before it is needed");
     assert_eq!(filled, SIZE);
     assert!(whole_at < SIZE * 3 / 4, "{whole_at}");
@@ -220,6 +233,7 @@ fn idle_log_still_gets_its_next_segment() {
         harness.now = at;
         waits += 1;
     }
+
     assert!(harness.segments.is_ready(1));
     assert!((200..300).contains(&waits), "{waits} waits");
 }

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::format::{Block, COMPRESSION_NONE, Frame, Frames, Kind, Record, RecordFlag, RecordRef};
 use crate::lsn::Lsn;
 use source::BlockSource;
+pub(super) use source::read_at;
 
 /// Reads records one by one, and keeps its log open.
 ///
@@ -60,12 +61,15 @@ impl Reader {
             if from < log.start() {
                 return Err(Error::Recycled { lsn: from, start: log.start() });
             }
+
             // A position that is not durable may not even be sealed. The reader searches for it
             // once it is durable.
-            let known = from.min(durable);
-            let known = if known == durable { Some(durable) } else { log.boundary_before(known) };
-            Ok(known.unwrap_or(log.start()))
+            if from >= durable {
+                return Ok(durable);
+            }
+            Ok(log.boundary_before(from).unwrap_or(log.start()))
         })?;
+
         let mut reader = Self { source: BlockSource::new(wal, at), seek: Some(from), open: None };
         reader.seek(durable)?;
         Ok(reader)
@@ -81,8 +85,7 @@ impl Reader {
     /// - [`Error::Closed`], [`Error::Corrupt`], and disk errors.
     #[expect(
         clippy::should_implement_trait,
-        reason = "not an iterator: `None` does not mean the \
-                                                       end"
+        reason = "not an iterator: `None` does not mean the end"
     )]
     pub fn next(&mut self) -> Result<Option<Record>, Error> {
         let Some(Frame { lsn, end, flag, body }) = self.advance()? else { return Ok(None) };
@@ -125,7 +128,10 @@ impl Reader {
     pub fn durable(&mut self) -> impl Iterator<Item = Result<Record, Error>> {
         let mut has_failed = false;
         std::iter::from_fn(move || {
-            let next = if has_failed { None } else { self.next().transpose() };
+            if has_failed {
+                return None;
+            }
+            let next = self.next().transpose();
             has_failed = matches!(next, Some(Err(_)));
             next
         })
@@ -179,12 +185,11 @@ impl Reader {
                 }
                 continue;
             }
+
             let durable = self.source.wal.durable();
-            if self.seek.is_some() {
-                if !self.seek(durable)? {
-                    return Ok(None);
-                }
-            } else if !self.next_block(durable)? {
+            let has_advanced =
+                if self.seek.is_some() { self.seek(durable)? } else { self.next_block(durable)? };
+            if !has_advanced {
                 return Ok(None);
             }
         }
@@ -193,36 +198,38 @@ impl Reader {
     /// Advances to the requested start. Returns `false` while that is not durable yet.
     fn seek(&mut self, durable: Lsn) -> Result<bool, Error> {
         let Some(from) = self.seek else { return Ok(true) };
-        let none = Err(Error::NotABoundary { lsn: from, what: "record" });
+
         while self.source.at < from {
             if !self.next_block(durable)? {
                 return Ok(false);
             }
             if self.source.at <= from {
                 self.open = None;
-                continue;
             }
-            while let Some(open) = &self.open {
-                let before = open.frames.clone();
-                match self.next_frame()? {
-                    Some(frame) if frame.lsn == from => {
-                        if let Some(open) = &mut self.open {
-                            open.frames = before;
-                        }
-                        self.seek = None;
-                        return Ok(true);
-                    }
-                    Some(_) => {}
-                    None => break,
-                }
-            }
-            return none;
         }
-        if self.source.at > from {
-            return none;
+
+        if self.source.at > from && !self.seek_in_block(from)? {
+            return Err(Error::NotABoundary { lsn: from, what: "record" });
         }
+
         self.seek = None;
         Ok(true)
+    }
+
+    /// Advances to the record at `from` in the open block. Returns `false` if none starts there.
+    fn seek_in_block(&mut self, from: Lsn) -> Result<bool, Error> {
+        while let Some(open) = &self.open {
+            let before = open.frames.clone();
+            let is_found = self.next_frame()?.is_some_and(|frame| frame.lsn == from);
+
+            if is_found && let Some(open) = &mut self.open {
+                // Step back, so that this record is read next.
+                open.frames = before;
+                return Ok(true);
+            }
+        }
+
+        Ok(false)
     }
 
     fn next_frame(&mut self) -> Result<Option<Frame>, Error> {
@@ -249,8 +256,10 @@ impl Reader {
         if block.kind() != Kind::Data {
             return Ok(None);
         }
+
         let plain =
             block.plain().map_err(|error| self.source.corrupt(block.lsn(), error.to_string()))?;
+
         // A decompressed payload has its own memory.
         let is_mapped = is_mapped && block.header().compression == COMPRESSION_NONE;
         Ok(Some(OpenBlock { lsn: block.lsn(), plain, frames: block.frames(), is_mapped }))

@@ -59,6 +59,7 @@ impl BlockSource {
         if self.at >= durable {
             return Ok(None);
         }
+
         if self.blocks.is_empty() {
             let mapped = match self.in_window()? {
                 None => self.fetch(durable)?,
@@ -69,12 +70,14 @@ impl BlockSource {
                 return Ok(Some((block, true)));
             }
         }
+
         if self.blocks.front().is_none_or(|block| block.end() > durable) {
             return Ok(None);
         }
-        let block = self.blocks.pop_front();
-        self.at = block.as_ref().map_or(self.at, Block::end);
-        Ok(block.map(|block| (block, false)))
+        let Some(block) = self.blocks.pop_front() else { return Ok(None) };
+
+        self.at = block.end();
+        Ok(Some((block, false)))
     }
 
     pub(super) fn corrupt(&self, lsn: Lsn, cause: String) -> Error {
@@ -90,9 +93,11 @@ impl BlockSource {
 
     /// Returns the next block, if all of it lies in the window.
     fn in_window(&self) -> Result<Option<Block>, Error> {
-        let Some(window) = self.window.as_ref().filter(|window| self.at < window.until) else {
-            return Ok(None);
+        let window = match &self.window {
+            Some(window) if self.at < window.until => window,
+            _ => return Ok(None),
         };
+
         let now = self.wal.shared().timer().now();
         match window.segment.block(now, self.at, window.until) {
             Ok(block) => Ok(Some(block)),
@@ -108,6 +113,7 @@ impl BlockSource {
             .wal
             .shared()
             .with_core(|core| core.ok_or(Error::Closed)?.log.fetch(self.at, FETCH_BYTES))?;
+
         match fetch {
             Fetch::Blocks(found) => self.blocks.extend(found),
             Fetch::AtEnd => {}
@@ -122,6 +128,7 @@ impl BlockSource {
                         break;
                     }
                 }
+
                 let run = match self.wal.handle.segment_cache.block_cache.find(self.at) {
                     Some(run) => run,
                     None => self.read_run(durable, file, at, len)?,
@@ -129,6 +136,7 @@ impl BlockSource {
                 self.blocks.extend(run);
             }
         }
+
         Ok(None)
     }
 
@@ -143,26 +151,31 @@ impl BlockSource {
         if !is_sealed(number) {
             return;
         }
+
         let known = before.map(|before| before.segment).filter(|known| known.number == number);
         let Some(segment) = known.or_else(|| cache.get(number, self.wal.shared())) else {
             return;
         };
+
         // ORDER: the device starts to read the next part, even if it is in the next segment, before
         // this thread waits for the current part.
         let from = self.ahead.max(self.at);
         let to = self.at.saturating_add(bytes + AHEAD_BYTES);
         segment.read_ahead(from, to);
+
         let is_near_end = to > segment.end() && is_sealed(number + 1);
-        if let Some(next) = is_near_end.then(|| cache.get(number + 1, self.wal.shared())).flatten()
-        {
+        if is_near_end && let Some(next) = cache.get(number + 1, self.wal.shared()) {
             next.read_ahead(from.max(segment.end()), to);
         }
+
         self.ahead = to;
         match segment.populate(self.at, bytes) {
             Ok(until) => self.window = Some(Window { segment, until }),
             Err(error) => {
-                tracing::debug!(segment = number, %error, "cannot populate a mapped segment; \
-                                                           using plain reads");
+                tracing::debug!(
+                    segment = number, %error,
+                    "cannot populate a mapped segment; using plain reads"
+                );
             }
         }
     }
@@ -180,6 +193,7 @@ impl BlockSource {
             let bytes = self.read(file, at, need)?;
             self.decode(durable, need, &bytes, &mut run)?;
         }
+
         let cache = &self.wal.handle.segment_cache;
         cache.counts.checks.fetch_add(run.len() as u64, Ordering::Relaxed);
         cache.block_cache.insert(&run);
@@ -203,54 +217,67 @@ impl BlockSource {
             bytes,
             blocks,
         );
+
         // The file may have been recycled and reused between the lookup and the read.
-        decoded.or_else(|error| self.recycled_error()?.map_or(Err(error), Err))
+        if decoded.is_err() {
+            self.check_not_recycled()?;
+        }
+        decoded
     }
 
     fn read(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, Error> {
         self.wal.handle.segment_cache.counts.reads.fetch_add(1, Ordering::Relaxed);
-        let read = match self.file.take().filter(|(open, _)| *open == file) {
-            Some((_, open)) => read_at(open, at, len),
-            None => File::open(self.wal.handle.dir.join(file.name()))
-                .and_then(|open| read_at(open, at, len)),
-        };
-        match read {
-            Ok((open, bytes)) => {
-                self.file = Some((file, open));
-                Ok(bytes)
-            }
+        match self.try_read(file, at, len) {
+            Ok(bytes) => Ok(bytes),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let gone = DiskError::NotFound { file: file.name() };
-                Err(self.recycled_error()?.unwrap_or_else(|| gone.into()))
+                self.check_not_recycled()?;
+                Err(DiskError::NotFound { file: file.name() }.into())
             }
             Err(error) => {
-                let (file, cause) = (file.name(), error.to_string());
+                let file = file.name();
+                let cause = error.to_string();
                 Err(DiskError::Failed { file, operation: "read", cause }.into())
             }
         }
     }
 
+    /// Reads up to `len` bytes, and keeps the file open for the next read.
+    fn try_read(&mut self, file: FileId, at: u64, len: u32) -> io::Result<Bytes> {
+        let opened = match self.file.take() {
+            Some((id, opened)) if id == file => opened,
+            _ => File::open(self.wal.handle.dir.join(file.name()))?,
+        };
+
+        // The log limits `len`: the range lies within a segment, or the length comes from a
+        // verified header.
+        let mut bytes = BytesMut::zeroed(usize::try_from(len).unwrap_or_default());
+        let filled = read_at(&opened, &mut bytes, at)?;
+        bytes.truncate(filled);
+
+        self.file = Some((file, opened));
+        Ok(bytes.freeze())
+    }
+
     /// Returns an error if the log now starts after `at`.
-    fn recycled_error(&self) -> Result<Option<Error>, Error> {
+    fn check_not_recycled(&self) -> Result<(), Error> {
         let start = self.wal.start_lsn()?;
-        Ok((self.at < start).then_some(Error::Recycled { lsn: self.at, start }))
+        if self.at < start {
+            return Err(Error::Recycled { lsn: self.at, start });
+        }
+        Ok(())
     }
 }
 
-/// Reads up to `len` bytes; fewer at the end of the file.
-fn read_at(file: File, at: u64, len: u32) -> io::Result<(File, Bytes)> {
-    // The log limits `len`: the range lies within a segment, or the length comes from a verified
-    // header.
-    let mut bytes = BytesMut::zeroed(usize::try_from(len).unwrap_or_default());
+/// Fills the buffer, unless the file ends first. Returns the number of bytes that were read.
+pub(in crate::wal) fn read_at(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
     let mut filled = 0;
-    while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-        match file.read_at(rest, at.saturating_add(filled as u64)) {
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], at.saturating_add(filled as u64)) {
             Ok(0) => break,
-            Ok(n) => filled += n,
+            Ok(read) => filled += read,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    bytes.truncate(filled);
-    Ok((file, bytes.freeze()))
+    Ok(filled)
 }

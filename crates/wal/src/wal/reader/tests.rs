@@ -56,6 +56,7 @@ fn read_all(reader: &mut Reader, places: &[LsnRange]) {
             assert!(record.body == body(n), "record {n}");
         }
     }
+
     assert_eq!(reader.next_ref().unwrap(), None);
     assert_eq!(reader.next().unwrap(), None);
 }
@@ -74,8 +75,10 @@ fn reader_at_the_tail_reads_from_memory() {
             }
         }
     }
+
     assert!(wal.durable() > Lsn(3 * SEGMENT));
     assert_eq!(reads(&wal), 0);
+
     // The counter works: records that are no longer in memory are read from the disk.
     assert!(wal.reader(Lsn::ZERO).unwrap().next().unwrap().is_some());
     assert!(reads(&wal) > 0);
@@ -87,6 +90,7 @@ fn a_block_is_checked_once_for_all_readers() {
     let wal = open(dir.path(), 0);
     let places = fill(&wal, 3);
     read_all(&mut wal.reader(Lsn::ZERO).unwrap(), &places);
+
     let once = checks(&wal);
     assert!(once >= places.len() as u64, "{once} checks of {} blocks", places.len());
     let mut two = [wal.reader(Lsn::ZERO).unwrap(), wal.reader(Lsn::ZERO).unwrap()];
@@ -101,6 +105,7 @@ fn mapped_block_is_verified_again_after_a_minute() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path(), 0);
     fill(&wal, 1);
+
     let segment = wal.handle.segment_cache.get(0, wal.shared()).expect("the segment is sealed");
     let until = segment.populate(Lsn::ZERO, SEGMENT).unwrap();
     let minute = 60_000_000;
@@ -119,6 +124,7 @@ fn segment_is_not_recycled_while_a_reader_maps_it() {
     let mut reader = wal.reader(Lsn(SEGMENT)).unwrap();
     let first = reader.next_ref().unwrap().expect("there are more").lsn;
     assert!(first > Lsn(SEGMENT));
+
     // The segments before it are recycled.
     assert_eq!(wal.recycle_below(floor).unwrap(), Lsn(SEGMENT));
     assert_eq!(wal.recycle_below(floor).unwrap(), Lsn(SEGMENT));
@@ -126,12 +132,15 @@ fn segment_is_not_recycled_while_a_reader_maps_it() {
         wal.reader(Lsn::ZERO).unwrap_err(),
         Error::Recycled { lsn: Lsn::ZERO, start: Lsn(SEGMENT) }
     );
+
     while reader.next_ref().unwrap().is_some_and(|record| record.lsn < Lsn(2 * SEGMENT)) {}
     assert_eq!(wal.recycle_below(floor).unwrap(), Lsn(2 * SEGMENT));
+
     // At the end of the log the reader maps no segment, and a returned record has its own memory.
     let kept = reader.next().unwrap().expect("there are more");
     while reader.next_ref().unwrap().is_some() {}
     assert_eq!(wal.recycle_below(floor).unwrap(), Lsn(3 * SEGMENT));
+
     let n = places.iter().position(|at| at.start == kept.lsn).expect("it was appended");
     assert!(kept.body == body(n));
 }
@@ -141,12 +150,15 @@ fn reader_of_a_closed_log_still_pins_its_segment_after_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path(), 0);
     fill(&wal, 3);
+
     let mut reader = wal.reader(Lsn::ZERO).unwrap();
     let borrowed = reader.next_ref().unwrap().expect("there is one");
     wal.close().unwrap();
+
     let again = open(dir.path(), 0);
     assert_eq!(again.recycle_below(Lsn(2 * SEGMENT + 1)).unwrap(), Lsn::ZERO);
     assert!(borrowed.body == body(0));
+
     drop((reader, wal));
     assert_eq!(again.recycle_below(Lsn(2 * SEGMENT + 1)).unwrap(), Lsn(2 * SEGMENT));
 }
@@ -157,6 +169,7 @@ fn truncation_does_not_change_a_borrowed_record() {
     let wal = open(dir.path(), 0);
     let places = fill(&wal, 3);
     let after = places.iter().position(|at| at.start > Lsn(SEGMENT + SEGMENT / 2)).unwrap();
+
     // Each record has a block of its own.
     let to = Lsn(places[after - 3].start.0 - HEADER_BYTES as u64);
     let mut reader = wal.reader(places[after].start).unwrap();
@@ -171,6 +184,7 @@ fn unmappable_segment_is_read_with_plain_reads() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path(), 0);
     let places = fill(&wal, 2);
+
     // Another process holds an exclusive lock, so it might change the file.
     let file = File::open(dir.path().join("0000000000000000.seg")).unwrap();
     file.lock().unwrap();
@@ -184,6 +198,7 @@ fn file_of_a_mapped_segment_is_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path(), 0);
     fill(&wal, 1);
+
     let mut reader = wal.reader(Lsn::ZERO).unwrap();
     let borrowed = reader.next_ref().unwrap().expect("there is one");
     for segments in 2..8 {

@@ -33,6 +33,7 @@ impl BlockCache {
         let mut runs = self.runs.lock();
         runs.push_back(run.to_vec());
         let bytes = |run: &Vec<Block>| run.iter().map(|block| block.stored().len()).sum::<usize>();
+
         let mut total: usize = runs.iter().map(bytes).sum();
         while total > MAX_CACHED_BYTES && runs.len() > 1 {
             let evicted = runs.pop_front();

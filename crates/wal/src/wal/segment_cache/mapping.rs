@@ -16,8 +16,7 @@
 //! reads.
 #![expect(
     unsafe_code,
-    reason = "only the argument in the module documentation keeps a mapping \
-                                 from changing"
+    reason = "only the argument in the module documentation keeps a mapping from changing"
 )]
 
 use std::fs::{File, TryLockError};
@@ -48,10 +47,12 @@ impl Mapping {
     pub(super) fn new(path: &Path, bytes: usize) -> io::Result<Self> {
         let file = open_file(path, OFlags::RDONLY)?;
         file.try_lock_shared()?;
+
         // An access to a mapping after the end of its file ends in a signal.
         if file.metadata()?.len() < bytes as u64 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         // SAFETY: the file is a sealed segment, which nothing writes or shortens while this lock is
         // held; see the module documentation.
         let map = unsafe { MmapOptions::new().len(bytes).map(&file)? };
@@ -116,14 +117,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         assert!(!is_mapped(&path));
+
         std::fs::write(&path, [7; 8192]).unwrap();
         assert!(!is_mapped(&path));
         let one = Mapping::new(&path, 8192).unwrap();
         let two = Mapping::new(&path, 8192).unwrap();
         two.populate(4096, 4096).unwrap();
         assert_eq!(two.as_ref(), [7; 8192]);
+
         drop(two);
         assert!(is_mapped(&path));
+
         // A child process has such a duplicate between `fork` and `exec`.
         let _inherited = one.file.try_clone().unwrap();
         drop(one);

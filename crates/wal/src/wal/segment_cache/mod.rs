@@ -105,33 +105,42 @@ impl SegmentCache {
     /// or is being recycled. A plain read then returns the precise error.
     pub(super) fn get(&self, number: u64, log: &Shared) -> Option<Arc<MappedSegment>> {
         let known = self.state.lock().find(number);
-        let made = match known {
+        let mapped = match known {
             Some(known) => known,
             None => self.map(number, log)?,
         };
         let mut state = self.state.lock();
+
         // Another thread may have mapped the segment first.
-        let segment = state.find(number).unwrap_or_else(|| Arc::clone(&made));
+        let segment = state.find(number).unwrap_or_else(|| Arc::clone(&mapped));
         let evicted = state.insert(&segment);
+
         // Unmapping takes time, so it happens without the lock.
         drop(state);
-        drop((evicted, made));
+        drop((evicted, mapped));
         Some(segment)
     }
 
     fn map(&self, number: u64, log: &Shared) -> Option<Arc<MappedSegment>> {
-        let made = self.try_map(number);
-        if let Err(error) = &made {
-            tracing::debug!(segment = number, %error, "cannot map a sealed segment; using plain \
-                                                       reads");
-        }
-        let made = made.ok()?;
+        let segment = match self.try_map(number) {
+            Ok(segment) => segment,
+            Err(error) => {
+                tracing::debug!(
+                    segment = number, %error,
+                    "cannot map a sealed segment; using plain reads"
+                );
+                return None;
+            }
+        };
+
         // ORDER: the start of the log is queried after the mapping has locked the file. A thread
         // that recycles segments, in this opening of the log or a later one, first looks for that
         // lock. So either it sees the lock, or this thread sees that the start has moved.
-        let is_there =
-            log.with_core(|core| core.is_some_and(|core| core.log.start() <= made.start));
-        is_there.then(|| Arc::new(made))
+        let log_start = log.with_core(|core| core.map(|core| core.log.start()))?;
+        if segment.start < log_start {
+            return None;
+        }
+        Some(Arc::new(segment))
     }
 
     fn try_map(&self, number: u64) -> io::Result<MappedSegment> {
@@ -162,6 +171,7 @@ impl SegmentCache {
         let (evicted, kept): (VecDeque<_>, _) =
             all.into_iter().partition(|segment| segment.number < first);
         state.recent = kept;
+
         // Unmapping takes time, so it happens without the lock.
         drop(state);
         drop(evicted);
@@ -170,8 +180,8 @@ impl SegmentCache {
     /// Returns how far a log that begins at `start` may recycle segments for a durable `floor`: up
     /// to the first mapped one. The caller must hold the log until they are recycled.
     pub(super) fn recycle_limit(&self, start: Lsn, floor: Lsn) -> Lsn {
-        let mut going = start.0 / self.segment_bytes..self.first_retained(floor);
-        let mapped = going.find(|number| is_mapped(&self.path(*number)));
+        let mut candidates = start.0 / self.segment_bytes..self.first_retained(floor);
+        let mapped = candidates.find(|number| is_mapped(&self.path(*number)));
         // With a floor inside the mapped segment, that segment stays and the ones before it are
         // recycled.
         mapped.map_or(floor, |number| Lsn(number.saturating_mul(self.segment_bytes) + 1))
@@ -208,7 +218,7 @@ impl MappedSegment {
     pub(super) fn populate(&self, at: Lsn, bytes: u64) -> io::Result<Lsn> {
         let from = at.since(self.start);
         let bytes = bytes.min((self.bytes.len() as u64).saturating_sub(from));
-        let as_len = |n| usize::try_from(n).map_err(io::Error::other);
+        let as_len = |bytes| usize::try_from(bytes).map_err(io::Error::other);
         self.counts.reads.fetch_add(1, Ordering::Relaxed);
         self.mapping.populate(as_len(from)?, as_len(bytes)?)?;
         Ok(at.saturating_add(bytes))
@@ -233,17 +243,19 @@ impl MappedSegment {
     /// [`BlockError::TooShort`] if more must be populated.
     pub(super) fn block(&self, now: Micros, at: Lsn, until: Lsn) -> Result<Block, BlockError> {
         self.expire_checks(now);
-        let place = |lsn: Lsn| {
+        let offset = |lsn: Lsn| {
             usize::try_from(lsn.since(self.start)).unwrap_or(usize::MAX).min(self.bytes.len())
         };
-        let stored = self.bytes.slice(place(at)..place(until).max(place(at)));
+        let stored = self.bytes.slice(offset(at)..offset(until).max(offset(at)));
         let page = at.since(self.start) / PAGE_BYTES;
         let bits = usize::try_from(page / 64).ok().and_then(|word| self.checked.get(word));
         let Some(bits) = bits else { return Block::open(stored, at, self.log) };
+
         let bit = 1_u64 << (page % 64);
         if bits.load(Ordering::Relaxed) & bit != 0 {
             return Block::open_verified(&stored, at, self.log);
         }
+
         let block = Block::open(stored, at, self.log)?;
         self.counts.checks.fetch_add(1, Ordering::Relaxed);
         bits.fetch_or(bit, Ordering::Relaxed);
@@ -253,7 +265,10 @@ impl MappedSegment {
     fn expire_checks(&self, now: Micros) {
         let since = Micros(self.checked_since.load(Ordering::Acquire));
         if now.since(since) > CHECK_VALID_MICROS {
-            self.checked.iter().for_each(|bits| bits.store(0, Ordering::Relaxed));
+            for bits in &self.checked {
+                bits.store(0, Ordering::Relaxed);
+            }
+
             // ORDER: a thread that sees the new time sees no older verification.
             self.checked_since.store(now.0, Ordering::Release);
         }

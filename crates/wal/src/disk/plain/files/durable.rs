@@ -68,19 +68,24 @@ impl Files {
         parts: &[Bytes],
         sync_mode: Option<SyncMode>,
     ) -> io::Result<bool> {
-        let direct = covers_pages(at, parts).then(|| self.open_direct(file, handle)).flatten();
-        let Some(direct) = direct else { return Ok(false) };
+        if !covers_pages(at, parts) {
+            return Ok(false);
+        }
+        let Some(direct) = self.open_direct(file, handle) else { return Ok(false) };
+
         let aligned = self.to_aligned(parts);
         let written = match &aligned {
             None => write::write_all(direct, at, &slices(parts), sync_mode),
             Some(aligned) => write::write_all(direct, at, &[aligned.bytes()], sync_mode),
         };
+
         self.recycle(aligned);
         match written {
+            Ok(()) => Ok(true),
             // Rejected before anything was written: the device needs an alignment that is not known
             // here.
             Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(false),
-            written => written.map(|()| true),
+            Err(error) => Err(error),
         }
     }
 
@@ -108,7 +113,10 @@ impl Files {
         file: FileId,
     ) -> Result<Option<DirectFile>, DiskError> {
         let handle = self.handle(file, "write")?;
-        Ok(self.open_direct(file, &handle).is_some().then(|| DirectFile(handle)))
+        if self.open_direct(file, &handle).is_none() {
+            return Ok(None);
+        }
+        Ok(Some(DirectFile(handle)))
     }
 
     fn open_direct<'a>(&self, file: FileId, handle: &'a Handle) -> Option<&'a File> {
@@ -116,11 +124,14 @@ impl Files {
         if !self.method.direct || !is_log {
             return None;
         }
+
         let opened = handle.direct.get_or_init(|| match self.reopen(file, OFlags::DIRECT) {
             Ok(opened) => Some(opened),
             Err(error) => {
-                tracing::debug!(%file, %error, "cannot open the file for direct I/O; writing \
-                                                through the page cache");
+                tracing::debug!(
+                    %file, %error,
+                    "cannot open the file for direct I/O; writing through the page cache"
+                );
                 None
             }
         });
@@ -134,13 +145,19 @@ impl Files {
         at: u64,
         len: u64,
     ) -> &'a File {
-        let whole = at.is_multiple_of(PAGE_BYTES) && len.is_multiple_of(PAGE_BYTES);
-        self.open_direct(file, handle).filter(|_| whole).unwrap_or(&handle.file)
+        let is_aligned = at.is_multiple_of(PAGE_BYTES) && len.is_multiple_of(PAGE_BYTES);
+        match self.open_direct(file, handle) {
+            Some(direct) if is_aligned => direct,
+            _ => &handle.file,
+        }
     }
 
     /// Returns the parts in an aligned buffer, or `None` if they are aligned already.
     pub(in crate::disk::plain) fn to_aligned(&self, parts: &[Bytes]) -> Option<AlignedBuffer> {
-        (!are_page_aligned(parts)).then(|| self.aligned_buffers.gather(parts))
+        if are_page_aligned(parts) {
+            return None;
+        }
+        Some(self.aligned_buffers.gather(parts))
     }
 
     pub(in crate::disk::plain) fn recycle(&self, aligned: Option<AlignedBuffer>) {

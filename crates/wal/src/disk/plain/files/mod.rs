@@ -81,11 +81,13 @@ impl Files {
         let log_dir = absolute(options.log_dir)?;
         let saved_dir = log_dir.join(SAVED_NAME);
         let instance_dir = options.instance_dir.map(absolute).transpose()?;
+
         if options.create {
             for dir in [&log_dir, &saved_dir].into_iter().chain(&instance_dir) {
                 make_dir(dir)?;
             }
         }
+
         Ok(Self {
             log_dir: OpenDirectory::open(&log_dir)?,
             saved_dir,
@@ -101,17 +103,10 @@ impl Files {
             DiskOp::Write { file, at, parts, dsync } => {
                 self.with_file(*file, "write", |handle| {
                     if *dsync {
-                        return self.write_durably(*file, handle, *at, parts);
+                        self.write_durably(*file, handle, *at, parts)
+                    } else {
+                        self.write_unsynced(*file, handle, *at, parts)
                     }
-                    handle.unsynced.store(file.must_be_durable(), Ordering::Relaxed);
-                    if self.write_direct(*file, handle, *at, parts, None)? {
-                        return Ok(());
-                    }
-                    write::write_all(&handle.file, *at, &slices(parts), None)?;
-                    if file.must_be_durable() {
-                        write::start_writeback(&handle.file, *at, parts);
-                    }
-                    Ok(())
                 })?;
             }
             DiskOp::Zero { file, at, len } => {
@@ -139,18 +134,12 @@ impl Files {
             }
             DiskOp::Create(file) => self.create(*file)?,
             DiskOp::Rename(from, to) => self.rename(*from, *to)?,
-            DiskOp::Remove(file) => {
-                self.open.lock().remove(*file);
-                let path = self.path(*file)?;
-                match std::fs::remove_file(&path) {
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    result => result.map_err(|error| disk_error(&path, "remove", &error))?,
-                }
-            }
+            DiskOp::Remove(file) => self.remove(*file)?,
             DiskOp::SyncDir(dir) => self.sync_dir(*dir)?,
             DiskOp::Len(file) => return self.len(*file).map(DiskOutput::Len),
             DiskOp::List(dir) => return self.list(*dir),
         }
+
         Ok(DiskOutput::Done)
     }
 
@@ -176,10 +165,13 @@ impl Files {
             Dir::Log | Dir::Saved => Some(&self.log_dir),
             Dir::Instance => self.instance_dir.as_ref(),
         };
-        if let Some(directory) = directory.filter(|directory| directory.is_replaced()) {
+        if let Some(directory) = directory
+            && directory.is_replaced()
+        {
             let cause = "another directory was moved or mounted to its place".to_owned();
             return Err(failed(directory.path(), "open", cause));
         }
+
         match self.dir(file.dir()) {
             Some(dir) => Ok(dir.join(file.name())),
             None => Err(DiskError::NotFound { file: file.name() }),
@@ -219,11 +211,41 @@ impl Files {
         }
     }
 
+    fn write_unsynced(
+        &self,
+        file: FileId,
+        handle: &Handle,
+        at: u64,
+        parts: &[Bytes],
+    ) -> io::Result<()> {
+        handle.unsynced.store(file.must_be_durable(), Ordering::Relaxed);
+        if self.write_direct(file, handle, at, parts, None)? {
+            return Ok(());
+        }
+
+        write::write_all(&handle.file, at, &slices(parts), None)?;
+        if file.must_be_durable() {
+            write::start_writeback(&handle.file, at, parts);
+        }
+        Ok(())
+    }
+
+    fn remove(&self, file: FileId) -> Result<(), DiskError> {
+        self.open.lock().remove(file);
+
+        let path = self.path(file)?;
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result.map_err(|error| disk_error(&path, "remove", &error)),
+        }
+    }
+
     fn create(&self, file: FileId) -> Result<(), DiskError> {
         let path = self.path(file)?;
         if file.dir() == Dir::Saved {
             make_dir(&self.saved_dir)?;
         }
+
         self.open.lock().remove(file);
         let opened = OpenOptions::new()
             .read(true)
@@ -239,11 +261,13 @@ impl Files {
     }
 
     fn rename(&self, from: FileId, to: FileId) -> Result<(), DiskError> {
-        let (old, new) = (self.path(from)?, self.path(to)?);
+        let old = self.path(from)?;
+        let new = self.path(to)?;
         if from.dir() != to.dir() {
             let cause = format!("{to} is in another directory");
             return Err(failed(&old, "rename", cause));
         }
+
         std::fs::rename(&old, &new).map_err(|error| disk_error(&old, "rename", &error))?;
         self.open.lock().rename(from, to);
         Ok(())
@@ -253,6 +277,7 @@ impl Files {
         let Some(path) = self.dir(dir) else {
             return Ok(());
         };
+
         match File::open(path).and_then(|opened| opened.sync_all()) {
             // Nothing was ever saved, so there is no name to make durable.
             Err(error) if dir == Dir::Saved && error.kind() == ErrorKind::NotFound => Ok(()),
@@ -264,6 +289,7 @@ impl Files {
         let Ok(path) = self.path(file) else {
             return Ok(None);
         };
+
         match std::fs::symlink_metadata(&path) {
             Ok(meta) => Ok(Some(meta.len())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -272,31 +298,36 @@ impl Files {
     }
 
     fn list(&self, dir: Dir) -> Result<DiskOutput, DiskError> {
-        let (mut ours, mut foreign) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut foreign = Vec::new();
         let Some(path) = self.dir(dir) else {
             return Ok(DiskOutput::Files { ours, foreign });
         };
+
         let entries = match std::fs::read_dir(path) {
             Err(error) if dir == Dir::Saved && error.kind() == ErrorKind::NotFound => {
                 return Ok(DiskOutput::Files { ours, foreign });
             }
             result => result.map_err(|error| disk_error(path, "list", &error))?,
         };
+
         for entry in entries {
             let entry = entry.map_err(|error| disk_error(path, "list", &error))?;
             let kind = entry.file_type().map_err(|error| disk_error(path, "list", &error))?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // Subdirectories of the instance are its log and its store; `saved` belongs to the log.
-            let is_known = name == LOCK_NAME
-                || name == PROBE_NAME
-                || name == METHOD_FILE_NAME
-                || kind.is_dir() && (dir == Dir::Instance || dir == Dir::Log && name == SAVED_NAME);
+            let may_be_directory = dir == Dir::Instance || (dir == Dir::Log && name == SAVED_NAME);
+            let is_known_file = [LOCK_NAME, PROBE_NAME, METHOD_FILE_NAME].contains(&name.as_str());
+            if is_known_file || (kind.is_dir() && may_be_directory) {
+                continue;
+            }
+
             match FileId::parse(dir, &name) {
-                _ if is_known => {}
                 Some(file) if kind.is_file() => ours.push(file),
                 _ => foreign.push(name),
             }
         }
+
         ours.sort_unstable();
         foreign.sort_unstable();
         Ok(DiskOutput::Files { ours, foreign })
@@ -320,7 +351,7 @@ fn open_file(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Returns the end of a write, and fails if it is no valid file offset. The kernel takes the
+/// Returns the end of a write, and fails if it is not a valid offset. The kernel takes the
 /// largest `u64` as an offset for "the current file position".
 fn end_of_write(at: u64, len: u64) -> io::Result<u64> {
     at.checked_add(len)
@@ -330,7 +361,8 @@ fn end_of_write(at: u64, len: u64) -> io::Result<u64> {
 
 fn zero(file: &File, at: u64, len: u64) -> io::Result<()> {
     end_of_write(at, len)?;
-    let (mut at, mut left) = (at, len);
+    let mut at = at;
+    let mut left = len;
     while left > 0 {
         let piece = ZERO_BYTES.min(usize::try_from(left).unwrap_or(ZERO_BYTES));
         file.write_all_at(&ZEROS.0[..piece], at)?;

@@ -24,8 +24,10 @@ impl Files {
             match fallocate(&handle.file, FallocateFlags::KEEP_SIZE, 0, 1) {
                 Ok(()) => Ok(()),
                 Err(error @ (Errno::OPNOTSUPP | Errno::NOSYS)) => {
-                    tracing::debug!(%file, %error, "this file system cannot wait for writes of \
-                                                    an earlier process");
+                    tracing::debug!(
+                        %file, %error,
+                        "this file system cannot wait for writes of an earlier process"
+                    );
                     Ok(())
                 }
                 Err(error) => Err(io::Error::from(error)),

@@ -17,10 +17,7 @@ use rustix::io::{Errno, pread};
 
 use super::Files;
 use crate::disk::{DiskError, FileId};
-use crate::lsn::PAGE_BYTES;
-
-const PAGE: usize = 4096;
-const _: () = assert!(PAGE as u64 == PAGE_BYTES);
+use crate::lsn::{PAGE, PAGE_BYTES};
 
 /// Magic numbers of the file systems with this behaviour: XFS and ext4 (also ext2 and ext3, whose
 /// code it shares).
@@ -33,6 +30,7 @@ pub(super) fn read(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
     // Bounded by the file's size: a corrupt length from the disk must not become an allocation.
     let available = file.metadata()?.len().saturating_sub(at).min(u64::from(len));
     let available = usize::try_from(available).unwrap_or(0);
+
     // Not zeroed first: recovery reads gigabytes through this function.
     let mut bytes = Vec::with_capacity(available);
     while bytes.len() < available {
@@ -43,6 +41,7 @@ pub(super) fn read(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
             Err(error) => return Err(error.into()),
         }
     }
+
     bytes.truncate(available);
     Ok(bytes.into())
 }
@@ -54,12 +53,10 @@ impl Files {
         let flags = OFlags::NOFOLLOW | OFlags::DIRECT;
         let opened =
             OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(&path);
-        opened
-            .and_then(|opened| {
-                check_reads_reach_device(&opened)?;
-                read_pages(&opened, at, len)
-            })
-            .map_err(|error| super::disk_error(&path, "direct read", &error))
+        let failed = |error| super::disk_error(&path, "direct read", &error);
+        let opened = opened.map_err(failed)?;
+        check_reads_reach_device(&opened).map_err(failed)?;
+        read_pages(&opened, at, len).map_err(failed)
     }
 }
 
@@ -67,6 +64,7 @@ impl Files {
 fn check_reads_reach_device(file: &File) -> io::Result<()> {
     let unknown = |cause| Err(io::Error::new(ErrorKind::Unsupported, cause));
     let stat = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)?;
+
     // A file system can accept `O_DIRECT` and still read through the page cache. ext4 does so for
     // files whose data it journals, and says so only in this field.
     let is_reported = StatxFlags::from_bits_retain(stat.stx_mask).contains(StatxFlags::DIOALIGN);
@@ -74,6 +72,7 @@ fn check_reads_reach_device(file: &File) -> io::Result<()> {
     if !is_reported || !fits(stat.stx_dio_offset_align) || !fits(stat.stx_dio_mem_align) {
         return unknown("the kernel does not report direct I/O support for this file");
     }
+
     let magic = u64::try_from(fstatfs(file)?.f_type).unwrap_or_default();
     if !KNOWN_MAGICS.contains(&magic) {
         return unknown("the behaviour of direct reads on this file system is unknown");
@@ -88,18 +87,19 @@ fn read_pages(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
     if !at.is_multiple_of(PAGE_BYTES) || !u64::from(len).is_multiple_of(PAGE_BYTES) {
         return Err(io::Error::new(
             ErrorKind::InvalidInput,
-            "offset and length must be multiples \
-                                                            of the page size",
+            "offset and length must be multiples of the page size",
         ));
     }
+
     let available = file.metadata()?.len().saturating_sub(at).min(u64::from(len));
     let available = usize::try_from(available).unwrap_or(0);
     let mut buffer = vec![0; available.next_multiple_of(PAGE).saturating_add(PAGE)];
     let start = buffer.as_ptr().align_offset(PAGE).min(PAGE);
     let end = start.saturating_add(available.next_multiple_of(PAGE));
+
     let mut filled = start;
-    while let Some(rest) = buffer.get_mut(filled..end).filter(|rest| !rest.is_empty()) {
-        match file.read_at(rest, at.saturating_add((filled - start) as u64)) {
+    while filled < end {
+        match file.read_at(&mut buffer[filled..end], at.saturating_add((filled - start) as u64)) {
             // A partial page is the end of the file, and no direct read may start after it.
             Ok(got) if !got.is_multiple_of(PAGE) || got == 0 => {
                 filled = filled.saturating_add(got);
@@ -110,6 +110,7 @@ fn read_pages(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
             Err(error) => return Err(error),
         }
     }
+
     Ok(Bytes::from(buffer).slice(start..filled))
 }
 
@@ -136,6 +137,7 @@ mod tests {
         let path = dir.path().join("pages");
         let bytes: Vec<u8> = (0..5 * PAGE + 100).map(|n| u8::try_from(n % 251).unwrap()).collect();
         std::fs::write(&path, &bytes).unwrap();
+
         let flags = OFlags::DIRECT.bits().cast_signed();
         let Ok(file) = OpenOptions::new().read(true).custom_flags(flags).open(&path) else {
             return;
@@ -144,6 +146,7 @@ mod tests {
             assert_eq!(error.kind(), ErrorKind::Unsupported);
             return;
         }
+
         // Dirty pages are written back first, so the bytes are those of the file.
         assert_eq!(read_pages(&file, 0, 2 * 4096).unwrap(), bytes[..2 * PAGE]);
         assert_eq!(read_pages(&file, 4096, 1 << 20).unwrap(), bytes[PAGE..]);

@@ -28,6 +28,7 @@ pub(super) fn write_all(
     super::end_of_write(at, total)?;
     let dsync = sync_mode == Some(SyncMode::Dsync);
     let flags = if dsync { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
+
     match write_slices(at, parts, |slices, at| pwritev2(file, slices, at, flags)) {
         // File systems and kernels without `RWF_DSYNC` report that before they write anything.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) if dsync => {
@@ -56,6 +57,7 @@ fn write_slices(
         parts.iter().filter(|part| !part.is_empty()).map(|part| IoSlice::new(part)).collect();
     let mut rest = slices.as_mut_slice();
     let mut at = at;
+
     while !rest.is_empty() {
         let batch = &rest[..rest.len().min(MAX_SLICES)];
         match write(batch, at) {
@@ -68,6 +70,7 @@ fn write_slices(
             Err(error) => return Err(error),
         }
     }
+
     Ok(())
 }
 
@@ -81,12 +84,14 @@ mod tests {
         most: usize,
         third: Result<usize, Errno>,
     ) -> Result<(Vec<u8>, usize), Errno> {
-        let (mut written, mut calls) = (vec![0; 5], 0);
+        let mut written = vec![0; 5];
+        let mut calls = 0;
         write_slices(5, parts, |slices, at| {
             calls += 1;
             if calls % 3 == 0 {
                 return third;
             }
+
             assert_eq!(at, written.len() as u64);
             assert!(slices.len() <= MAX_SLICES);
             let all: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();

@@ -52,6 +52,7 @@ impl Ring {
             writes: Mutex::default(),
             thread: Mutex::default(),
         });
+
         let shared = Arc::clone(&ring);
         let thread = thread::Builder::new()
             .name("outrigger-ring".to_owned())
@@ -68,6 +69,7 @@ impl Ring {
             self.pool.submit(op, io);
             return;
         }
+
         match RingWrite::new(op, io, self.pool.files()) {
             Ok(write) => self.start_write(write),
             Err(io) => self.pool.submit(op, io),
@@ -82,6 +84,7 @@ impl Ring {
             self.give_to_pool(*write);
             return;
         }
+
         let free = writes.slots.iter().position(Option::is_none);
         let slot = free.unwrap_or(writes.slots.len());
         if slot >= ENTRIES as usize {
@@ -89,16 +92,20 @@ impl Ring {
             self.give_to_pool(*write);
             return;
         }
+
         if free.is_none() {
             writes.slots.push(None);
         }
+
         let Some(entry) = writes.slots.get_mut(slot) else { return };
         let write = entry.insert(write);
+
         // Under the lock: the ring allows one submitter at a time.
         let submitted = self.uring.write(write, slot as u64);
         if submitted.is_ok() {
             return;
         }
+
         let rejected = entry.take();
         drop(writes);
         if let Some(write) = rejected {
@@ -122,8 +129,11 @@ impl Ring {
                 drop(self.uring.wake(WAKE));
             }
         }
+
         let thread = self.thread.lock().take();
-        if let Some(thread) = thread.filter(|other| other.thread().id() != thread::current().id()) {
+        if let Some(thread) = thread
+            && thread.thread().id() != thread::current().id()
+        {
             drop(thread.join());
         }
     }
@@ -132,20 +142,25 @@ impl Ring {
     /// context of the submitting thread, which can then continue before the ring's own thread is
     /// awake.
     pub(super) fn poll_completions(&self) {
-        let (mut completions, mut done) = (Vec::new(), Vec::new());
+        let mut completions = Vec::new();
+        let mut done = Vec::new();
         self.uring.reap(&mut completions);
+
         if completions.is_empty() {
             return;
         }
+
         for completion in completions {
             self.handle_completion(completion, &mut done);
         }
+
         // ORDER: before the hook. The hook may close the disk and wait for the ring's thread, and
         // that thread may be waiting for a completion that was reaped here.
         let writes = self.writes.lock();
         if writes.closed && !writes.thread_exited {
             drop(self.uring.wake(WAKE));
         }
+
         drop(writes);
         if !done.is_empty() {
             self.pool.complete_all(&mut done);
@@ -154,22 +169,27 @@ impl Ring {
 
     fn work(&self) {
         let _guard = ThreadEndGuard(self);
-        let (mut completions, mut done) = (Vec::new(), Vec::new());
+        let mut completions = Vec::new();
+        let mut done = Vec::new();
         loop {
             if let Err(error) = self.uring.wait(&mut completions) {
                 // The kernel no longer knows the ring, so the state of the writes in flight is
                 // unknown.
-                tracing::error!(%error, "waiting for io_uring failed; all writes in flight fail, \
-                                         and threads take over");
+                tracing::error!(
+                    %error,
+                    "waiting for io_uring failed; all writes in flight fail, and threads take over"
+                );
                 self.fail_all_in_flight(&error);
                 return;
             }
+
             for completion in completions.drain(..) {
                 self.handle_completion(completion, &mut done);
             }
             if !done.is_empty() {
                 self.pool.complete_all(&mut done);
             }
+
             let writes = self.writes.lock();
             if writes.closed && writes.slots.iter().all(Option::is_none) {
                 return;
@@ -181,10 +201,12 @@ impl Ring {
         if completion.user_data == WAKE {
             return;
         }
+
         let mut writes = self.writes.lock();
         let slot = usize::try_from(completion.user_data).unwrap_or(usize::MAX);
         let Some(entry) = writes.slots.get_mut(slot) else { return };
         let Some(mut write) = entry.take() else { return };
+
         match completion.result {
             Ok(0) => {
                 drop(writes);
@@ -196,6 +218,7 @@ impl Ring {
                 let (op, _) = write.into_op(self.pool.files());
                 done.push((op, Ok(DiskOutput::Done)));
             }
+
             // The rest of a short write, or an interrupted one.
             Ok(_) => self.resubmit(entry, write, slot),
             Err(error) if uring::is_interrupted(&error) => self.resubmit(entry, write, slot),
@@ -230,6 +253,7 @@ impl Ring {
         writes.closed = true;
         let lost: Vec<_> = writes.slots.iter_mut().filter_map(Option::take).collect();
         drop(writes);
+
         let mut done = Vec::new();
         for write in lost {
             let fault = self.pool.files().disk_error(write.file(), "write", error);

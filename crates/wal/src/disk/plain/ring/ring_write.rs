@@ -71,13 +71,15 @@ impl RingWrite {
             }
             other => return Err(other),
         };
-        // Ignored here: the pool's threads will meet the same error and report it.
-        let direct = files.direct_file(file).ok().flatten();
-        let Some((direct, descriptor)) =
-            direct.and_then(|direct| direct.descriptor().map(|descriptor| (direct, descriptor)))
-        else {
+
+        // An error is ignored here, because the pool's threads will meet it again and report it.
+        let Ok(Some(direct)) = files.direct_file(file) else {
             return Err(DiskOp::Write { file, at, parts, dsync: true });
         };
+        let Some(descriptor) = direct.descriptor() else {
+            return Err(DiskOp::Write { file, at, parts, dsync: true });
+        };
+
         let aligned = files.to_aligned(&parts);
         let iovec =
             |bytes: &[u8]| IoVec { base: bytes.as_ptr().expose_provenance(), len: bytes.len() };

@@ -4,8 +4,7 @@
 //! entry points to.
 #![expect(
     unsafe_code,
-    reason = "the kernel reads and writes memory that it shares with this \
-                                 process"
+    reason = "the kernel reads and writes memory that it shares with this process"
 )]
 
 use std::io;
@@ -25,7 +24,6 @@ pub(super) struct CompletionEntry {
     pub(super) result: io::Result<u32>,
 }
 
-/// The ring.
 pub(super) struct Uring {
     ring: IoUring,
     /// Held by the thread that reaps completions.
@@ -33,8 +31,6 @@ pub(super) struct Uring {
 }
 
 impl Uring {
-    /// # Errors
-    /// The error of the operating system.
     pub(super) fn new(entries: u32) -> io::Result<Self> {
         // Without cooperative task running: the kernel completes a write in the context of the
         // submitting thread. If that thread computes, nobody would see the completion before the
@@ -51,6 +47,7 @@ impl Uring {
     pub(super) fn write(&self, write: &RingWrite, user_data: u64) -> io::Result<()> {
         let remaining = write.remaining();
         let count = u32::try_from(remaining.len()).map_err(io::Error::other)?;
+
         // One write with `RWF_DSYNC` is faster than separate entries for write and sync.
         let flags = ReadWriteFlags::DSYNC;
         let entry = opcode::Writev::new(
@@ -82,14 +79,17 @@ impl Uring {
             // caller keeps the write in place until its completion has arrived.
             unsafe { queue.push(entry) }.map_err(io::Error::other)?;
         }
+
         loop {
             match self.ring.submit() {
                 Ok(_) => return Ok(()),
                 // The entry stays in the queue; this call or the next one submits it.
                 Err(error) if is_interrupted(&error) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "io_uring has accepted a write but delays it; the \
-                                            next submission retries it");
+                    tracing::warn!(
+                        %error,
+                        "io_uring delays an accepted write; the next submission retries it"
+                    );
                     return Ok(());
                 }
             }
@@ -99,6 +99,7 @@ impl Uring {
     /// Reaps the completions that are available.
     pub(super) fn reap(&self, into: &mut Vec<CompletionEntry>) {
         let _guard = self.reap_lock.lock();
+
         // SAFETY: the lock allows one reaper at a time, so this is the only view of the queue.
         let queue = unsafe { self.ring.completion_shared() };
         into.extend(queue.map(|completion| {
@@ -113,11 +114,13 @@ impl Uring {
     /// Waits for at least one completion, unless other threads reap them all.
     pub(super) fn wait(&self, into: &mut Vec<CompletionEntry>) -> io::Result<()> {
         const GETEVENTS: u32 = 1;
+
         loop {
             self.reap(into);
             if !into.is_empty() {
                 return Ok(());
             }
+
             let submitter = self.ring.submitter();
             // SAFETY: no signal mask is passed; the call only waits.
             let waited = unsafe { submitter.enter::<()>(0, 1, GETEVENTS, None) };
