@@ -67,9 +67,24 @@ impl ObjectRef {
 }
 
 /// A manifest and its revision, which grows with each change.
-type Revised<T> = (u64, T);
-/// One copy of a manifest or its corruption, and the condition for replacing it.
-type Stored<T> = (Result<Revised<T>>, Condition);
+struct Revised<T> {
+    revision: u64,
+    manifest: T,
+}
+
+/// One of the two copies of a manifest, as it was read.
+struct Stored<T> {
+    /// An error if the copy is missing or corrupt.
+    contents: Result<Revised<T>>,
+    /// The condition under which a write replaces exactly what was read.
+    condition: Condition,
+}
+
+impl<T> Stored<T> {
+    fn revision(&self) -> Option<u64> {
+        self.contents.as_ref().ok().map(|found| found.revision)
+    }
+}
 
 /// An archive. Clones share its connections.
 #[derive(Clone)]
@@ -100,7 +115,7 @@ impl Archive {
     /// As [`Self::open`]. A request fails once the store has been silent for `timeout`.
     ///
     /// # Errors
-    /// The same.
+    /// As [`Self::open`].
     #[cfg(feature = "directory")]
     pub fn open_with_timeout(
         location: &crate::Location,
@@ -175,31 +190,27 @@ impl Archive {
     }
 
     fn payload(&self, name: &str, stored: Option<Bytes>) -> Result<Bytes> {
-        self.keys()?.open(name, stored.ok_or_else(|| ArchiveError::corrupt(name, "is missing"))?)
+        let keys = self.keys()?;
+        match stored {
+            Some(stored) => keys.open(name, stored),
+            None => Err(ArchiveError::corrupt(name, "is missing")),
+        }
     }
 
     /// Reads and checks objects, several at a time. Yields one result for each, in their order.
     pub(crate) fn read_each(&self, objects: Vec<ObjectRef>) -> impl Iterator<Item = Result<Bytes>> {
-        let mut objects = objects.into_iter().peekable();
-        let groups = std::iter::from_fn(move || {
-            let first = objects.next()?;
-            let (mut bytes, mut group) = (first.bytes, vec![first]);
-            while group.len() < READ_OBJECTS
-                && let Some(next) =
-                    objects.next_if(|it| bytes.saturating_add(it.bytes) <= READ_BYTES)
-            {
-                bytes += next.bytes;
-                group.push(next);
-            }
-            let names: Vec<_> = group
+        into_groups(objects).into_iter().flat_map(move |group| {
+            let limits: Vec<_> = group
                 .iter()
-                .map(|it| (&*it.name, it.bytes.saturating_add(ENVELOPE_BYTES)))
+                .map(|object| (&*object.name, object.bytes.saturating_add(ENVELOPE_BYTES)))
                 .collect();
-            Some(self.objects.read_many(&names).into_iter().zip(group))
-        });
-        groups
-            .flatten()
-            .map(|(stored, object)| checked(&object, self.payload(&object.name, stored?)?))
+            let results = self.objects.read_many(&limits);
+
+            group.into_iter().zip(results).map(move |(object, stored)| {
+                let payload = self.payload(&object.name, stored?)?;
+                checked(&object, payload)
+            })
+        })
     }
 
     /// As [`Objects::read_many`], for a reader without the key: returns the objects as an
@@ -213,29 +224,44 @@ impl Archive {
             Err(ArchiveError::Corrupt { .. }) => Ok(Bytes::new()),
             payload => Keys::read(None)?.seal(name, payload?.into()),
         };
-        let all = self.objects.read_many(names).into_iter().zip(names);
-        all.map(|(stored, (name, _))| stored?.map(|it| decrypt(name, it)).transpose()).collect()
+
+        let mut decrypted = Vec::new();
+        for ((name, _), stored) in names.iter().zip(self.objects.read_many(names)) {
+            match stored? {
+                Some(stored) => decrypted.push(Some(decrypt(name, stored)?)),
+                None => decrypted.push(None),
+            }
+        }
+        Ok(decrypted)
     }
 
     pub(crate) fn read_index<T: DeserializeOwned>(&self, object: &ObjectRef) -> Result<T> {
-        decode_index(&object.name, &checked(object, self.read_unlisted(&object.name)?)?)
+        let payload = checked(object, self.read_unlisted(&object.name)?)?;
+        decode_index(&object.name, &payload)
     }
 
     fn read_copy<T: Checked>(&self, name: &str) -> Result<Stored<T>> {
         let (stored, version) = self.objects.read(name)?.unzip();
         let condition = version.map_or(Condition::Absent, Condition::Unchanged);
-        match self.payload(name, stored).and_then(|payload| decode_manifest(name, &payload)) {
-            found @ (Ok(_) | Err(ArchiveError::Corrupt { .. })) => Ok((found, condition)),
-            Err(error) => Err(error),
-        }
+
+        let decoded =
+            self.payload(name, stored).and_then(|payload| decode_manifest(name, &payload));
+        let contents = match decoded {
+            Ok((revision, manifest)) => Ok(Revised { revision, manifest }),
+            Err(corruption @ ArchiveError::Corrupt { .. }) => Err(corruption),
+            Err(error) => return Err(error),
+        };
+        Ok(Stored { contents, condition })
     }
 
     pub(crate) fn read_manifest<T: Checked>(&self, name: &str) -> Result<Option<T>> {
-        let found = match self.read_copy(name)? {
-            (Ok(found), _) => Some(found),
-            main => newer(main, self.read_copy(&copy_of(name))?)?,
-        };
-        Ok(found.map(|(_, manifest)| manifest))
+        let main = self.read_copy(name)?;
+        if let Ok(found) = main.contents {
+            return Ok(Some(found.manifest));
+        }
+
+        let copy = self.read_copy(&copy_of(name))?;
+        Ok(newer(main, copy)?.map(|found| found.manifest))
     }
 
     /// Reads both copies of a manifest, returns the newer one, and reports what is wrong with them.
@@ -245,12 +271,21 @@ impl Archive {
         findings: &mut Vec<ArchiveError>,
     ) -> Result<Option<T>> {
         // ORDER: the copy is written last, so it is never newer than a later read of the manifest.
-        let copy = self.read_copy::<T>(&copy_of(name))?.0.map_err(|error| findings.push(error));
-        let main = self.read_copy::<T>(name)?.0.map_err(|error| findings.push(error));
-        if matches!((&copy, &main), (Ok(copy), Ok(main)) if copy.0 > main.0) {
-            findings.push(ArchiveError::corrupt(name, OUTDATED));
+        let copy = self.read_copy::<T>(&copy_of(name))?;
+        let main = self.read_copy::<T>(name)?;
+
+        let mut newest: Option<Revised<T>> = None;
+        for stored in [copy, main] {
+            match (stored.contents, &newest) {
+                (Err(corruption), _) => findings.push(corruption),
+                (Ok(main), Some(copy)) if copy.revision > main.revision => {
+                    findings.push(ArchiveError::corrupt(name, OUTDATED));
+                }
+                (Ok(found), _) => newest = Some(found),
+            }
         }
-        Ok(copy.into_iter().chain(main).max_by_key(|found| found.0).map(|found| found.1))
+
+        Ok(newest.map(|found| found.manifest))
     }
 
     /// Replaces a manifest by the result of `change`, and returns that. `change` is repeated after
@@ -263,15 +298,26 @@ impl Archive {
         let copy_name = copy_of(name);
         for _ in 0..MAX_SWAP_ATTEMPTS {
             // ORDER: as in `check_manifest`.
-            let (copy, main) = (self.read_copy::<T>(&copy_name)?, self.read_copy::<T>(name)?);
-            let [main_state, copy_state] = [&main, &copy]
-                .map(|(found, condition)| (found.as_ref().ok().map(|it| it.0), condition.clone()));
-            let (revision, old) = newer(main, copy)?.unzip();
+            let copy = self.read_copy::<T>(&copy_name)?;
+            let main = self.read_copy::<T>(name)?;
+            let main_revision = main.revision();
+            let main_condition = main.condition.clone();
+            let copy_revision = copy.revision();
+            let copy_condition = copy.condition.clone();
+
+            let revision = main_revision.max(copy_revision);
+            let old = newer(main, copy)?.map(|found| found.manifest);
             let new = change(old.clone())?;
             new.check().map_err(|flaw| ArchiveError::Local(format!("the new {name} {flaw}")))?;
+
             let is_changed = old.as_ref() != Some(&new);
-            let next = revision.unwrap_or(0).saturating_add(is_changed.into());
-            let swap = |name: &str, (found, condition): (Option<u64>, Condition)| {
+            let mut next = revision.unwrap_or(0);
+            if is_changed {
+                next = next.saturating_add(1);
+            }
+
+            // Even without a change, this repairs a copy that is missing, corrupt or outdated.
+            let swap = |name: &str, found: Option<u64>, condition: Condition| {
                 if !is_changed && found == revision {
                     return Ok(true);
                 }
@@ -279,10 +325,13 @@ impl Archive {
                     if self.enforces(Rule::CompareAndSwap) { condition } else { Condition::Always };
                 self.write(name, encode(&(next, &new), MAX_MANIFEST_BYTES)?, condition)
             };
-            if swap(name, main_state)? && swap(&copy_name, copy_state)? {
+            if swap(name, main_revision, main_condition)?
+                && swap(&copy_name, copy_revision, copy_condition)?
+            {
                 return Ok(new);
             }
         }
+
         Err(ArchiveError::Unavailable(format!("{name} changed during each attempt to replace it")))
     }
 
@@ -291,10 +340,12 @@ impl Archive {
         let write =
             |text: &'static str, condition| self.objects.write(name, text.into(), condition);
         write("first", Condition::Always)?;
-        let outdated = self.objects.read(name)?.unwrap_or_default().1;
+
+        let (_, outdated) = self.objects.read(name)?.unwrap_or_default();
         write("second", Condition::Always)?;
         let is_ignored =
             write("third", Condition::Absent)? || write("third", Condition::Unchanged(outdated))?;
+
         // Only retention needs the right to delete.
         drop(self.objects.delete(vec![name.to_owned()]));
         if is_ignored {
@@ -308,12 +359,35 @@ impl Archive {
 
 /// Returns the newer sound copy of a manifest, or `None` if it was never written.
 fn newer<T>(main: Stored<T>, copy: Stored<T>) -> Result<Option<Revised<T>>> {
-    match (main, copy) {
-        ((Ok(main), _), (Ok(copy), _)) => Ok(Some(if copy.0 > main.0 { copy } else { main })),
-        ((Ok(found), _), _) | (_, (Ok(found), _)) => Ok(Some(found)),
-        ((_, Condition::Absent), (_, Condition::Absent)) => Ok(None),
-        ((Err(error), _), _) => Err(error),
+    if main.condition == Condition::Absent && copy.condition == Condition::Absent {
+        return Ok(None);
     }
+
+    match (main.contents, copy.contents) {
+        (Ok(main), Ok(copy)) if copy.revision > main.revision => Ok(Some(copy)),
+        (Ok(found), _) | (_, Ok(found)) => Ok(Some(found)),
+        (Err(error), Err(_)) => Err(error),
+    }
+}
+
+/// Splits objects into the groups that are read at the same time.
+fn into_groups(objects: Vec<ObjectRef>) -> Vec<Vec<ObjectRef>> {
+    let mut groups: Vec<Vec<ObjectRef>> = Vec::new();
+    let mut group_bytes = 0;
+
+    for object in objects {
+        group_bytes = object.bytes.saturating_add(group_bytes);
+        match groups.last_mut() {
+            Some(group) if group.len() < READ_OBJECTS && group_bytes <= READ_BYTES => {
+                group.push(object);
+            }
+            _ => {
+                group_bytes = object.bytes;
+                groups.push(vec![object]);
+            }
+        }
+    }
+    groups
 }
 
 fn copy_of(name: &str) -> String {

@@ -72,6 +72,14 @@ struct State {
     has_stopped: bool,
 }
 
+/// What the callers of the archiver expect of one round, as [`State`] had it when that began.
+struct Demand {
+    is_urgent: bool,
+    is_stopping: bool,
+    is_closed: bool,
+    closed_as_primary: Option<Time>,
+}
+
 struct Shared {
     archive: Archive,
     options: ArchiveOptions,
@@ -106,7 +114,7 @@ impl std::fmt::Debug for Archiver {
 
 impl Archiver {
     /// Starts to archive a replica and its store. Open the replica with `is_archived`, and give the
-    /// archiver a handle that is not a clone: its end interrupts all requests.
+    /// archiver a handle that is not a clone: dropping it interrupts all requests.
     ///
     /// # Errors
     /// The options are invalid, or no thread starts. Errors of the archive show in the status.
@@ -138,12 +146,20 @@ impl Archiver {
             state: Mutex::default(),
             changed: Condvar::new(),
         });
-        let [log, maintenance, gauge] = [(); 3].map(|()| Arc::clone(&shared));
-        let mut archiver =
-            Self { shared, threads: vec![spawn("archive-log", move || log.upload(claims))?] };
-        archiver.threads.push(spawn("archive-state", move || maintenance.maintain())?);
-        archiver.threads.push(spawn("archive-lag", move || gauge.measure())?);
+
+        // If a thread cannot be started, dropping the archiver stops the earlier ones.
+        let uploader = Arc::clone(&shared);
+        let thread = spawn("archive-log", move || uploader.upload(claims))?;
+        let mut archiver = Self { shared, threads: vec![thread] };
+        archiver.spawn("archive-state", Shared::maintain)?;
+        archiver.spawn("archive-lag", Shared::measure)?;
         Ok(archiver)
+    }
+
+    fn spawn(&mut self, name: &str, work: fn(&Shared)) -> Result<()> {
+        let shared = Arc::clone(&self.shared);
+        self.threads.push(spawn(name, move || work(&shared))?);
+        Ok(())
     }
 
     /// Returns the status, without a request to the archive.
@@ -157,8 +173,9 @@ impl Archiver {
         self.shared.notify(|state| state.is_urgent = true);
     }
 
-    /// Has `close` close the replica, whose log is in `log_dir`, and uploads what it has committed.
-    /// In that order no commit can follow the last upload, and no failover waits for the archive.
+    /// Calls `close` to close the replica, whose log is in `log_dir`, and then uploads what it has
+    /// committed. In that order no commit can follow the last upload, and no failover waits for the
+    /// archive.
     ///
     /// It keeps trying for `max_wait` before it is dropped, and returns the last status.
     pub fn finish(
@@ -167,19 +184,27 @@ impl Archiver {
         max_wait: Duration,
         close: impl FnOnce(),
     ) -> ArchiveStatus {
-        let (shared, now) = (Arc::clone(&self.shared), Time::now());
-        let confirmed = (0..CONFIRM_ATTEMPTS).find_map(|_| shared.source.confirm()).map(|_| now);
-        // Otherwise the uploads fail, and say that the log cannot be read.
+        let shared = Arc::clone(&self.shared);
+        let now = Time::now();
+        let is_primary = (0..CONFIRM_ATTEMPTS).any(|_| shared.source.confirm().is_some());
+
+        // If the files cannot be opened, the uploads fail and report that the log cannot be read.
         if let Ok(files) = PlainDisk::open(PlainOptions::new(log_dir)) {
             shared.source.reopened.get_or_init(|| files);
         }
+
         close();
-        shared.notify(|state| (state.is_closed, state.closed_as_primary) = (true, confirmed));
+        shared.notify(|state| {
+            state.is_closed = true;
+            state.closed_as_primary = is_primary.then_some(now);
+        });
+
         let began = Instant::now();
         while !shared.status().is_complete && began.elapsed() < max_wait {
             self.flush();
             drop(shared.wait_until(TICK, |state| state.is_complete));
         }
+
         drop(self);
         shared.status()
     }
@@ -191,23 +216,23 @@ impl Archiver {
     pub fn create_restore_point(&self, name: &str, max_wait: Duration) -> Result<()> {
         let Shared { source, archive, .. } = &*self.shared;
         // A first snapshot that is taken later could not restore the point.
-        let has_snapshot = |it: &Manifest| !it.current.snapshots.is_empty();
-        drop(
-            self.shared.wait_until(max_wait, |it| it.manifest.as_deref().is_some_and(has_snapshot)),
-        );
-        let (identity, began) = (source.identity(), Time::now());
+        let has_snapshot = |state: &State| {
+            state.manifest.as_ref().is_some_and(|manifest| !manifest.current.snapshots.is_empty())
+        };
+        drop(self.shared.wait_until(max_wait, has_snapshot));
+
+        let identity = source.identity();
+        let began = Time::now();
         let position = source
             .confirm()
             .ok_or_else(|| ArchiveError::local("only the primary creates restore points"))?;
         let cut =
             Cut { began, ended: Time::now(), positions: [(identity.shard.0, position)].into() };
         let layout = Layout { shards: [identity.shard.0].into(), ..Layout::default() };
+        let point = RestorePoint { name: name.to_owned(), layout, cut };
+
         self.flush();
-        archive.create_point(
-            identity.cluster,
-            &RestorePoint { name: name.to_owned(), layout, cut },
-            max_wait,
-        )
+        archive.create_point(identity.cluster, &point, max_wait)
     }
 }
 
@@ -217,8 +242,11 @@ impl Drop for Archiver {
         shared.notify(|state| state.is_stopping = true);
         drop(shared.wait_until(STOP_TIMEOUT, |state| state.has_stopped));
         shared.archive.interrupt();
+
         // A panic has already been reported.
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        for thread in self.threads.drain(..) {
+            drop(thread.join());
+        }
     }
 }
 
@@ -230,7 +258,7 @@ impl Shared {
 
     fn wait_until(&self, limit: Duration, holds: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |it| !holds(it), limit);
+        self.changed.wait_while_for(&mut state, |state| !holds(state), limit);
         state
     }
 
@@ -239,83 +267,124 @@ impl Shared {
         let state = self.state.lock();
         let manifest = state.manifest.as_deref();
         let failures = state.log_failure.iter().chain(&state.maintenance_failure);
+        let archived = manifest.map_or(view.start, |manifest| Lsn(manifest.current.tip.lsn));
         ArchiveStatus {
-            lag_bytes: view.commit.since(manifest.map_or(view.start, |it| Lsn(it.current.tip.lsn))),
+            lag_bytes: view.commit.since(archived),
             restorable_until: manifest.and_then(Manifest::restorable_until),
             failure: Failure::most_relevant(failures).cloned(),
             is_complete: state.is_complete,
         }
     }
 
-    fn upload(&self, mut claims: bool) {
+    /// Runs a round of the uploader after each interval, or sooner if the log has grown by a whole
+    /// object or a caller waits.
+    fn upload(&self, mut must_claim: bool) {
         let mut uploader = Uploader::new(self.archive.clone(), self.options.clone());
-        let (identity, started) = (self.source.identity(), Instant::now());
-        let (mut due_at, mut due_lsn) = (started, Lsn(u64::MAX));
-        let mut served = None;
+        let started = Instant::now();
+        let mut due_at = started;
+        let mut due_lsn = Lsn(u64::MAX);
+        let mut last_epoch = None;
+
         loop {
-            let pause = due_at.saturating_duration_since(Instant::now()).min(TICK);
-            let is_idle = pause.is_zero() && self.source.view().commit == Lsn::ZERO;
-            let pause = if is_idle { TICK } else { pause };
-            let mut state = self.wait_until(pause, |it| it.is_urgent || it.is_stopping);
-            let State { is_stopping, is_closed, closed_as_primary, .. } = *state;
-            let is_urgent = std::mem::take(&mut state.is_urgent) || is_stopping;
-            // ORDER: a query of the replica may call a listener that asks for the status.
-            drop(state);
-            let (began, commit) = (Instant::now(), self.source.view().commit);
+            let demand = self.wait_for_demand(due_at);
+            let began = Instant::now();
+            let commit = self.source.view().commit;
+
             // A new primary shows at once that the log is no longer closed.
-            let serves = self.source.replica.serving_epoch();
-            if std::mem::replace(&mut served, serves) != serves {
+            let epoch = self.source.replica.serving_epoch();
+            if epoch != last_epoch {
+                last_epoch = epoch;
                 due_at = began;
             }
-            // A witness has no log.
-            if commit > Lsn::ZERO && (is_urgent || began >= due_at || commit >= due_lsn) {
-                let claimed = if claims {
-                    self.archive.claim(identity.cluster, identity.shard.0)
-                } else {
-                    Ok(())
-                };
-                claims = claimed.is_err();
-                let result = claimed.and_then(|()| {
-                    let has_more = uploader.round(&self.source, is_urgent)?;
-                    if is_closed && uploader.record_close(&self.source, closed_as_primary)? {
-                        self.state.lock().is_complete = true;
-                    }
-                    Ok(has_more)
-                });
+
+            // A witness has no log, so it has nothing to upload.
+            let has_log = commit > Lsn::ZERO;
+            if has_log && (demand.is_urgent || began >= due_at || commit >= due_lsn) {
+                let result = self.upload_round(&mut uploader, &mut must_claim, &demand);
                 self.publish(&uploader, result.as_ref().err());
-                let is_new =
-                    uploader.restorable_until().is_none() && started.elapsed() < START_TIME;
-                due_at = began
-                    + if is_new {
-                        START_INTERVAL.min(self.options.interval)
-                    } else if result.is_err() {
-                        RETRY_INTERVAL.min(self.options.interval)
-                    } else {
-                        self.options.interval
-                    };
-                let uploads =
-                    uploader.manifest.as_ref().is_some_and(|it| it.uploader == identity.instance.0);
-                due_lsn = commit.saturating_add(if uploads && result.is_ok() {
-                    self.options.object_bytes
+
+                due_at = began + self.pause_after(&uploader, &result, started);
+                due_lsn = if result.is_ok() && self.has_uploaded_last(&uploader) {
+                    commit.saturating_add(self.options.object_bytes)
                 } else {
-                    u64::MAX
-                });
-                if matches!(result, Ok(true)) {
+                    Lsn(u64::MAX)
+                };
+
+                let has_more = matches!(result, Ok(true));
+                if has_more {
                     due_at = began;
-                    self.state.lock().is_urgent |= is_urgent;
+                    self.state.lock().is_urgent |= demand.is_urgent;
                     continue;
                 }
             }
-            if is_stopping {
-                return self.notify(|state| state.has_stopped = true);
+
+            if demand.is_stopping {
+                self.notify(|state| state.has_stopped = true);
+                return;
             }
         }
     }
 
+    /// Waits until `due_at`, for one tick at most, or until a caller needs a round.
+    fn wait_for_demand(&self, due_at: Instant) -> Demand {
+        let mut pause = due_at.saturating_duration_since(Instant::now()).min(TICK);
+        // A replica without log runs no round, so it stays due and would spin.
+        if pause.is_zero() && self.source.view().commit == Lsn::ZERO {
+            pause = TICK;
+        }
+
+        // ORDER: the lock is released before the replica is queried again, because a query may call
+        // a listener that asks for the status.
+        let mut state = self.wait_until(pause, |state| state.is_urgent || state.is_stopping);
+        Demand {
+            is_urgent: std::mem::take(&mut state.is_urgent) || state.is_stopping,
+            is_stopping: state.is_stopping,
+            is_closed: state.is_closed,
+            closed_as_primary: state.closed_as_primary,
+        }
+    }
+
+    /// Returns whether the next round should follow at once.
+    fn upload_round(
+        &self,
+        uploader: &mut Uploader,
+        must_claim: &mut bool,
+        demand: &Demand,
+    ) -> Result<bool> {
+        if *must_claim {
+            let identity = self.source.identity();
+            self.archive.claim(identity.cluster, identity.shard.0)?;
+            *must_claim = false;
+        }
+
+        let has_more = uploader.round(&self.source, demand.is_urgent)?;
+        if demand.is_closed && uploader.record_close(&self.source, demand.closed_as_primary)? {
+            self.state.lock().is_complete = true;
+        }
+        Ok(has_more)
+    }
+
+    fn pause_after(&self, uploader: &Uploader, round: &Result<bool>, started: Instant) -> Duration {
+        let interval = self.options.interval;
+        if uploader.restorable_until().is_none() && started.elapsed() < START_TIME {
+            interval.min(START_INTERVAL)
+        } else if round.is_err() {
+            interval.min(RETRY_INTERVAL)
+        } else {
+            interval
+        }
+    }
+
+    fn has_uploaded_last(&self, uploader: &Uploader) -> bool {
+        let instance = self.source.identity().instance;
+        uploader.manifest.as_ref().is_some_and(|manifest| manifest.uploader == instance.0)
+    }
+
+    /// Makes the result of a round visible in the status, and wakes the maintenance.
     fn publish(&self, uploader: &Uploader, error: Option<&ArchiveError>) {
         self.notify(|state| {
-            let old =
-                std::mem::replace(&mut state.manifest, uploader.manifest.clone().map(Arc::new));
+            let old = state.manifest.take();
+            state.manifest = uploader.manifest.clone().map(Arc::new);
             if let (Some(old), Some(new)) = (old, &state.manifest)
                 && old.current.number != new.current.number
             {
@@ -324,6 +393,7 @@ impl Shared {
                      between {} and the next snapshot cannot be restored",
                     new.earlier.last().unwrap_or(&old.current).complete
                 ));
+
                 tracing::warn!(
                     %gap,
                     "the archive continues with a new timeline; moments in the gap cannot be \
@@ -332,6 +402,7 @@ impl Shared {
                 state.log_failure =
                     Some(Failure { cause: gap.to_string(), since: Time::now(), is_over: true });
             }
+
             Failure::record(&mut state.log_failure, "archiving the log", error);
             state.rounds += 1;
         });
@@ -343,7 +414,7 @@ impl Shared {
             let labels = self.source.replica.metric_labels().iter();
             metrics::gauge!("outrigger_archive_lag_bytes", labels)
                 .set(self.status().lag_bytes as f64);
-            if self.wait_until(GAUGE_INTERVAL, |it| it.is_stopping).is_stopping {
+            if self.wait_until(GAUGE_INTERVAL, |state| state.is_stopping).is_stopping {
                 return;
             }
         }
@@ -352,27 +423,40 @@ impl Shared {
     /// Looks for work after each round of the uploader.
     fn maintain(&self) {
         let mut maintenance = Maintenance::new(self.archive.clone(), self.options.clone());
-        let (mut due_round, mut due_at) = (1, Instant::now());
+        let mut due_round = 1;
+        let mut due_at = Instant::now();
         loop {
             let mut state = self.state.lock();
-            self.changed.wait_while_until(&mut state, |it| !it.is_stopping, due_at);
-            self.changed.wait_while(&mut state, |it| it.rounds < due_round && !it.is_stopping);
+            self.changed.wait_while_until(&mut state, |state| !state.is_stopping, due_at);
+            self.changed
+                .wait_while(&mut state, |state| state.rounds < due_round && !state.is_stopping);
+
             if state.is_stopping {
                 return;
             }
-            let (round, began) = (state.rounds, Instant::now());
+
+            let round = state.rounds;
+            let began = Instant::now();
             let manifest = state.manifest.clone();
             drop(state);
-            let is_due = manifest.is_some_and(|it| maintenance.is_due(&self.source, &it));
+
+            let is_due =
+                manifest.is_some_and(|manifest| maintenance.is_due(&self.source, &manifest));
             let result = if is_due { maintenance.round(&self.source) } else { Ok(false) };
+
             // A failed attempt may have read the whole state, or listed every object.
             if result.is_err() {
+                due_round = round;
                 due_at = Instant::now() + began.elapsed().clamp(RETRY_INTERVAL, MAX_PAUSE);
+            } else {
+                due_round = round + 1;
             }
-            due_round = round + u64::from(result.is_ok());
+
             self.notify(|state| {
                 state.is_urgent |= matches!(result, Ok(true));
-                let error = result.as_ref().err().filter(|_| !state.is_stopping);
+
+                // Stopping interrupts the requests, which is not a failure of the archive.
+                let error = if state.is_stopping { None } else { result.as_ref().err() };
                 Failure::record(&mut state.maintenance_failure, "archiving the state", error);
             });
         }

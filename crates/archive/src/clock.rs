@@ -26,7 +26,8 @@ impl Uptime {
 
     pub(crate) fn advance(&mut self, now: Time, interval: Duration) {
         let step = now.since(self.reading).min(interval.saturating_add(MAX_SKEW));
-        (self.reading, self.elapsed) = (now, self.elapsed.saturating_add(step));
+        self.reading = now;
+        self.elapsed = self.elapsed.saturating_add(step);
     }
 
     /// Returns what has passed since `elapsed` had this value.
@@ -45,20 +46,26 @@ impl RepeatedTimes {
     /// Records a reading of a clock, if the archive had `reached` a much later time before. The
     /// clock is read once in each `interval`.
     pub(crate) fn observe(&mut self, reading: Time, reached: Time, interval: Duration) {
+        if reached.since(reading) <= MAX_SKEW {
+            return;
+        }
+
         let margin = u64::try_from(interval.saturating_add(MAX_SKEW).as_micros()).unwrap_or(0);
+        let next_reading = reached.min(Time(reading.0.saturating_add(margin)));
+        if self.0.iter().any(|range| range.contains(&reading) && range.contains(&next_reading)) {
+            return;
+        }
+
+        // The second margin saves changes, each of which makes a mirror repeat its upload.
         let from = Time(reading.0.saturating_sub(margin));
-        let until =
-            |margins| reached.min(Time(reading.0.saturating_add(margin.saturating_mul(margins))));
-        let is_known = |it: &RangeInclusive<Time>| it.contains(&reading) && it.contains(&until(1));
-        if reached.since(reading) > MAX_SKEW && !self.0.iter().any(is_known) {
-            // The second margin saves changes, each of which makes a mirror repeat its upload.
-            self.0 = merged(self.0.drain(..).chain([from..=until(2)]));
-            // Beyond the limit, the moments between the two oldest ranges are given up too.
-            if let [first, second, ..] = &*self.0
-                && !self.is_bounded()
-            {
-                self.0.splice(..2, [*first.start()..=*second.end()]);
-            }
+        let until = reached.min(Time(next_reading.0.saturating_add(margin)));
+        self.0 = merged(self.0.drain(..).chain([from..=until]));
+
+        // Beyond the limit, the moments between the two oldest ranges count as repeated too.
+        if !self.is_bounded()
+            && let [first, second, ..] = &*self.0
+        {
+            self.0.splice(..2, [*first.start()..=*second.end()]);
         }
     }
 
@@ -68,28 +75,48 @@ impl RepeatedTimes {
 
     /// Returns the parts of a range that were not repeated.
     pub(crate) fn removed_from(&self, range: &RangeInclusive<Time>) -> Vec<RangeInclusive<Time>> {
-        let (mut from, mut parts) = (*range.start(), Vec::new());
+        let mut from = *range.start();
+        let mut parts = Vec::new();
         for repeated in &self.0 {
-            let before = repeated.start().0.checked_sub(1).map(Time);
-            parts.extend(before.map(|before| from..=before.min(*range.end())));
+            if let Some(before) = repeated.start().0.checked_sub(1) {
+                parts.push(from..=Time(before).min(*range.end()));
+            }
             from = from.max(Time(repeated.end().0.saturating_add(1)));
         }
         merged(parts.into_iter().chain([from..=*range.end()]))
     }
 }
 
+/// Returns the times that both lists contain. `sorted` must be a result of [`merged`].
+pub(crate) fn intersection(
+    ranges: &[RangeInclusive<Time>],
+    sorted: &[RangeInclusive<Time>],
+) -> Vec<RangeInclusive<Time>> {
+    let mut common = Vec::new();
+    for range in ranges {
+        let first = sorted.partition_point(|other| other.end() < range.start());
+        for other in sorted[first..].iter().take_while(|other| other.start() <= range.end()) {
+            common.push(*range.start().max(other.start())..=*range.end().min(other.end()));
+        }
+    }
+    merged(common.into_iter())
+}
+
 /// Sorts ranges, and joins those that overlap.
 pub(crate) fn merged(
     ranges: impl Iterator<Item = RangeInclusive<Time>>,
 ) -> Vec<RangeInclusive<Time>> {
-    let mut ranges: Vec<_> = ranges.filter(|it| !it.is_empty()).collect();
-    ranges.sort_by_key(|it| *it.start());
-    ranges.dedup_by(|next, last| {
-        let overlaps = next.start() <= last.end();
-        if overlaps {
-            *last = *last.start()..=*next.end().max(last.end());
+    let mut ranges: Vec<_> = ranges.filter(|range| !range.is_empty()).collect();
+    ranges.sort_by_key(|range| *range.start());
+
+    let mut joined: Vec<RangeInclusive<Time>> = Vec::new();
+    for range in ranges {
+        match joined.last_mut() {
+            Some(last) if range.start() <= last.end() => {
+                *last = *last.start()..=*range.end().max(last.end());
+            }
+            _ => joined.push(range),
         }
-        overlaps
-    });
-    ranges
+    }
+    joined
 }

@@ -89,23 +89,34 @@ pub(crate) struct Period {
 impl Period {
     /// Returns the position within this period that is nearest to `wanted`.
     pub(crate) fn clamp(&self, shard: i32, wanted: Position) -> Position {
-        let first = self.first.positions.get(&shard).map_or(wanted, |first| wanted.max(*first));
-        self.last
-            .positions
-            .get(&shard)
-            .filter(|_| !self.is_open)
-            .map_or(first, |last| first.min(*last))
+        let mut position = wanted;
+        if let Some(first) = self.first.positions.get(&shard) {
+            position = position.max(*first);
+        }
+
+        if !self.is_open
+            && let Some(last) = self.last.positions.get(&shard)
+        {
+            position = position.min(*last);
+        }
+        position
     }
 
     /// Returns whether retention has removed all states that a shard had in this closed period.
     fn has_expired(&self, manifest: &Manifest) -> bool {
-        let [first, last] = [&self.first, &self.last].map(|it| it.positions.get(&manifest.shard));
-        let Some((first, last)) = first.zip(last).filter(|_| !self.is_open) else { return false };
-        let ends = manifest
+        if self.is_open {
+            return false;
+        }
+        let Some(first) = self.first.positions.get(&manifest.shard) else { return false };
+        let Some(last) = self.last.positions.get(&manifest.shard) else { return false };
+
+        // If no window reaches the period, its log has not expired: it is not uploaded yet.
+        let oldest_start = manifest
             .windows()
-            .map(|it| [it.snapshot.at, it.end].map(|lsn| it.timeline.tip.position(lsn)));
-        let mut not_before = ends.filter(|[_, end]| end >= first).peekable();
-        not_before.peek().is_some() && not_before.all(|[start, _]| start > *last)
+            .filter(|window| window.timeline.tip.position(window.end) >= *first)
+            .map(|window| window.timeline.tip.position(window.snapshot.at))
+            .min();
+        oldest_start.is_some_and(|start| start > *last)
     }
 }
 
@@ -123,7 +134,7 @@ pub(crate) struct ClusterManifest {
 impl Checked for ClusterManifest {
     fn check(&self) -> std::result::Result<(), Flaw> {
         // Each shard of a layout costs its readers two requests.
-        if self.periods.iter().any(|it| it.layout.shards.len() > MAX_SHARDS) {
+        if self.periods.iter().any(|period| period.layout.shards.len() > MAX_SHARDS) {
             return Err("has more shards than a cluster can have");
         }
         Ok(())
@@ -137,24 +148,27 @@ impl ClusterManifest {
             period.is_open = is_same && is_open;
             if is_same {
                 if let Some(cut) = cut {
-                    (period.last.began, period.last.ended) = (cut.began, cut.ended);
+                    period.last.began = cut.began;
+                    period.last.ended = cut.ended;
                     period.last.positions.extend(&cut.positions);
                 }
                 return;
             }
         }
-        let period = |cut: &Cut| Period {
-            layout: layout.clone(),
-            first: cut.clone(),
-            last: cut.clone(),
-            is_open,
-        };
-        self.periods.extend(cut.map(period));
+
+        if let Some(cut) = cut {
+            self.periods.push(Period {
+                layout: layout.clone(),
+                first: cut.clone(),
+                last: cut.clone(),
+                is_open,
+            });
+        }
     }
 
     /// Returns the period of the layout with this fingerprint.
     pub(crate) fn period(&self, layout: u64) -> Result<&Period> {
-        self.periods.iter().rfind(|it| it.layout.fingerprint() == layout).ok_or_else(|| {
+        self.periods.iter().rfind(|period| period.layout.fingerprint() == layout).ok_or_else(|| {
             let cause = "the archive lacks the state that this site has; create the site again";
             ArchiveError::NotRestorable(cause.to_owned())
         })
@@ -165,10 +179,12 @@ impl ClusterManifest {
         &self,
     ) -> impl DoubleEndedIterator<Item = (&Period, RangeInclusive<Time>)> {
         self.periods.iter().enumerate().map(|(index, period)| {
-            let next = self.periods.get(index + 1).map(|next| next.first.ended);
-            let next = next.filter(|next| next.since(period.last.ended) <= MAX_BRIDGED_GAP);
-            let until =
-                if period.is_open { Time(u64::MAX) } else { next.unwrap_or(period.last.ended) };
+            let next_start = self.periods.get(index + 1).map(|next| next.first.ended);
+            let until = match next_start {
+                _ if period.is_open => Time(u64::MAX),
+                Some(start) if start.since(period.last.ended) <= MAX_BRIDGED_GAP => start,
+                _ => period.last.ended,
+            };
             (period, period.first.ended..=until)
         })
     }
@@ -198,15 +214,19 @@ impl Archive {
         mut change: impl FnMut(&mut ClusterManifest) -> Result<()>,
     ) -> Result<ClusterManifest> {
         let claim_and_change = |found: Option<ClusterManifest>| {
-            if found.is_none() {
-                self.check_conditions(&format!("probe-{cluster:x}-{}", Time::now().0))?;
-            }
-            let mut manifest =
-                found.unwrap_or_else(|| ClusterManifest { cluster, ..ClusterManifest::default() });
+            let mut manifest = match found {
+                Some(manifest) => manifest,
+                None => {
+                    self.check_conditions(&format!("probe-{cluster:x}-{}", Time::now().0))?;
+                    ClusterManifest { cluster, ..ClusterManifest::default() }
+                }
+            };
             if manifest.cluster != cluster {
                 return Err(ArchiveError::Foreign);
             }
-            change(&mut manifest).map(|()| manifest)
+
+            change(&mut manifest)?;
+            Ok(manifest)
         };
         self.update(NAME, claim_and_change)
     }
@@ -222,7 +242,9 @@ impl Archive {
             manifest.periods.push(Period { is_open: true, ..period });
             Ok(())
         })?;
-        self.mark_home().map(drop)
+
+        self.mark_home()?;
+        Ok(())
     }
 
     /// Records the present layout for the coordinator of `epoch`, with a cut if all shards answer.
@@ -245,20 +267,23 @@ impl Archive {
                      cluster, stop the copy and restart this coordinator; else stop this one",
                 ));
             }
+
             manifest.epoch = epoch;
             manifest.observe(layout, is_open, cut);
+
             // Each move of rows leaves a period. One shard tells which of them have expired.
             if is_open
                 && manifest.periods.len() > 1
-                && let Some(Ok(shard)) = layout.shards.first().map(|it| self.manifest(*it))
+                && let Some(shard) = layout.shards.first()
+                && let Ok(shard) = self.manifest(*shard)
+                && let Some(newest) = manifest.periods.pop()
             {
-                let newest = manifest.periods.pop();
                 manifest.periods.retain(|period| !period.has_expired(&shard));
-                manifest.periods.extend(newest);
+                manifest.periods.push(newest);
             }
             Ok(())
-        })
-        .map(drop)
+        })?;
+        Ok(())
     }
 }
 
@@ -297,6 +322,9 @@ mod tests {
         let mut manifest = ClusterManifest::default();
         observe(&mut manifest, 1, true, Some(10));
         observe(&mut manifest, 2, true, None);
-        assert_eq!(Vec::from_iter(manifest.timed_periods().map(|it| it.1)), [Time(10)..=Time(10)]);
+        assert_eq!(
+            Vec::from_iter(manifest.timed_periods().map(|(_, times)| times)),
+            [Time(10)..=Time(10)]
+        );
     }
 }

@@ -18,8 +18,9 @@ impl Archive {
 
     /// Returns whether the archive is known to have been written elsewhere.
     pub(crate) fn is_copy(&self) -> bool {
-        let differs = |place| Some(self.health().ok()?.home? != place);
-        self.objects.place().and_then(differs).unwrap_or(false)
+        let Some(place) = self.objects.place() else { return false };
+        let Ok(health) = self.health() else { return false };
+        health.home.is_some_and(|home| home != place)
     }
 
     /// Forgets the newest uploads as far as they are missing, and returns whether log was among
@@ -28,17 +29,20 @@ impl Archive {
         let listing = self.listing(&Manifest::directory(manifest.shard))?;
         let timeline = &mut manifest.current;
         let end = timeline.tip.lsn;
-        let first = timeline.snapshots.first().map_or(timeline.start, |it| it.at);
+        let first = timeline.snapshots.first().map_or(timeline.start, |snapshot| snapshot.at);
+
         while let Some(last) =
-            timeline.extents.pop_if(|it| listing.lacks(&it.object) && it.from >= first)
+            timeline.extents.pop_if(|extent| listing.lacks(&extent.object) && extent.from >= first)
         {
             timeline.tip.lsn = last.from;
         }
+
         while let [.., _, last] = &*timeline.snapshots
             && (last.at > timeline.tip.lsn || listing.lacks(&last.index))
         {
             timeline.snapshots.pop();
         }
+
         if timeline.tip.lsn < end {
             timeline.complete = timeline.complete.min(timeline.sealed_before(timeline.tip.lsn));
         }

@@ -10,12 +10,11 @@ pub async fn detached<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ArchiveError> + Send + 'static,
 ) -> Result<T, ArchiveError> {
     let (sender, result) = tokio::sync::oneshot::channel();
-    // Without the thread, the channel closes.
-    drop(
-        std::thread::Builder::new()
-            .name("archive".to_owned())
-            .spawn(move || drop(sender.send(work()))),
-    );
+
+    // If the thread cannot be started, the channel closes, which is reported below.
+    let thread = std::thread::Builder::new().name("archive".to_owned());
+    thread.spawn(move || sender.send(work()).ok()).ok();
+
     let cause = "a thread has exited, or cannot be started; check the process limit (ulimit -u)";
     result.await.map_err(|_| ArchiveError::Local(cause.to_owned()))?
 }

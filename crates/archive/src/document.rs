@@ -37,8 +37,10 @@ pub(crate) fn encode(value: &impl Serialize, max_bytes: usize) -> Result<Vec<u8>
             max_bytes >> 20
         )));
     }
+
     let mut payload = zstd::bulk::compress(&plain, 1).map_err(ArchiveError::local)?;
-    // A document that compresses too well is padded.
+
+    // A document that compresses too well is padded, because readers would refuse it.
     let missing = plain.len().div_ceil(MAX_EXPANSION).saturating_sub(payload.len());
     if missing > 0 {
         payload.extend(SKIPPABLE_FRAME.to_le_bytes());
@@ -50,9 +52,10 @@ pub(crate) fn encode(value: &impl Serialize, max_bytes: usize) -> Result<Vec<u8>
 
 /// Decodes a manifest with its revision.
 pub(crate) fn decode_manifest<T: Checked>(name: &str, payload: &[u8]) -> Result<(u64, T)> {
-    let found: (u64, T) = parse(name, &decompress(name, payload, MAX_MANIFEST_BYTES)?)?;
-    found.1.check().map_err(|flaw| ArchiveError::corrupt(name, flaw))?;
-    Ok(found)
+    let plain = decompress(name, payload, MAX_MANIFEST_BYTES)?;
+    let (revision, manifest): (u64, T) = parse(name, &plain)?;
+    manifest.check().map_err(|flaw| ArchiveError::corrupt(name, flaw))?;
+    Ok((revision, manifest))
 }
 
 /// Decodes a list.

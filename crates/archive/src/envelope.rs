@@ -33,6 +33,19 @@ const ENCRYPTION_BYTES: u64 = 16 + 32 + 8;
 struct Key(Vec<u8>);
 
 impl Key {
+    /// Parses 64 hexadecimal digits.
+    fn parse(line: &str) -> Option<Self> {
+        if line.len() != 64 {
+            return None;
+        }
+
+        let mut bytes = Vec::new();
+        for at in (0..line.len()).step_by(2) {
+            bytes.push(u8::from_str_radix(line.get(at..at + 2)?, 16).ok()?);
+        }
+        Some(Self(bytes))
+    }
+
     fn id(&self) -> u64 {
         let hash = digest::digest(&digest::SHA256, &[b"outrigger key id", &*self.0].concat());
         hash.as_ref().first_chunk().map_or(0, |id| u64::from_be_bytes(*id))
@@ -56,19 +69,12 @@ impl Keys {
             ArchiveError::Config(format!("the key file {}: {cause}", file.display()))
         };
         let text = private::read_key(file).map_err(|cause| invalid(&cause))?;
-        let key = |line: &str| {
-            let byte = |at| u8::from_str_radix(line.get(at..at + 2)?, 16).ok();
-            (0..64)
-                .step_by(2)
-                .map(byte)
-                .collect::<Option<_>>()
-                .filter(|_| line.len() == 64)
-                .map(Key)
-        };
         let keys: Option<Vec<_>> =
-            String::from_utf8_lossy(&text).split_whitespace().map(key).collect();
-        let keys = keys.filter(|keys| !keys.is_empty()).map(Self);
-        keys.ok_or_else(|| invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`"))
+            String::from_utf8_lossy(&text).split_whitespace().map(Key::parse).collect();
+        match keys {
+            Some(keys) if !keys.is_empty() => Ok(Self(keys)),
+            _ => Err(invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`")),
+        }
     }
 
     /// Returns the name for a payload with this hash, in hexadecimal digits.
@@ -101,7 +107,9 @@ impl Keys {
             cipher.seal_in_place_append_tag(nonce, Aad::from(name), &mut bytes).map_err(failed)?;
             bytes.extend(salt.into_iter().chain(key.id().to_be_bytes()));
         }
-        bytes.extend([u8::from(!self.0.is_empty()), VERSION]);
+
+        let is_encrypted = !self.0.is_empty();
+        bytes.extend([u8::from(is_encrypted), VERSION]);
         bytes.extend(checksum(name, &bytes));
         Ok(bytes.into())
     }
@@ -117,13 +125,14 @@ impl Keys {
             return Err(ArchiveError::Config(cause));
         }
         if *is_encrypted == 0 {
-            // Otherwise a forger would need no key.
+            // A reader with a key refuses plain objects, or a forger would need no key.
             if !self.0.is_empty() {
                 let cause = "the archive is not encrypted; give no key file, or use another URL";
                 return Err(ArchiveError::WrongKey(cause.to_owned()));
             }
             return Ok(stored.slice(..body.len()));
         }
+
         let (body, id) = body.split_last_chunk().ok_or_else(|| corrupt("is too short"))?;
         let (body, salt) = body.split_last_chunk::<32>().ok_or_else(|| corrupt("is too short"))?;
         let id = u64::from_be_bytes(*id);
@@ -133,9 +142,11 @@ impl Keys {
                  has it (--key-file)"
             ))
         })?;
+
         let forged = |Unspecified| corrupt("fails its authentication");
         let (cipher, nonce) = key.derive(salt).map_err(forged)?;
         stored.truncate(body.len());
+
         let mut bytes = Vec::from(stored);
         let len = cipher.open_in_place(nonce, Aad::from(name), &mut bytes).map_err(forged)?.len();
         bytes.truncate(len);
@@ -166,6 +177,7 @@ mod tests {
                 |name, bytes| matches!(keys.open(name, bytes), Err(ArchiveError::Corrupt { .. }));
             assert_eq!(keys.open("a", sealed.clone()).unwrap(), "rows");
             assert!(is_corrupt("b", sealed.clone()));
+
             for at in 0..sealed.len() {
                 let mut flipped = sealed.to_vec();
                 flipped[at] ^= 1;
@@ -187,11 +199,13 @@ mod tests {
         let seal = |with| keys(with).seal("a", b"secret".to_vec()).unwrap();
         assert_eq!(keys(&[2, 1]).open("a", seal(&[1])).unwrap(), "secret");
         assert!(!seal(&[1]).starts_with(b"secret"));
+
         for (sealed, with) in
             [(seal(&[1]), keys(&[2])), (seal(&[1]), keys(&[])), (seal(&[]), keys(&[1]))]
         {
             assert!(matches!(with.open("a", sealed), Err(ArchiveError::WrongKey(_))));
         }
+
         let mut forged = seal(&[1]).to_vec();
         forged.truncate(forged.len() - 4);
         forged[0] ^= 1;

@@ -64,7 +64,8 @@ impl FollowSource {
     /// Returns the history that a plan restores.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
-        let shards = plan.shards.iter().map(|it| (it.shard, FollowedLog::new(it, it.end.lsn)));
+        let shards =
+            plan.shards.iter().map(|plan| (plan.shard, FollowedLog::new(plan, plan.end.lsn)));
         Self { layout: plan.layout.fingerprint(), shards: shards.collect() }
     }
 
@@ -82,29 +83,37 @@ impl FollowSource {
     /// # Errors
     /// The archive lacks some of the log that leads there.
     pub fn expanded(&self, inventory: &Inventory) -> Result<Option<Self>> {
-        let (plan, own) =
-            (inventory.plan(&Target::Latest)?, inventory.cluster.period(self.layout)?);
+        let plan = inventory.plan(&Target::Latest)?;
+        let own = inventory.cluster.period(self.layout)?;
         let version = |layout: &Layout| layout.map.as_ref().map(|map| map.version);
         if version(&plan.layout) <= version(&own.layout) {
             return Ok(None);
         }
+
         let mut shards = self.shards.clone();
         for plan in &plan.shards {
             let shard = plan.shard;
             let manifest = inventory.shards.get(&shard).ok_or_else(|| not_archived(shard))?;
+
+            // A shard that the site has continues from its own period, and a new one from the last
+            // period in which it had no rows.
             let mut periods = inventory.cluster.periods.iter();
-            let before = periods.rfind(|it| *it == own || !it.layout.shards.contains(&shard));
-            let from = before
-                .and_then(|period| period.last.positions.get(&shard))
-                .filter(|at| {
-                    manifest.windows().any(|it| it.contains(**at) && it.contains(plan.end))
-                })
-                .ok_or_else(|| manifest.expired())?;
+            let before =
+                periods.rfind(|period| *period == own || !period.layout.shards.contains(&shard));
+            let Some(from) = before.and_then(|period| period.last.positions.get(&shard)) else {
+                return Err(manifest.expired());
+            };
+            if !manifest.windows().any(|window| window.contains(*from) && window.contains(plan.end))
+            {
+                return Err(manifest.expired());
+            }
+
             let followed = shards.entry(shard).or_insert(FollowedLog::new(plan, from.lsn));
             if followed.timeline_in(manifest)?.number != plan.timeline {
                 return Err(manifest.expired());
             }
         }
+
         Ok(Some(Self { layout: plan.layout.fingerprint(), shards }))
     }
 
@@ -114,17 +123,21 @@ impl FollowSource {
     /// The archive does not have this history.
     pub fn activity(&self, inventory: &Inventory) -> Result<SourceActivity> {
         for (shard, log) in &self.shards {
-            log.timeline_in(inventory.shards.get(shard).ok_or_else(|| not_archived(*shard))?)?;
+            let manifest = inventory.shards.get(shard).ok_or_else(|| not_archived(*shard))?;
+            log.timeline_in(manifest)?;
         }
+
         let manifests = || inventory.shards.values();
-        let interval = manifests().map(|it| it.interval).max().unwrap_or_default();
-        let is_stopped = manifests().all(|it| it.closed_at == Some(it.current.end()))
+        let interval = manifests().map(|manifest| manifest.interval).max().unwrap_or_default();
+        let is_stopped = manifests()
+            .all(|manifest| manifest.closed_at == Some(manifest.current.end()))
             && inventory.missing_shards().next().is_none()
-            && inventory.cluster.periods.last().is_some_and(|it| it.is_open);
+            && inventory.cluster.periods.last().is_some_and(|period| period.is_open);
+        let complete = manifests().map(|manifest| manifest.current.complete).max();
         Ok(SourceActivity {
-            uptimes: manifests().map(|it| it.uptime).collect(),
+            uptimes: manifests().map(|manifest| manifest.uptime).collect(),
             silence_limit: interval.saturating_add(SILENCE_MARGIN),
-            stopped_at: manifests().map(|it| it.current.complete).max().filter(|_| is_stopped),
+            stopped_at: if is_stopped { complete } else { None },
             obstacle: None,
         })
     }

@@ -160,7 +160,9 @@ impl Drop for Follower {
         self.shared.stopped.notify_all();
         self.archive.interrupt();
         // A panic has already been reported.
-        drop(self.thread.take().map(JoinHandle::join));
+        if let Some(thread) = self.thread.take() {
+            drop(thread.join());
+        }
     }
 }
 
@@ -185,23 +187,32 @@ struct Cursor {
     pending: Vec<PendingCommit>,
 }
 
+impl Cursor {
+    fn pending_bytes(&self) -> u64 {
+        match (self.pending.first(), self.pending.last()) {
+            (Some(first), Some(last)) => last.end().since(first.start()),
+            _ => 0,
+        }
+    }
+}
+
 impl Task {
     fn run(&self) {
         let mut cursor = Cursor::default();
         loop {
             if let Some(epoch) = self.replica.status().serving_epoch {
                 let result = self.round(epoch, &mut cursor);
-                let error = result.err().filter(|_| !*self.shared.is_stopping.lock());
-                Failure::record(
-                    &mut self.shared.status.lock().failure,
-                    "following the archive",
-                    error.as_ref(),
-                );
+
+                // Stopping interrupts the requests, which is not a failure of the archive.
+                let error = if *self.shared.is_stopping.lock() { None } else { result.err() };
+                let mut status = self.shared.status.lock();
+                Failure::record(&mut status.failure, "following the archive", error.as_ref());
             } else {
                 *self.shared.status.lock() = FollowStatus::default();
             }
+
             let mut is_stopping = self.shared.is_stopping.lock();
-            self.shared.stopped.wait_while_for(&mut is_stopping, |it| !*it, INTERVAL);
+            self.shared.stopped.wait_while_for(&mut is_stopping, |is_set| !*is_set, INTERVAL);
             if *is_stopping {
                 return;
             }
@@ -210,31 +221,24 @@ impl Task {
 
     fn round(&self, epoch: Epoch, cursor: &mut Cursor) -> Result<()> {
         if cursor.epoch != Some(epoch) {
-            let mut new = Cursor { epoch: Some(epoch), ..Cursor::default() };
-            // ORDER: all that earlier followers have appended is applied before the marks are read.
-            self.append(&mut new, &[], FollowMark::Time, 0)?;
-            self.wait_applied(&mut new)?;
-            let read =
-                |mark| (self.marks.read)(mark, self.replica.identity().cluster, &*self.store);
-            *cursor = Cursor {
-                lsn: read(FollowMark::Lsn)?,
-                time: Time(read(FollowMark::Time)?),
-                stage: read(FollowMark::Stage)?,
-                ..new
-            };
+            *cursor = self.read_marks(epoch)?;
         }
+
         // A shard that was added to the site has no marks from a restore.
         if cursor.stage < FollowMark::FOLLOWING {
             self.append(cursor, &[], FollowMark::Stage, FollowMark::FOLLOWING)?;
             cursor.stage = FollowMark::FOLLOWING;
         }
+
         self.commit(cursor, cursor.time)?;
         if cursor.stage != FollowMark::FOLLOWING {
             return Ok(());
         }
+
         if self.mode != FollowMode::PromoteNow {
             self.catch_up(cursor)?;
         }
+
         if matches!(self.mode, FollowMode::Promote | FollowMode::PromoteNow) {
             self.append(cursor, &[], FollowMark::Stage, FollowMark::PROMOTED)?;
             cursor.stage = FollowMark::PROMOTED;
@@ -242,12 +246,28 @@ impl Task {
         self.commit(cursor, cursor.time)
     }
 
+    fn read_marks(&self, epoch: Epoch) -> Result<Cursor> {
+        let mut cursor = Cursor { epoch: Some(epoch), ..Cursor::default() };
+
+        // ORDER: all that earlier followers have appended is applied before the marks are read.
+        self.append(&mut cursor, &[], FollowMark::Time, 0)?;
+        self.wait_applied(&mut cursor)?;
+
+        let read = |mark| (self.marks.read)(mark, self.replica.identity().cluster, &*self.store);
+        cursor.lsn = read(FollowMark::Lsn)?;
+        cursor.time = Time(read(FollowMark::Time)?);
+        cursor.stage = read(FollowMark::Stage)?;
+        Ok(cursor)
+    }
+
+    /// Repeats the archived log after the cursor, as far as the followed layout reaches.
     fn catch_up(&self, cursor: &mut Cursor) -> Result<()> {
         let shard = self.replica.identity().shard.0;
         let Some(followed) = self.source.shards.get(&shard) else { return Ok(()) };
         let manifest = self.archive.manifest(shard)?;
         let timeline = followed.timeline_in(&manifest)?;
         cursor.lsn = cursor.lsn.max(followed.from);
+
         // ORDER: if the period is still open now, no rows have moved in the log of that manifest.
         let cluster = self.archive.cluster_manifest()?;
         let period = cluster.period(self.source.layout)?;
@@ -256,36 +276,39 @@ impl Task {
             self.shared.status.lock().lag_bytes = to.saturating_sub(cursor.lsn);
             self.repeat(&block, to, cursor)
         })?;
+
         let until = if period.is_open { timeline.complete } else { period.last.began };
         self.commit(cursor, timeline.complete.min(until))?;
         let mut status = self.shared.status.lock();
         status.lag_bytes = timeline.tip.lsn.saturating_sub(cursor.lsn);
         status.source_interval = manifest.interval;
         status.has_layout =
-            period.first.positions.get(&shard).is_none_or(|it| it.lsn <= cursor.lsn);
+            period.first.positions.get(&shard).is_none_or(|first| first.lsn <= cursor.lsn);
         status.is_layout_over = !period.is_open;
+
         if timeline.number == manifest.current.number {
             return Ok(());
         }
+
         let cause = "the archived log has a gap, so this site cannot follow it any further; \
                      create the site again";
         Err(ArchiveError::NotRestorable(cause.to_owned()))
     }
 
     fn repeat(&self, block: &Block, to: u64, cursor: &mut Cursor) -> Result<()> {
-        for batch in records(block, cursor.lsn, to)?
-            .split_inclusive(|it| it.flag != RecordFlag::BatchContinues)
-        {
+        let records = records(block, cursor.lsn, to)?;
+        for batch in records.split_inclusive(|record| record.flag != RecordFlag::BatchContinues) {
             let end = batch.last().map_or(cursor.lsn, |last| last.end.0);
             let bodies: Vec<_> = batch.iter().map(|record| &*record.body).collect();
             self.append(cursor, &bodies, FollowMark::Lsn, end)?;
             cursor.lsn = end;
-            let open = cursor.pending.first().zip(cursor.pending.last());
-            if open.is_some_and(|(first, last)| last.end().since(first.start()) >= WINDOW_BYTES) {
+
+            if cursor.pending_bytes() >= WINDOW_BYTES {
                 // The rest of this block was not acknowledged before it was sealed.
                 self.commit(cursor, Time(block.header().sealed_micros))?;
             }
         }
+
         cursor.lsn = block.end().0.min(to);
         Ok(())
     }
@@ -311,8 +334,10 @@ impl Task {
             self.append(cursor, &[], FollowMark::Time, time.0)?;
             cursor.time = time;
         }
+
         self.wait_applied(cursor)?;
         let mut status = self.shared.status.lock();
+
         // A shard that the source does not have yet lacks nothing.
         let is_followed = self.source.shards.contains_key(&self.replica.identity().shard.0);
         status.complete_until = Some(if is_followed { cursor.time } else { Time(u64::MAX) });
@@ -321,11 +346,11 @@ impl Task {
     }
 
     fn wait_applied(&self, cursor: &mut Cursor) -> Result<()> {
-        let token =
-            cursor.pending.last().map(|last| ReadToken { epoch: last.epoch(), end: last.end() });
+        let Some(last) = cursor.pending.last() else { return Ok(()) };
+        let token = ReadToken { epoch: last.epoch(), end: last.end() };
         cursor.pending.clear();
-        let Some(token) = token else { return Ok(()) };
-        // After an error the marks are read again.
+
+        // An error leaves the cursor without an epoch, so the next round reads the marks again.
         let epoch = cursor.epoch.take();
         block_on(self.replica.readable(ReadLevel::Token(token), COMMIT_TIMEOUT))?
             .map_err(ArchiveError::local)?;

@@ -59,7 +59,7 @@ impl Verification {
     /// repair them or report that they cannot.
     pub fn lost(&self) -> impl Iterator<Item = u64> {
         let names = self.findings.iter().filter_map(ArchiveError::object);
-        names.filter(|name| self.sound.lost.iter().all(|it| it != name)).map(name_hash)
+        names.filter(|name| self.sound.lost.iter().all(|manifest| manifest != name)).map(name_hash)
     }
 }
 
@@ -86,12 +86,16 @@ impl Archive {
         let depth = Depth::Existence { suspects: &before.lost };
         let mut found = check(self, depth, &mut BTreeSet::new(), &mut |_| {})?;
         let lost: BTreeSet<_> = found.lost().collect();
-        // A store that takes no writes must not hide a loss. The next check repeats them.
-        if lost != before.lost || found.sound.shards.keys().any(|it| !before.shards.contains(it)) {
+        let has_new_shard = found.sound.shards.keys().any(|shard| !before.shards.contains(shard));
+
+        // Errors of the writes below are ignored, because a store that takes no writes must not
+        // hide a loss. The next check repeats them.
+        if lost != before.lost || has_new_shard {
             drop(self.change_health(|record| {
                 record.shards.extend(found.sound.shards.keys());
-                record.lost = &(&record.lost - &before.lost) | &lost;
-                record.accepted = &record.accepted & &record.lost;
+                record.lost.retain(|hash| !before.lost.contains(hash));
+                record.lost.extend(&lost);
+                record.accepted.retain(|hash| record.lost.contains(hash));
             }));
         }
         for manifest in found.sound.shards.values() {
@@ -99,8 +103,10 @@ impl Archive {
                 drop(self.request_snapshot(manifest.shard));
             }
         }
-        let new = if found.broken.is_empty() { &lost - &before.accepted } else { lost };
-        found.findings.retain(|it| it.object().is_some_and(|name| new.contains(&name_hash(name))));
+        let reported = if found.broken.is_empty() { &lost - &before.accepted } else { lost };
+        found.findings.retain(|finding| {
+            finding.object().is_some_and(|name| reported.contains(&name_hash(name)))
+        });
         Ok(Health {
             losses: found.findings,
             restorable: found.sound.restorable(),
@@ -121,10 +127,13 @@ impl Archive {
         interval: Duration,
         done: &mut BTreeSet<u64>,
     ) -> Result<Duration> {
-        let age = self.health()?.read_at.filter(|at| *at <= now).map(|at| now.since(at));
-        if let Some(age) = age.filter(|age| *age < interval) {
-            return Ok(interval - age);
+        if let Some(read_at) = self.health()?.read_at
+            && read_at <= now
+            && now.since(read_at) < interval
+        {
+            return Ok(interval - now.since(read_at));
         }
+
         let lost: BTreeSet<_> = check(self, Depth::Contents, done, &mut |_| {})?.lost().collect();
         self.change_health(|record| {
             record.lost.extend(&lost);
@@ -136,12 +145,13 @@ impl Archive {
         Ok(interval)
     }
 
-    /// Has [`Self::check_health`] read these objects of [`Verification::lost`].
+    /// Makes [`Self::check_health`] read these objects of [`Verification::lost`].
     ///
     /// # Errors
     /// The record cannot be replaced.
     pub fn suspect(&self, lost: &[u64]) -> Result<()> {
-        self.change_health(|record| record.lost.extend(lost)).map(drop)
+        self.change_health(|record| record.lost.extend(lost))?;
+        Ok(())
     }
 
     /// Stops [`Self::check_health`] from reporting the losses that it has found so far.
@@ -149,6 +159,7 @@ impl Archive {
     /// # Errors
     /// The record cannot be replaced.
     pub fn accept_losses(&self) -> Result<()> {
-        self.change_health(|record| record.accepted.clone_from(&record.lost)).map(drop)
+        self.change_health(|record| record.accepted.clone_from(&record.lost))?;
+        Ok(())
     }
 }

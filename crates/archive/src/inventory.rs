@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, OUTDATED};
-use crate::clock::merged;
+use crate::clock::{intersection, merged};
 use crate::cluster_manifest::{self, ClusterManifest, Layout, Period, RestorePoint};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Manifest, not_archived};
@@ -51,7 +51,9 @@ impl ShardPlan {
 
     /// Returns whether this manifest still names all that the plan needs.
     pub(crate) fn is_kept_by(&self, manifest: &Manifest) -> bool {
-        manifest.windows().any(|it| *it.snapshot == self.snapshot && it.contains(self.end))
+        manifest
+            .windows()
+            .any(|window| *window.snapshot == self.snapshot && window.contains(self.end))
     }
 
     /// Returns the size of the snapshot plus the log space to replay, in bytes.
@@ -92,6 +94,22 @@ pub struct ShardSummary {
     pub wants_snapshot: bool,
 }
 
+impl ShardSummary {
+    fn new(manifest: &Manifest) -> Self {
+        let extents = manifest.timelines().flat_map(|timeline| &timeline.extents);
+        let snapshots = manifest.timelines().flat_map(|timeline| &timeline.snapshots);
+
+        Self {
+            shard: manifest.shard,
+            end: manifest.current.end(),
+            restorable_until: manifest.restorable_until(),
+            log_bytes: extents.map(|extent| extent.log_bytes).fold(0, u64::saturating_add),
+            snapshots: snapshots.map(|snapshot| (snapshot.taken, snapshot.bytes)).collect(),
+            wants_snapshot: manifest.wants_snapshot,
+        }
+    }
+}
+
 /// The manifests of an archive at one moment.
 #[derive(Debug)]
 pub struct Inventory {
@@ -118,7 +136,7 @@ impl Inventory {
     /// gives the nearest sound state.
     ///
     /// # Errors
-    /// The same.
+    /// As [`Self::read`].
     pub fn for_restore(archive: &Archive, accepts_nearest: bool) -> Result<Self> {
         if !accepts_nearest {
             return Self::read(archive);
@@ -135,25 +153,32 @@ impl Inventory {
                 Some(found) if found.cluster != before.cluster => {
                     findings.push(ArchiveError::corrupt(&name, "belongs to another cluster"));
                 }
-                found => shards.extend(found.map(|manifest| (*shard, manifest))),
+                Some(found) => {
+                    shards.insert(*shard, found);
+                }
+                None => {}
             }
         }
+
         // ORDER: if a period is still open now, no rows have moved in the log that was listed.
         let mut cluster: ClusterManifest = archive
             .check_manifest(cluster_manifest::NAME, findings)?
             .ok_or(ArchiveError::NoArchive)?;
+
         // The manifests above may be older than a point that was created meanwhile.
         cluster.points.retain(|point| before.points.contains(point));
         let mut is_short = false;
         if archive.is_copy() {
             // A manifest and its second copy were read at different moments, too.
-            findings.retain(
-                |it| !matches!(it, ArchiveError::Corrupt { cause, .. } if cause == OUTDATED),
-            );
+            findings.retain(|finding| match finding {
+                ArchiveError::Corrupt { cause, .. } => cause != OUTDATED,
+                _ => true,
+            });
             for manifest in shards.values_mut() {
                 is_short |= archive.end_at_copied(manifest)?;
             }
         }
+
         let lost = findings.iter().filter_map(ArchiveError::object).map(str::to_owned);
         Ok(Self {
             archive: archive.clone(),
@@ -176,7 +201,8 @@ impl Inventory {
     /// restored, and retain log until [`Archive::delete_point`] removes them.
     #[must_use]
     pub fn unfinished_points(&self) -> BTreeSet<&str> {
-        let names = self.shards.values().flat_map(|it| &it.pins).map(|pin| pin.name.as_str());
+        let names =
+            self.shards.values().flat_map(|manifest| &manifest.pins).map(|pin| pin.name.as_str());
         names.filter(|name| self.points().iter().all(|point| point.name != *name)).collect()
     }
 
@@ -188,71 +214,68 @@ impl Inventory {
 
     /// Returns the shards of the newest layout that have no manifest.
     pub fn missing_shards(&self) -> impl Iterator<Item = i32> {
-        let all = self.cluster.periods.last().into_iter().flat_map(|it| &it.layout.shards);
-        all.copied().filter(|it| !self.shards.contains_key(it))
+        let all = self.cluster.periods.last().into_iter().flat_map(|period| &period.layout.shards);
+        all.copied().filter(|shard| !self.shards.contains_key(shard))
     }
 
     /// Limits all plans to one shard, so that the loss of others does not matter.
     pub fn retain_shard(&mut self, shard: i32) {
         let ClusterManifest { periods, points, .. } = &mut self.cluster;
-        periods.iter_mut().for_each(|period| period.layout.shards.retain(|it| *it == shard));
+        for period in periods {
+            period.layout.shards.retain(|other| *other == shard);
+        }
+
         for RestorePoint { layout, cut, .. } in points {
-            layout.shards.retain(|it| *it == shard);
-            cut.positions.retain(|it, _| *it == shard);
+            layout.shards.retain(|other| *other == shard);
+            cut.positions.retain(|other, _| *other == shard);
         }
     }
 
     /// Forgets what retention would delete at the time `now` under these options, so that a change
     /// of the options can be previewed. The archive does not change.
     pub fn apply_retention(&mut self, options: &ArchiveOptions, now: Time) {
-        self.shards.values_mut().for_each(|manifest| expire(manifest, options, now));
+        for manifest in self.shards.values_mut() {
+            expire(manifest, options, now);
+        }
     }
 
     /// Describes each shard.
     pub fn shards(&self) -> impl Iterator<Item = ShardSummary> {
-        self.shards.values().map(|it| ShardSummary {
-            shard: it.shard,
-            end: it.current.end(),
-            restorable_until: it.restorable_until(),
-            log_bytes: it
-                .timelines()
-                .flat_map(|it| &it.extents)
-                .fold(0, |sum, it| sum.saturating_add(it.log_bytes)),
-            snapshots: it
-                .timelines()
-                .flat_map(|it| &it.snapshots)
-                .map(|it| (it.taken, it.bytes))
-                .collect(),
-            wants_snapshot: it.wants_snapshot,
-        })
+        self.shards.values().map(ShardSummary::new)
     }
 
     /// Returns the times to which all shards can be restored, the oldest first.
     #[must_use]
     pub fn restorable(&self) -> Vec<RangeInclusive<Time>> {
-        let of_shard = |it: &Manifest| merged(it.windows().flat_map(|it| it.restorable()));
-        let by_shard: BTreeMap<_, _> =
-            self.shards.iter().map(|(shard, manifest)| (shard, of_shard(manifest))).collect();
-        let of_period = |(period, times): (&Period, RangeInclusive<Time>)| {
-            period.layout.shards.iter().fold(vec![times], |common, shard| {
-                let own = by_shard.get(shard).map_or(&[][..], Vec::as_slice);
-                let overlaps = |times: RangeInclusive<Time>| {
-                    let (from, to) = times.into_inner();
-                    let later = own.iter().skip(own.partition_point(|it| *it.end() < from));
-                    let overlapping = later.take_while(move |it| *it.start() <= to);
-                    overlapping.map(move |it| from.max(*it.start())..=to.min(*it.end()))
-                };
-                merged(common.into_iter().flat_map(overlaps))
-            })
-        };
-        merged(self.cluster.timed_periods().flat_map(of_period))
+        let mut by_shard = BTreeMap::new();
+        for (shard, manifest) in &self.shards {
+            let times = manifest.windows().flat_map(|window| window.restorable());
+            by_shard.insert(shard, merged(times));
+        }
+
+        let mut restorable = Vec::new();
+        for (period, times) in self.cluster.timed_periods() {
+            let mut common = vec![times];
+            for shard in &period.layout.shards {
+                match by_shard.get(shard) {
+                    Some(own) => common = intersection(&common, own),
+                    None => common.clear(),
+                }
+            }
+            restorable.append(&mut common);
+        }
+
+        merged(restorable.into_iter())
     }
 
-    /// Describes those times.
+    /// Describes the times of [`Self::restorable`] for a message.
     #[must_use]
     pub fn describe_restorable(&self) -> String {
-        let ranges: Vec<_> =
-            self.restorable().iter().map(|it| format!("{} to {}", it.start(), it.end())).collect();
+        let ranges: Vec<_> = self
+            .restorable()
+            .iter()
+            .map(|range| format!("{} to {}", range.start(), range.end()))
+            .collect();
         if ranges.is_empty() { "nothing".to_owned() } else { ranges.join(", and ") }
     }
 
@@ -265,11 +288,15 @@ impl Inventory {
             return self.plan_nearest(target);
         }
         let plan = self.plan_listed(target)?.ok_or_else(|| self.lacks(target))?;
-        let names = plan.shards.iter().map(|it| Manifest::name(it.shard));
-        let lost =
-            names.chain([cluster_manifest::NAME.to_owned()]).find(|it| self.lost.contains(it));
-        // Only the latest state depends on what a copy may lack.
-        match lost.filter(|_| *target == Target::Latest) {
+
+        // Only the latest state depends on what the copy of a manifest may lack.
+        if *target != Target::Latest {
+            return Ok(plan);
+        }
+
+        let of_shards = plan.shards.iter().map(|plan| Manifest::name(plan.shard));
+        let mut manifests = of_shards.chain([cluster_manifest::NAME.to_owned()]);
+        match manifests.find(|name| self.lost.contains(name)) {
             Some(name) => Err(ArchiveError::NotRestorable(format!(
                 "the archive's object {name} is lost or corrupt, and its copy may lack the last \
                  upload. It reaches {}; give a time, or add --nearest",
@@ -281,51 +308,74 @@ impl Inventory {
 
     /// Plans with the manifests as they were read, also from copies.
     fn plan_listed(&self, target: &Target) -> Result<Option<Plan>> {
-        let periods = self.cluster.timed_periods().rev();
-        Ok(match target {
+        match target {
             Target::Name(name) => {
                 let RestorePoint { layout, cut, .. } = self.point(name)?;
-                self.plan_positions(layout, cut.began, &cut.positions)
+                Ok(self.plan_positions(layout, cut.began, &cut.positions))
             }
-            Target::Time(time) => periods
-                .filter(|(_, times)| times.contains(time))
-                .find_map(|(period, _)| self.plan_time(period, *time).transpose())
-                .transpose()?,
-            // An earlier period serves only while a later one is not uploaded yet.
-            Target::Latest => periods
-                .take_while(|(period, _)| self.latest(period).is_some() || self.is_recent(period))
-                .find_map(|(period, _)| {
-                    let (time, positions) = self.latest(period)?;
-                    self.plan_period(period, time, positions)
-                }),
-        })
+            Target::Time(time) => {
+                for (period, times) in self.cluster.timed_periods().rev() {
+                    if times.contains(time)
+                        && let Some(plan) = self.plan_time(period, *time)?
+                    {
+                        return Ok(Some(plan));
+                    }
+                }
+                Ok(None)
+            }
+            Target::Latest => Ok(self.plan_latest()),
+        }
+    }
+
+    fn plan_latest(&self) -> Option<Plan> {
+        for period in self.cluster.periods.iter().rev() {
+            let Some((time, positions)) = self.latest(period) else {
+                // An earlier period serves only while a later one is not uploaded yet.
+                if self.is_recent(period) {
+                    continue;
+                }
+                return None;
+            };
+
+            if let Some(plan) = self.plan_period(period, time, positions) {
+                return Some(plan);
+            }
+        }
+
+        None
     }
 
     /// As [`Self::plan`], but takes the newest earlier state if the archive lacks the target.
     ///
     /// # Errors
-    /// The same, if there is none.
+    /// As [`Self::plan`], if there is no earlier state either.
     pub fn plan_nearest(&self, target: &Target) -> Result<Plan> {
         let find = |target: &Target| match self.plan_listed(target) {
             Err(ArchiveError::NotRestorable(_)) => Ok(None),
             result => result,
         };
-        let wanted = match (find(target)?, target) {
-            (Some(plan), _) => return Ok(plan),
-            (None, Target::Name(name)) => self.point(name)?.cut.began,
-            (None, Target::Time(time)) => *time,
-            (None, Target::Latest) => Time(u64::MAX),
+        if let Some(plan) = find(target)? {
+            return Ok(plan);
+        }
+
+        let wanted = match target {
+            Target::Name(name) => self.point(name)?.cut.began,
+            Target::Time(time) => *time,
+            Target::Latest => Time(u64::MAX),
         };
-        let ranges = self.restorable().into_iter().filter(|it| *it.start() <= wanted);
-        let times = ranges.map(|it| Target::Time(wanted.min(*it.end())));
+        let ranges = self.restorable().into_iter().filter(|range| *range.start() <= wanted);
+        let times = ranges.map(|range| Target::Time(wanted.min(*range.end())));
         let points = self
             .points()
             .iter()
-            .filter(|it| it.cut.ended <= wanted)
-            .map(|it| Target::Name(it.name.clone()));
-        let mut newest = None;
+            .filter(|point| point.cut.ended <= wanted)
+            .map(|point| Target::Name(point.name.clone()));
+        let mut newest: Option<Plan> = None;
         for candidate in times.chain(points) {
-            newest = newest.into_iter().chain(find(&candidate)?).max_by_key(|it: &Plan| it.time);
+            let Some(plan) = find(&candidate)? else { continue };
+            if newest.as_ref().is_none_or(|newest| plan.time >= newest.time) {
+                newest = Some(plan);
+            }
         }
         newest.ok_or_else(|| self.lacks(target))
     }
@@ -334,10 +384,11 @@ impl Inventory {
     /// `fresh`. Both must have one state; only the latest one may have grown, by up to an hour.
     #[must_use]
     pub fn can_continue(&self, earlier: &Plan, target: &Target, fresh: &Plan) -> bool {
-        let ends = |plan: &Plan| Vec::from_iter(plan.shards.iter().map(|it| it.end));
+        let ends = |plan: &Plan| Vec::from_iter(plan.shards.iter().map(|shard| shard.end));
         let is_recent = *target == Target::Latest && fresh.time.since(earlier.time) <= MAX_PLAN_AGE;
-        let is_kept =
-            |plan: &ShardPlan| self.shards.get(&plan.shard).is_some_and(|it| plan.is_kept_by(it));
+        let is_kept = |plan: &ShardPlan| {
+            self.shards.get(&plan.shard).is_some_and(|manifest| plan.is_kept_by(manifest))
+        };
         (is_recent || ends(earlier) == ends(fresh)) && earlier.shards.iter().all(is_kept)
     }
 
@@ -348,52 +399,56 @@ impl Inventory {
     }
 
     fn lacks(&self, target: &Target) -> ArchiveError {
-        let mut shards = self.cluster.periods.iter().flat_map(|period| &period.layout.shards);
-        let empty =
-            shards.find(|it| self.shards.get(it).is_none_or(|it| it.windows().next().is_none()));
-        match (self.restorable().is_empty(), empty) {
-            (true, Some(shard)) => not_archived(*shard),
-            (true, None) => {
-                ArchiveError::NotRestorable("the archive has no moment of all contents".to_owned())
-            }
-            (false, _) => ArchiveError::NotRestorable(format!(
-                "the archive cannot restore {target}; it has {}",
-                self.describe_restorable()
-            )),
+        if !self.restorable().is_empty() {
+            let restorable = self.describe_restorable();
+            return ArchiveError::NotRestorable(format!(
+                "the archive cannot restore {target}; it has {restorable}"
+            ));
         }
+
+        for shard in self.cluster.periods.iter().flat_map(|period| &period.layout.shards) {
+            let manifest = self.shards.get(shard);
+            if manifest.is_none_or(|manifest| manifest.windows().next().is_none()) {
+                return not_archived(*shard);
+            }
+        }
+
+        ArchiveError::NotRestorable("the archive has no moment of all contents".to_owned())
     }
 
     fn plan_time(&self, period: &Period, time: Time) -> Result<Option<Plan>> {
         let mut positions = BTreeMap::new();
         for shard in &period.layout.shards {
             let Some(manifest) = self.shards.get(shard) else { return Ok(None) };
-            let has_time = |it: &Window<'_>| it.restorable().iter().any(|it| it.contains(&time));
+            let has_time =
+                |window: &Window<'_>| window.restorable().iter().any(|range| range.contains(&time));
             let Some(window) = manifest.windows().find(has_time) else {
                 return Ok(None);
             };
+
             let lsn = self.archive.lsn_at(manifest, &window, time)?;
             positions.insert(*shard, window.timeline.tip.position(lsn));
         }
+
         Ok(self.plan_period(period, time, positions))
     }
 
     /// Returns whether the new shards of a period may still be at their first snapshots.
     fn is_recent(&self, period: &Period) -> bool {
         let newest = self.shards.values().filter_map(Manifest::restorable_until).max();
-        newest.is_some_and(|it| it.since(period.first.ended) <= FIRST_SNAPSHOT_TIME)
+        newest.is_some_and(|time| time.since(period.first.ended) <= FIRST_SNAPSHOT_TIME)
     }
 
     /// Returns the end of each shard, and the time up to which all are complete.
     fn latest(&self, period: &Period) -> Option<(Time, BTreeMap<i32, Position>)> {
-        let (mut time, mut positions) = (Time(u64::MAX), BTreeMap::new());
+        let mut time = Time(u64::MAX);
+        let mut positions = BTreeMap::new();
         for shard in &period.layout.shards {
             // A window that ends at a hole is not the latest state.
-            let window = self
-                .shards
-                .get(shard)?
-                .windows()
-                .next()
-                .filter(|it| it.end == it.timeline.tip.lsn)?;
+            let window = self.shards.get(shard)?.windows().next()?;
+            if window.end != window.timeline.tip.lsn {
+                return None;
+            }
             time = time.min(window.timeline.complete.max(window.timeline.began));
             positions.insert(*shard, window.timeline.end());
         }
@@ -406,9 +461,9 @@ impl Inventory {
         time: Time,
         mut positions: BTreeMap<i32, Position>,
     ) -> Option<Plan> {
-        positions
-            .iter_mut()
-            .for_each(|(shard, position)| *position = period.clamp(*shard, *position));
+        for (shard, position) in &mut positions {
+            *position = period.clamp(*shard, *position);
+        }
         let time = if period.is_open { time } else { time.min(period.last.began) };
         self.plan_positions(&period.layout, time, &positions)
     }
@@ -419,11 +474,12 @@ impl Inventory {
         time: Time,
         positions: &BTreeMap<i32, Position>,
     ) -> Option<Plan> {
-        let plan = |(shard, end): (&i32, &Position)| {
+        let mut shards = Vec::new();
+        for (shard, end) in positions {
             let manifest = self.shards.get(shard)?;
-            Some(ShardPlan::new(manifest, &manifest.windows().find(|it| it.contains(*end))?, *end))
-        };
-        let shards = positions.iter().map(plan).collect::<Option<_>>()?;
+            let window = manifest.windows().find(|window| window.contains(*end))?;
+            shards.push(ShardPlan::new(manifest, &window, *end));
+        }
         Some(Plan { time, layout: layout.clone(), epoch: self.cluster.epoch, shards })
     }
 }

@@ -1,5 +1,9 @@
 //! Continuous archiving of replicas to a directory or an object store, and point-in-time restore.
 //!
+//! Open an [`Archive`], and start an [`Archiver`] beside every replica of a shard. To restore, read
+//! the [`Inventory`], let it plan the way to a [`Target`], and pass the plan of each shard to
+//! [`restore::into_directory`]. [`verify`] reads every object, and tells what can be restored.
+//!
 //! An archive consists of immutable objects and of manifests that name them. No lock protects it:
 //! the [`Rule`]s make old primaries, late requests and repeated ones harmless. All functions block,
 //! so an async program calls them in `spawn_blocking`.

@@ -38,9 +38,11 @@ pub(crate) fn for_each_block(
                 format!("breaks the running hash at LSN {at}"),
             ));
         }
+
         payload.advance(block.stored().len());
         take(block)?;
     }
+
     Ok(())
 }
 
@@ -48,10 +50,29 @@ pub(crate) fn for_each_block(
 pub(crate) fn records(block: &Block, from: u64, to: u64) -> Result<Vec<Record>> {
     let corrupt =
         |cause: String| ArchiveError::corrupt(&format!("the block at LSN {}", block.lsn()), cause);
-    let records = block.records().map_err(|cause| corrupt(cause.to_string()))?;
-    let records = records.map(|record| record.map_err(|cause| corrupt(cause.to_string())));
-    let is_skipped = |it: &Record| it.flag == RecordFlag::Void || it.end.0 <= from || it.end.0 > to;
-    records.filter(|record| !record.as_ref().is_ok_and(is_skipped)).collect()
+
+    let mut records = Vec::new();
+    for record in block.records().map_err(|cause| corrupt(cause.to_string()))? {
+        let record = record.map_err(|cause| corrupt(cause.to_string()))?;
+        if record.flag != RecordFlag::Void && from < record.end.0 && record.end.0 <= to {
+            records.push(record);
+        }
+    }
+    Ok(records)
+}
+
+/// Returns whether the entries of an index are log objects that fill its range without a gap.
+fn covers_exactly(entries: &[Extent], index: &Extent) -> bool {
+    let mut from = index.from;
+    for entry in entries {
+        // The name of an object has its first LSN, so no object can be listed twice.
+        let has_own_name = entry.object.name.contains(&format!("-{from:016x}."));
+        if entry.from != from || entry.to <= from || entry.is_index || !has_own_name {
+            return false;
+        }
+        from = entry.to;
+    }
+    from == index.to
 }
 
 impl Archive {
@@ -60,16 +81,11 @@ impl Archive {
         if !extent.is_index {
             return Ok(vec![extent.clone()]);
         }
+
         let listed: Vec<Extent> = self.read_index(&extent.object)?;
-        // The name of an object has its first LSN, so no object is listed twice.
-        let follow = |from: u64, it: &Extent| {
-            let is_named = it.object.name.contains(&format!("-{from:016x}."));
-            (it.from == from && it.to > from && is_named && !it.is_index).then_some(it.to)
-        };
+
         // A round of the uploader may add some entries beyond the option.
-        if listed.len() > 2 * MAX_LOG_INDEX_ENTRIES
-            || listed.iter().try_fold(extent.from, follow) != Some(extent.to)
-        {
+        if listed.len() > 2 * MAX_LOG_INDEX_ENTRIES || !covers_exactly(&listed, extent) {
             return Err(ArchiveError::corrupt(&extent.object.name, "does not list its range"));
         }
         Ok(listed)
@@ -84,14 +100,16 @@ impl Archive {
         to: u64,
         mut take: impl FnMut(Block) -> Result<()>,
     ) -> Result<()> {
-        let overlaps = |it: &Extent| it.to > from && it.from < to && from < to;
+        let overlaps = |extent: &Extent| extent.to > from && extent.from < to && from < to;
         let mut extents = Vec::new();
-        for extent in timeline.extents.iter().filter(|it| overlaps(it)) {
+        for extent in timeline.extents.iter().filter(|extent| overlaps(extent)) {
             extents.extend(self.expand(extent)?.into_iter().filter(overlaps));
         }
-        let mut tip =
-            Tip { lsn: extents.first().map_or(from, |it| it.from.min(from)), ..Tip::default() };
-        self.read_ahead(extents.iter().map(|it| it.object.clone()).collect(), |payloads| {
+
+        let start = extents.first().map_or(from, |first| first.from.min(from));
+        let mut tip = Tip { lsn: start, ..Tip::default() };
+        let objects = extents.iter().map(|extent| extent.object.clone()).collect();
+        self.read_ahead(objects, |payloads| {
             for (extent, payload) in extents.iter().zip(payloads) {
                 if extent.from != tip.lsn {
                     break;
@@ -111,12 +129,19 @@ impl Archive {
         objects: Vec<ObjectRef>,
         take: impl FnOnce(&mut dyn Iterator<Item = Result<Bytes>>) -> Result<()>,
     ) -> Result<()> {
-        if objects.iter().all(|it| it.bytes < READ_AHEAD_BYTES) {
+        if objects.iter().all(|object| object.bytes < READ_AHEAD_BYTES) {
             return take(&mut self.read_each(objects));
         }
+
         std::thread::scope(|scope| {
             let (sender, payloads) = sync_channel(0);
-            let read = move || self.read_each(objects).try_for_each(|it| sender.send(it).ok());
+            let read = move || {
+                for payload in self.read_each(objects) {
+                    if sender.send(payload).is_err() {
+                        break;
+                    }
+                }
+            };
             Builder::new().spawn_scoped(scope, read).map_err(ArchiveError::local)?;
             take(&mut payloads.into_iter())
         })
@@ -129,10 +154,11 @@ impl Archive {
         window: &Window<'_>,
         time: Time,
     ) -> Result<u64> {
-        let is_later = |it: &Extent| it.sealed > time && it.from < window.end;
-        let Some(extent) = window.timeline.extents.iter().find(|it| is_later(it)) else {
+        let is_later = |extent: &Extent| extent.sealed > time && extent.from < window.end;
+        let Some(extent) = window.timeline.extents.iter().find(|extent| is_later(extent)) else {
             return Ok(window.end);
         };
+
         let mut lsn = window.end;
         if let Some(extent) = self.expand(extent)?.into_iter().find(is_later) {
             self.read_log(manifest, window.timeline, extent.from, extent.to, |block| {

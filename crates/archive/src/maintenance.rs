@@ -75,60 +75,80 @@ impl Maintenance {
                 self.delete_garbage(&manifest)?;
             }
             self.has_garbage = true;
-            manifest = self.archive.change(manifest.shard, |it| self.raise_floor(it, now))?;
+            manifest =
+                self.archive.change(manifest.shard, |latest| self.raise_floor(latest, now))?;
         }
-        // ORDER: a durable manifest has given the objects up.
+
+        // ORDER: objects are deleted only once a durable manifest no longer names them.
         let deleted = if self.has_garbage { self.delete_garbage(&manifest) } else { Ok(()) };
         self.has_garbage = deleted.is_err();
         let is_due = self.pending.is_none() && self.is_snapshot_due(source, &manifest);
         if is_due {
-            let (at, chunks) = snapshot::upload(&self.archive, &manifest, source.store())?;
-            snapshot::check(&chunks)
-                .map_err(|flaw| ArchiveError::Local(format!("the store's snapshot {flaw}")))?;
-            let index = self.archive.create_index(&manifest, &chunks)?;
-            let bytes = chunks.iter().map(|chunk| chunk.object.bytes).sum();
-            let (taken, uptime) = (source.now(), manifest.uptime.elapsed);
-            let snapshot = Snapshot { at: at.0, sealed: now, taken, uptime, bytes, index };
-            self.pending = source.position(at).map(|position| PendingSnapshot {
-                seen: manifest,
-                position,
-                snapshot,
-            });
+            self.take_snapshot(source, manifest, now)?;
+        }
+
+        // A failed deletion is reported last, so that it prevents no snapshot.
+        deleted?;
+        Ok(is_due)
+    }
+
+    fn take_snapshot(&mut self, source: &dyn Source, manifest: Manifest, now: Time) -> Result<()> {
+        let (at, chunks) = snapshot::upload(&self.archive, &manifest, source.store())?;
+        snapshot::check(&chunks)
+            .map_err(|flaw| ArchiveError::Local(format!("the store's snapshot {flaw}")))?;
+
+        let index = self.archive.create_index(&manifest, &chunks)?;
+        let snapshot = Snapshot {
+            at: at.0,
+            sealed: now,
+            taken: source.now(),
+            uptime: manifest.uptime.elapsed,
+            bytes: chunks.iter().map(|chunk| chunk.object.bytes).sum(),
+            index,
+        };
+
+        if let Some(position) = source.position(at) {
+            self.pending = Some(PendingSnapshot { seen: manifest, position, snapshot });
             self.record_snapshot()?;
         }
-        deleted.map(|()| is_due)
+        Ok(())
     }
 
     fn is_snapshot_due(&self, source: &dyn Source, manifest: &Manifest) -> bool {
-        let (timeline, applied) = (&manifest.current, source.store().applied().0);
+        let timeline = &manifest.current;
+        let applied = source.store().applied().0;
         let Some(last) = timeline.snapshots.last() else { return applied >= timeline.start };
         // An index may begin before the snapshot, so only its share counts.
-        let shares = timeline.extents.iter().map(|it| {
-            let after = it.to.saturating_sub(it.from.max(last.at));
-            u128::from(it.log_bytes) * u128::from(after)
-                / u128::from(it.to.saturating_sub(it.from).max(1))
-        });
-        let is_long =
-            shares.sum::<u128>() >= self.options.snapshot_bytes.max(last.bytes / 2).into();
+        let mut log_bytes = 0;
+        for extent in &timeline.extents {
+            let length = extent.to.saturating_sub(extent.from).max(1);
+            let after = extent.to.saturating_sub(extent.from.max(last.at));
+            log_bytes += u128::from(extent.log_bytes) * u128::from(after) / u128::from(length);
+        }
+
+        let is_long = log_bytes >= u128::from(self.options.snapshot_bytes.max(last.bytes / 2));
         let is_old = manifest.uptime.since(last.uptime) >= self.options.snapshot_interval();
         (applied > last.at && (is_long || is_old))
             || (applied >= last.at && manifest.wants_snapshot)
     }
 
-    /// Adds the pending snapshot to its timeline, or gives it up. Returns whether it did either.
+    /// Adds the pending snapshot to its timeline, or discards it. Returns whether it did either.
     fn record_snapshot(&mut self) -> Result<bool> {
         let Some(PendingSnapshot { seen, position, snapshot }) = &self.pending else {
             return Ok(false);
         };
+
         let mut is_waiting = false;
         self.archive.change(seen.shard, |manifest| {
             let is_valid = manifest.accepts_uploads(seen, &self.archive);
             let timeline = &mut manifest.current;
             is_waiting = is_valid && timeline.tip.lsn < snapshot.at;
+
             let fits = timeline.contains(*position) || !self.archive.enforces(Rule::SameHistory);
             let is_newest = timeline.snapshots.last().is_none_or(|last| {
                 last.at < snapshot.at || (last.at == snapshot.at && manifest.wants_snapshot)
             });
+
             if is_valid && !is_waiting && fits && is_newest {
                 timeline.snapshots.push(Snapshot {
                     sealed: timeline.sealed_before(snapshot.at),
@@ -138,7 +158,13 @@ impl Maintenance {
                 manifest.wants_snapshot = false;
             }
         })?;
-        Ok(self.pending.take_if(|_| !is_waiting).is_some())
+
+        if is_waiting {
+            return Ok(false);
+        }
+
+        self.pending = None;
+        Ok(true)
     }
 
     /// Returns whether something has expired, or abandoned uploads may have gathered.
@@ -160,45 +186,16 @@ impl Maintenance {
 
     /// Deletes the objects of earlier generations that this manifest does not name.
     fn delete_garbage(&self, manifest: &Manifest) -> Result<()> {
-        // A collision of hashes only spares garbage.
-        let mut needed = BTreeSet::new();
-        // A corrupt index may name any object up to its own generation.
-        let mut spared = 0;
-        let mut keep = |index: &ObjectRef, listed: Result<Vec<ObjectRef>>| {
-            let listed = match listed {
-                Err(ArchiveError::Corrupt { .. }) => {
-                    spared = spared.max(Manifest::generation_of(&index.name).unwrap_or(u64::MAX));
-                    Vec::new()
-                }
-                listed => listed?,
-            };
-            needed.extend(listed.iter().chain([index]).map(|it| name_hash(&it.name)));
-            Ok::<_, ArchiveError>(())
-        };
-        let mut indexes = BTreeSet::new();
-        for timeline in manifest.timelines() {
-            for extent in &timeline.extents {
-                let extents = self.archive.expand(extent);
-                keep(
-                    &extent.object,
-                    extents.map(|all| all.into_iter().map(|it| it.object).collect()),
-                )?;
-            }
-            for snapshot in timeline.snapshots.iter().filter(|it| indexes.insert(&it.index.name)) {
-                let chunks = self.archive.chunks(snapshot);
-                keep(
-                    &snapshot.index,
-                    chunks.map(|all| all.into_iter().map(|it| it.object).collect()),
-                )?;
-            }
-        }
+        let needed = self.needed_objects(manifest)?;
+
         let mut garbage = Vec::new();
         for kind in ["log", "state", "index"] {
             let directory = format!("{}/{kind}", Manifest::directory(manifest.shard));
             self.archive.objects.list(&directory, &mut |name, _| {
-                let is_old = Manifest::generation_of(&name)
-                    .is_some_and(|it| spared < it && it < manifest.generation);
-                if is_old && !needed.contains(&name_hash(&name)) {
+                let is_old = Manifest::generation_of(&name).is_some_and(|generation| {
+                    needed.spared_generation < generation && generation < manifest.generation
+                });
+                if is_old && !needed.names.contains(&name_hash(&name)) {
                     garbage.push(name);
                 }
             })?;
@@ -207,5 +204,57 @@ impl Maintenance {
             ArchiveError::Unavailable(cause) => ArchiveError::Undeletable(cause),
             error => error,
         })
+    }
+
+    fn needed_objects(&self, manifest: &Manifest) -> Result<NeededObjects> {
+        let mut needed = NeededObjects::default();
+        let mut seen_indexes = BTreeSet::new();
+
+        for timeline in manifest.timelines() {
+            for extent in &timeline.extents {
+                needed.add(&extent.object, self.archive.expand(extent), |entry| &entry.object)?;
+            }
+
+            for snapshot in &timeline.snapshots {
+                if seen_indexes.insert(&snapshot.index.name) {
+                    let chunks = self.archive.chunks(snapshot);
+                    needed.add(&snapshot.index, chunks, |chunk| &chunk.object)?;
+                }
+            }
+        }
+        Ok(needed)
+    }
+}
+
+/// The objects that a sweep must keep.
+#[derive(Default)]
+struct NeededObjects {
+    /// The hashes of their names. A collision only spares garbage.
+    names: BTreeSet<u64>,
+    /// All objects up to this generation stay, because a corrupt index may name any of them.
+    spared_generation: u64,
+}
+
+impl NeededObjects {
+    /// Adds an index, and the objects of the entries that were read from it.
+    fn add<T>(
+        &mut self,
+        index: &ObjectRef,
+        entries: Result<Vec<T>>,
+        object_of: fn(&T) -> &ObjectRef,
+    ) -> Result<()> {
+        self.names.insert(name_hash(&index.name));
+
+        match entries {
+            Ok(entries) => {
+                self.names.extend(entries.iter().map(|entry| name_hash(&object_of(entry).name)));
+            }
+            Err(ArchiveError::Corrupt { .. }) => {
+                let generation = Manifest::generation_of(&index.name).unwrap_or(u64::MAX);
+                self.spared_generation = self.spared_generation.max(generation);
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 }

@@ -59,10 +59,14 @@ impl Checked for Manifest {
             if !timeline.is_ordered() {
                 return Err("has a timeline that is out of order");
             }
-            if !timeline.extents.iter().all(|it| objects.insert(&it.object.name)) {
-                return Err("lists an object twice");
+
+            for extent in &timeline.extents {
+                if !objects.insert(&extent.object.name) {
+                    return Err("lists an object twice");
+                }
             }
         }
+
         Ok(())
     }
 }
@@ -77,7 +81,8 @@ impl Manifest {
     }
 
     /// Returns the name of the object whose log starts at this position.
-    pub(crate) fn log_name(&self, Position { epoch, lsn, .. }: Position) -> String {
+    pub(crate) fn log_name(&self, start: Position) -> String {
+        let Position { epoch, lsn, .. } = start;
         format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::directory(self.shard), self.generation)
     }
 
@@ -86,8 +91,8 @@ impl Manifest {
     pub(crate) fn generation_of(name: &str) -> Option<u64> {
         let (stem, generation) = name.rsplit('/').next()?.split_once('.')?;
         let is_ours =
-            stem.len() > 24 && stem.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-');
-        generation.parse().ok().filter(|_| is_ours)
+            stem.len() > 24 && stem.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+        if is_ours { generation.parse().ok() } else { None }
     }
 
     pub(crate) const fn raise_generation(&mut self) {
@@ -109,7 +114,7 @@ impl Manifest {
     }
 
     pub(crate) fn timeline(&self, number: u64) -> Result<&Timeline> {
-        self.timelines().find(|it| it.number == number).ok_or_else(|| self.expired())
+        self.timelines().find(|timeline| timeline.number == number).ok_or_else(|| self.expired())
     }
 
     pub(crate) fn expired(&self) -> ArchiveError {
@@ -125,12 +130,12 @@ impl Manifest {
     }
 
     pub(crate) fn restores(&self, position: Position) -> bool {
-        self.windows().any(|it| it.contains(position))
+        self.windows().any(|window| window.contains(position))
     }
 
     /// Returns the newest restorable moment.
     pub(crate) fn restorable_until(&self) -> Option<Time> {
-        self.windows().find(|it| !it.times.is_empty()).map(|it| *it.times.end())
+        self.windows().find(|window| !window.times.is_empty()).map(|window| *window.times.end())
     }
 }
 
@@ -161,8 +166,8 @@ impl Archive {
         payload: &[u8],
     ) -> Result<ObjectRef> {
         let object = ObjectRef::new(String::new(), payload);
-        let (directory, hash) =
-            (Manifest::directory(manifest.shard), self.keys()?.name(&object.hash)?);
+        let directory = Manifest::directory(manifest.shard);
+        let hash = self.keys()?.name(&object.hash)?;
         Ok(ObjectRef {
             name: format!("{directory}/{kind}/{hash}.{}", manifest.generation),
             ..object
@@ -190,7 +195,8 @@ impl Archive {
             manifest.wants_snapshot = true;
             manifest.raise_generation();
         };
-        self.change(shard, request).map(drop)
+        self.change(shard, request)?;
+        Ok(())
     }
 }
 

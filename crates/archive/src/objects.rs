@@ -22,7 +22,7 @@ pub struct Version {
 /// The condition of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Condition {
-    /// None.
+    /// The write is unconditional.
     Always,
     /// No object has the name.
     Absent,
@@ -50,7 +50,7 @@ pub trait Objects: Send + Sync {
     /// more than once.
     fn list(&self, directory: &str, found: &mut dyn FnMut(String, u64)) -> Result<()>;
 
-    /// Deletes objects. Missing ones are no error.
+    /// Deletes objects. It is not an error if one is missing.
     fn delete(&self, names: Vec<String>) -> Result<()>;
 
     /// Returns a value that a copy of the archive would not have, if the store can tell.

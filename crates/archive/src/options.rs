@@ -37,6 +37,11 @@ impl Location {
     /// [`ArchiveError::Config`], or [`ArchiveError::NeedsCloud`] if this build cannot reach the
     /// store. Neither repeats a password of the URL.
     pub fn check(&self) -> Result<()> {
+        self.check_url()?;
+        self.check_key_file()
+    }
+
+    fn check_url(&self) -> Result<()> {
         let invalid =
             |reason| Err(ArchiveError::Config(format!("{:?} {reason}", redact::url(&self.url))));
         match self.url.split_once("://") {
@@ -52,16 +57,23 @@ impl Location {
                          credentials and the endpoint in the environment",
                     );
                 }
+
                 if !cfg!(feature = "cloud") {
                     return Err(ArchiveError::NeedsCloud { url: redact::url(&self.url) });
                 }
             }
             _ => {
                 return invalid(
-                    "is no URL of an archive; use file:///DIRECTORY, s3://BUCKET/PREFIX, gs:// or az://",
+                    "is not the URL of an archive; use file:///DIRECTORY, s3://BUCKET/PREFIX, \
+                     gs:// or az://",
                 );
             }
         }
+
+        Ok(())
+    }
+
+    fn check_key_file(&self) -> Result<()> {
         let Some(path) = &self.key_file else { return Ok(()) };
         let invalid =
             |reason| ArchiveError::Config(format!("the key file {}{reason}", path.display()));

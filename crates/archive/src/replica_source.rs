@@ -47,16 +47,17 @@ impl Source for ReplicaSource {
 
     fn view(&self) -> View {
         let status = self.replica.status();
-        let loss = status.config.as_ref().and_then(|it| it.accepted_loss);
-        let preferred = status
-            .config
-            .map(|it| it.in_sync_set().find(|id| *id != it.primary).unwrap_or(it.primary));
+        let loss = status.config.as_ref().and_then(|config| config.accepted_loss);
+        let preferred = status.config.map(|config| {
+            let first_mirror = config.in_sync_set().find(|id| *id != config.primary);
+            first_mirror.unwrap_or(config.primary)
+        });
         let is_preferred = preferred == Some(self.replica.instance());
         View {
             start: self.replica.log_start(),
             commit: status.commit,
             is_preferred,
-            accepted_loss_epoch: loss.map_or(0, |it| it.epoch),
+            accepted_loss_epoch: loss.map_or(0, |loss| loss.epoch),
         }
     }
 
@@ -75,29 +76,37 @@ impl Source for ReplicaSource {
                 "the local log at LSN {from} cannot be read: {cause}; check the disk"
             ))
         };
+
         let read = |len: u64| {
-            let (file, len) =
-                (FileId::Segment(from.0 / segment_bytes), len.try_into().unwrap_or(0));
-            self.reopened
-                .get()
-                .map_or_else(|| self.replica.log_files(), PlainDisk::inline_disk)
-                .blocking()
-                .read(file, from.0 % segment_bytes, len)
-                .map_err(|it| unreadable(&it))
+            let mut disk = match self.reopened.get() {
+                Some(files) => files.inline_disk(),
+                None => self.replica.log_files(),
+            };
+            let file = FileId::Segment(from.0 / segment_bytes);
+            let len = len.try_into().unwrap_or(0);
+            let read = disk.blocking().read(file, from.0 % segment_bytes, len);
+            read.map_err(|error| unreadable(&error))
         };
+
         let bytes = read(to.since(from).min(READ_BYTES))?;
         let first = match Block::open(bytes.clone(), from, log) {
             Err(BlockError::TooShort { need }) => Block::open(read(need)?, from, log),
             first => first,
         };
+
         // A later block that is invalid or incomplete is the first one of the next call.
-        let next = |last: &Block| {
-            let offset =
-                usize::try_from(last.end().since(from)).ok().filter(|at| *at < bytes.len())?;
-            Block::open(bytes.slice(offset..), last.end(), log).ok()
-        };
-        let blocks = std::iter::successors(Some(first.map_err(|it| unreadable(&it))?), next);
-        Ok(blocks.take_while(|block| block.end() <= to).collect())
+        let mut block = first.map_err(|error| unreadable(&error))?;
+        let mut blocks = Vec::new();
+        while block.end() <= to {
+            let next_lsn = block.end();
+            blocks.push(block);
+
+            let offset = usize::try_from(next_lsn.since(from)).unwrap_or(usize::MAX);
+            let rest = bytes.slice(offset.min(bytes.len())..);
+            let Ok(next) = Block::open(rest, next_lsn, log) else { break };
+            block = next;
+        }
+        Ok(blocks)
     }
 
     fn retain(&self, from: Lsn) {

@@ -27,16 +27,21 @@ impl Archive {
         Target::check_name(&point.name)?;
         let before = self.cluster_manifest()?;
         check_free(&before, point)?;
+
         let lags = |shard| {
             ArchiveError::NotRestorable(format!(
                 "no restore point was created, because content {shard} is not archived that far; \
                  check the status of the archive, and try again"
             ))
         };
-        // A pin that no point follows would keep its log for ever.
+
+        // All shards are checked first, because a pin without its point would keep log for ever.
         for (shard, position) in &point.cut.positions {
-            self.manifest(*shard)?.restores(*position).then_some(()).ok_or_else(|| lags(shard))?;
+            if !self.manifest(*shard)?.restores(*position) {
+                return Err(lags(shard));
+            }
         }
+
         for (shard, position) in &point.cut.positions {
             let pin =
                 Pin { name: point.name.clone(), position: *position, deletions: before.deletions };
@@ -49,6 +54,7 @@ impl Archive {
                 return Err(lags(shard));
             }
         }
+
         self.change_cluster(cluster.0, |manifest| {
             check_free(manifest, point)?;
             if manifest.points.contains(point) {
@@ -59,16 +65,17 @@ impl Archive {
                     "no restore point was created, because one was deleted meanwhile; try again";
                 return Err(ArchiveError::NotRestorable(cause.to_owned()));
             }
+
             manifest.points.push(point.clone());
             Ok(())
-        })
-        .map(drop)
+        })?;
+        Ok(())
     }
 
     /// As [`Self::try_create_point`], but waits for the uploads.
     ///
     /// # Errors
-    /// The same, after `max_wait`.
+    /// As [`Self::try_create_point`], after `max_wait`.
     pub fn create_point(
         &self,
         cluster: ClusterId,
@@ -93,12 +100,14 @@ impl Archive {
     /// A manifest cannot be replaced. The call can be repeated.
     pub fn delete_point(&self, name: &str) -> Result<bool> {
         let before = self.cluster_manifest()?;
+
         // ORDER: the point is gone before its pins are.
         let after = self.change_cluster(before.cluster, |manifest| {
             manifest.deletions = manifest.deletions.saturating_add(1);
             manifest.points.retain(|point| point.name != name);
             Ok(())
         })?;
+
         let mut is_found = before.points.iter().any(|point| point.name == name);
         let is_deleted = |pin: &Pin| pin.name == name && pin.deletions < after.deletions;
         for shard in after.periods.last().iter().flat_map(|period| &period.layout.shards) {

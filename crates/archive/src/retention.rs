@@ -7,39 +7,62 @@
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
 use crate::target::Time;
-use crate::timeline::Timeline;
+use crate::timeline::{Position, Timeline};
 
 /// Removes what has expired.
 pub(crate) fn expire(manifest: &mut Manifest, options: &ArchiveOptions, now: Time) {
-    let all: Vec<_> = manifest.timelines().flat_map(|timeline| &timeline.snapshots).collect();
-    // The oldest moment to keep needs the snapshot before it.
-    let by_age = all.iter().rposition(|it| {
-        now.since(it.sealed.max(it.taken)).min(manifest.uptime.since(it.uptime)) >= options.keep
-    });
-    let mut expired = by_age.unwrap_or(0).min(all.len().saturating_sub(options.keep_snapshots));
-    let pins = manifest.pins.clone();
-    for timeline in manifest.timelines_mut().filter(|it| !it.snapshots.is_empty()) {
+    let mut expired = count_expired(manifest, options, now);
+    let pins: Vec<_> = manifest.pins.iter().map(|pin| pin.position).collect();
+
+    for timeline in manifest.timelines_mut() {
         let count = expired.min(timeline.snapshots.len());
-        expired -= count;
-        let pins = pins.iter().map(|pin| pin.position).filter(|it| timeline.contains(*it));
-        let pins: Vec<_> = pins.map(|it| it.lsn).collect();
         if count > 0 {
             remove_oldest(timeline, count, &pins);
+            expired -= count;
         }
     }
+
     manifest.earlier.retain(|timeline| !timeline.snapshots.is_empty());
 }
 
-fn remove_oldest(timeline: &mut Timeline, count: usize, pins: &[u64]) {
-    let snapshots = std::mem::take(&mut timeline.snapshots);
-    let base = |pin: u64| snapshots.iter().enumerate().rfind(|(_, it)| it.at <= pin);
-    let pinned: Vec<_> =
-        pins.iter().filter_map(|pin| base(*pin).map(|(index, it)| (index, it.at, *pin))).collect();
-    let floor = snapshots.get(count).map_or(u64::MAX, |it| it.at);
-    timeline.extents.retain(|it| {
-        it.to > floor || pinned.iter().any(|(_, from, to)| it.to > *from && it.from < *to)
+/// Returns how many of the oldest snapshots have expired, over all timelines.
+fn count_expired(manifest: &Manifest, options: &ArchiveOptions, now: Time) -> usize {
+    let snapshots: Vec<_> = manifest.timelines().flat_map(|timeline| &timeline.snapshots).collect();
+
+    // The last snapshot that is too old stays, because the oldest moment to keep needs it.
+    let by_age = snapshots.iter().rposition(|snapshot| {
+        let age_by_clock = now.since(snapshot.sealed.max(snapshot.taken));
+        let age_by_uptime = manifest.uptime.since(snapshot.uptime);
+        age_by_clock.min(age_by_uptime) >= options.keep
     });
-    let is_kept = |index: usize| index >= count || pinned.iter().any(|it| it.0 == index);
-    let kept = snapshots.into_iter().enumerate().filter(|(index, _)| is_kept(*index));
-    timeline.snapshots = kept.map(|(_, snapshot)| snapshot).collect();
+    let by_count = snapshots.len().saturating_sub(options.keep_snapshots);
+
+    by_age.unwrap_or(0).min(by_count)
+}
+
+/// Removes the `count` oldest snapshots and their log, except what restore points need.
+fn remove_oldest(timeline: &mut Timeline, count: usize, pins: &[Position]) {
+    let snapshots = std::mem::take(&mut timeline.snapshots);
+
+    // A restore point needs the last snapshot before it, and the log from there.
+    let mut pinned_snapshots = Vec::new();
+    let mut pinned_log = Vec::new();
+    for pin in pins.iter().filter(|pin| timeline.contains(**pin)) {
+        if let Some(index) = snapshots.iter().rposition(|snapshot| snapshot.at <= pin.lsn) {
+            pinned_snapshots.push(index);
+            pinned_log.push(snapshots[index].at..pin.lsn);
+        }
+    }
+
+    let floor = snapshots.get(count).map_or(u64::MAX, |oldest_kept| oldest_kept.at);
+    timeline.extents.retain(|extent| {
+        extent.to > floor
+            || pinned_log.iter().any(|range| extent.to > range.start && extent.from < range.end)
+    });
+
+    for (index, snapshot) in snapshots.into_iter().enumerate() {
+        if index >= count || pinned_snapshots.contains(&index) {
+            timeline.snapshots.push(snapshot);
+        }
+    }
 }

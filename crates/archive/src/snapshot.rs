@@ -34,16 +34,12 @@ pub(crate) fn upload(
     manifest: &Manifest,
     store: &dyn StateStore,
 ) -> Result<(Lsn, Vec<Chunk>)> {
-    let previous = manifest.windows().next().filter(|_| !manifest.wants_snapshot);
-    let known: Vec<Chunk> = match previous.map(|it| archive.chunks(it.snapshot)) {
-        None | Some(Err(ArchiveError::Corrupt { .. })) => Vec::new(),
-        Some(chunks) => chunks?,
-    };
-    let mut known: BTreeMap<_, _> =
-        known.into_iter().map(|it| (it.object.hash, it.object)).collect();
+    let mut known = previous_chunks(archive, manifest)?;
+
     // An earlier attempt may have uploaded most of the state.
     let listing = archive.listing(&format!("{}/state", Manifest::directory(manifest.shard)))?;
     known.retain(|_, object| listing.has_whole(object));
+
     let mut uploaded = BTreeSet::new();
     let mut chunks = Vec::new();
     let mut add = |place, payload: Vec<u8>| {
@@ -58,30 +54,53 @@ pub(crate) fn upload(
             }
             created?;
         }
+
         chunks.push(Chunk { place, object });
         Ok::<_, ArchiveError>(())
     };
+
     if let Some(mut files) = store.files()? {
         while let Some(chunk) = files.next_chunk(CHUNK_BYTES)? {
             add(Some((chunk.position.name, chunk.position.offset)), chunk.bytes.into())?;
         }
         return Ok((files.at(), chunks));
     }
+
     let pairs = store.snapshot(&KeyRange::all())?;
-    let (at, mut payload) = (pairs.at(), Vec::new());
+    let at = pairs.at();
+    let mut payload = Vec::new();
     for pair in pairs {
         let (key, value) = pair?;
         for field in [&key, &value] {
             payload.put_u32_le(field.len().try_into().map_err(ArchiveError::local)?);
             payload.put_slice(field);
         }
+
         let is_boundary = xxh3_64(&key) % MEAN_PAIR_CHUNK_BYTES < (key.len() + value.len()) as u64;
         if is_boundary || payload.len() >= CHUNK_BYTES {
             add(None, std::mem::take(&mut payload))?;
         }
     }
+
     add(None, payload)?;
     Ok((at, chunks))
+}
+
+/// Returns the chunks of the previous snapshot that a new one may share, by their hashes.
+fn previous_chunks(
+    archive: &Archive,
+    manifest: &Manifest,
+) -> Result<BTreeMap<[u8; 32], ObjectRef>> {
+    let previous = match manifest.windows().next() {
+        Some(window) if !manifest.wants_snapshot => window.snapshot,
+        _ => return Ok(BTreeMap::new()),
+    };
+
+    let chunks = match archive.chunks(previous) {
+        Err(ArchiveError::Corrupt { .. }) => Vec::new(),
+        chunks => chunks?,
+    };
+    Ok(chunks.into_iter().map(|chunk| (chunk.object.hash, chunk.object)).collect())
 }
 
 impl Archive {
@@ -95,7 +114,8 @@ impl Archive {
 
 /// Checks that a restore would write each byte once, and only inside its directory.
 pub(crate) fn check(chunks: &[Chunk]) -> std::result::Result<(), Flaw> {
-    let (mut seen, mut end) = (BTreeSet::new(), None);
+    let mut seen = BTreeSet::new();
+    let mut end = None;
     for Chunk { place, object } in chunks {
         let is_new = match place {
             Some((name, _)) if !is_safe_name(name) => return Err("has an invalid file name"),
@@ -109,27 +129,29 @@ pub(crate) fn check(chunks: &[Chunk]) -> std::result::Result<(), Flaw> {
         }
         end = place.as_ref().map(|(name, offset)| (name, offset.saturating_add(object.bytes)));
     }
+
     Ok(())
 }
 
 /// Decodes a chunk of pairs.
 pub(crate) fn pairs(mut payload: Bytes) -> Result<Vec<Pair>> {
-    let field = |payload: &mut Bytes| {
-        let len = payload
-            .try_get_u32_le()
-            .ok()
-            .map(|len| len as usize)
-            .filter(|len| *len <= payload.len());
-        len.map(|len| payload.split_to(len))
-            .ok_or_else(|| ArchiveError::corrupt("a chunk of a snapshot", "cannot be decoded"))
-    };
     let mut pairs = Vec::new();
     while !payload.is_empty() {
         // A pair has at least 8 bytes, and only the last one may exceed the size of a chunk.
         if pairs.len() > CHUNK_BYTES / 8 {
             return Err(ArchiveError::corrupt("a chunk of a snapshot", "has too many pairs"));
         }
-        pairs.push((field(&mut payload)?, field(&mut payload)?));
+        let key = take_field(&mut payload)?;
+        let value = take_field(&mut payload)?;
+        pairs.push((key, value));
     }
     Ok(pairs)
+}
+
+/// Takes a key or a value, with the length before it, from the front of a chunk.
+fn take_field(payload: &mut Bytes) -> Result<Bytes> {
+    match payload.try_get_u32_le() {
+        Ok(len) if len as usize <= payload.len() => Ok(payload.split_to(len as usize)),
+        _ => Err(ArchiveError::corrupt("a chunk of a snapshot", "cannot be decoded")),
+    }
 }

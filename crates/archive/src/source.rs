@@ -24,13 +24,13 @@ pub struct View {
 
 /// A replica, with the clock of its host.
 pub trait Source {
-    /// Returns its ids.
+    /// Returns the ids of the replica and of its log.
     fn identity(&self) -> Identity;
 
     /// Reads the wall clock.
     fn now(&self) -> Time;
 
-    /// Returns its present state.
+    /// Returns the present extent of the replica's log, and its role.
     fn view(&self) -> View;
 
     /// Returns the position at a committed LSN, as far as the epoch table goes back.

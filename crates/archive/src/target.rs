@@ -23,6 +23,18 @@ impl Time {
         Self(since.as_micros().try_into().unwrap_or(u64::MAX))
     }
 
+    /// Parses a time with its zone, in the form of RFC 3339 or as PostgreSQL prints it.
+    fn parse(text: &str) -> Option<Self> {
+        let zoned = match text.strip_suffix("UTC") {
+            Some(time) => format!("{time}Z"),
+            None => text.to_owned(),
+        };
+
+        let parse = |format| chrono::DateTime::parse_from_str(&zoned, format).ok();
+        let time = ["%FT%T%.f%#z", "%F %T%.f%#z"].into_iter().find_map(parse)?;
+        u64::try_from(time.timestamp_micros()).ok().map(Self)
+    }
+
     /// Returns the time since `earlier`; zero if that is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
@@ -61,6 +73,7 @@ impl Target {
         if is_plain && is_word && name.len() <= 100 {
             return Ok(());
         }
+
         Err(ArchiveError::Config(format!(
             "{name:?} cannot name a restore point; begin with a letter, use up to 100 letters, \
              digits, '.', '_' and '-', and avoid \"latest\""
@@ -76,15 +89,13 @@ impl FromStr for Target {
             return Ok(Self::Latest);
         }
         if !text.starts_with(|c: char| c.is_ascii_digit()) {
-            return Self::check_name(text).map(|()| Self::Name(text.to_owned()));
+            Self::check_name(text)?;
+            return Ok(Self::Name(text.to_owned()));
         }
-        let zoned = text.strip_suffix("UTC").map_or(text.to_owned(), |time| format!("{time}Z"));
-        let parse = |format| chrono::DateTime::parse_from_str(&zoned, format).ok();
-        let time = ["%FT%T%.f%#z", "%F %T%.f%#z"].into_iter().find_map(parse);
-        let micros = time.and_then(|time| time.timestamp_micros().try_into().ok());
-        micros.map(|micros| Self::Time(Time(micros))).ok_or_else(|| {
+
+        Time::parse(text).map(Self::Time).ok_or_else(|| {
             ArchiveError::Config(format!(
-                "{text:?} is no time with a zone, such as 2026-03-01T09:30:00Z or \
+                "{text:?} is not a time with a zone, such as 2026-03-01T09:30:00Z or \
                  \"2026-03-01 10:30:00+01\""
             ))
         })
@@ -130,6 +141,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Target>().unwrap(), time, "{text}");
         }
+
         assert!("2026-03-01T09:30:00Z".parse::<Target>().is_ok());
         for text in ["2026-03-01 09:30:00", "1969-01-01T00:00:00Z", "", "../a", "last tuesday"] {
             assert!(text.parse::<Target>().is_err(), "{text}");

@@ -4,7 +4,7 @@
 //! was recycled before it was archived, and after a clock was far ahead. Retention and corruption
 //! leave holes in a timeline.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use outrigger_wal::format::Block;
@@ -72,22 +72,32 @@ pub(crate) struct Tip {
     pub(crate) epochs: Vec<Position>,
 }
 
+fn epoch_begun_by(block: &Block) -> Option<Epoch> {
+    match block.segment_head_entry() {
+        Some(head) => head.starting_epoch().map(|entry| entry.epoch),
+        None => block.epoch_begin_entry().map(|begin| begin.epoch),
+    }
+}
+
 impl Tip {
     /// Moves after a block. Returns `false` if the block does not continue the log.
     pub(crate) fn advance(&mut self, block: &Block) -> bool {
-        if block.lsn().0 != self.lsn || self.hash.is_some_and(|it| it != block.hash_before().0) {
+        if block.lsn().0 != self.lsn || self.hash.is_some_and(|hash| hash != block.hash_before().0)
+        {
             return false;
         }
+
         if self.epochs.last().is_some_and(|last| last.epoch != block.epoch()) {
-            let by_head =
-                block.segment_head_entry().and_then(|head| Some(head.starting_epoch()?.epoch));
-            let begun = by_head.or_else(|| Some(block.epoch_begin_entry()?.epoch));
-            let Some(epoch) = begun else { return false };
+            let Some(epoch) = epoch_begun_by(block) else { return false };
             self.epochs.push(Position::new(epoch, block.lsn()));
         }
-        (self.lsn, self.hash) = (block.end().0, Some(block.hash_after().0));
+
+        self.lsn = block.end().0;
+        self.hash = Some(block.hash_after().0);
+
         // The head of a segment has no time.
-        if let sealed @ Time(1..) = Time(block.header().sealed_micros) {
+        let sealed = Time(block.header().sealed_micros);
+        if sealed != Time(0) {
             self.repeated.observe(sealed, self.sealed, Duration::ZERO);
             self.sealed = self.sealed.max(sealed);
         }
@@ -110,8 +120,8 @@ pub(crate) struct Timeline {
     /// The timeline has every commit that was acknowledged before this time.
     pub(crate) complete: Time,
     /// The times that `complete` has skipped last: an outage, or a clock that jumped ahead.
-    pub(crate) skipped: (Time, Time),
-    /// Both in the order of their LSNs.
+    pub(crate) skipped: Range<Time>,
+    /// Extents and snapshots are in the order of their LSNs.
     pub(crate) extents: Vec<Extent>,
     pub(crate) snapshots: Vec<Snapshot>,
 }
@@ -145,7 +155,7 @@ impl Timeline {
             began,
             tip: Tip { lsn: start.lsn, sealed: began, epochs: vec![start], ..Tip::default() },
             complete: Time::default(),
-            skipped: (Time::default(), Time::default()),
+            skipped: Range::default(),
             extents: Vec::new(),
             snapshots: Vec::new(),
         }
@@ -154,14 +164,14 @@ impl Timeline {
     pub(crate) fn raise_complete(&mut self, time: Time) {
         let before = self.complete.max(self.began);
         if time.since(before) > MAX_SKEW {
-            self.skipped = (before, time);
+            self.skipped = before..time;
         }
         self.complete = self.complete.max(time);
     }
 
     /// Returns whether a clock has jumped ahead, and is back among the times that it skipped.
     pub(crate) fn was_clock_ahead(&self, now: Time) -> bool {
-        now > self.skipped.0 && self.skipped.1.since(now) > MAX_SKEW
+        now > self.skipped.start && self.skipped.end.since(now) > MAX_SKEW
     }
 
     pub(crate) fn end(&self) -> Position {
@@ -175,24 +185,27 @@ impl Timeline {
 
     /// Returns a time by which everything before `lsn` was sealed.
     pub(crate) fn sealed_before(&self, lsn: u64) -> Time {
+        if lsn <= self.start {
+            return self.began;
+        }
         let extent = self.extents.iter().find(|extent| extent.to >= lsn);
-        if lsn <= self.start { self.began } else { extent.map_or(self.tip.sealed, |it| it.sealed) }
+        extent.map_or(self.tip.sealed, |extent| extent.sealed)
     }
 
     /// Returns whether its lists have the order that the searches in them need.
     pub(crate) fn is_ordered(&self) -> bool {
-        self.extents.iter().flat_map(|it| [it.from, it.to]).is_sorted()
-            && self.tip.epochs.is_sorted_by_key(|it| it.lsn)
+        self.extents.iter().flat_map(|extent| [extent.from, extent.to]).is_sorted()
+            && self.tip.epochs.is_sorted_by_key(|start| start.lsn)
             && self.tip.repeated.is_bounded()
     }
 
     pub(crate) fn restores_its_end(&self) -> bool {
-        self.windows().any(|it| it.end == self.tip.lsn)
+        self.windows().any(|window| window.end == self.tip.lsn)
     }
 
     pub(crate) fn windows(&self) -> impl DoubleEndedIterator<Item = Window<'_>> {
         // The first and the last extent of each part of the log that has no hole.
-        let runs = self.extents.chunk_by(|one, next| one.to == next.from);
+        let runs = self.extents.chunk_by(|extent, next| extent.to == next.from);
         let runs: Vec<_> = runs.filter_map(|run| run.first().zip(run.last())).collect();
         self.snapshots.iter().map(move |snapshot| {
             let run = runs.get(runs.partition_point(|(_, last)| last.to < snapshot.at));

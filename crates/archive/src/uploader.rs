@@ -36,28 +36,62 @@ enum Relation {
 }
 
 fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Relation> {
-    let (identity, origin, end) = (source.identity(), manifest.origin, manifest.current.end());
-    let own = |lsn| source.position(Lsn(lsn)).filter(|_| lsn <= view.commit.0);
+    let identity = source.identity();
+    let origin = manifest.origin;
+    let end = manifest.current.end();
+    let committed_at = |lsn| {
+        if lsn <= view.commit.0 { source.position(Lsn(lsn)) } else { None }
+    };
     let is_same_log = (manifest.cluster, manifest.log) == (identity.cluster.0, identity.log.0);
-    if !is_same_log || own(origin.lsn).is_some_and(|own| own != origin) {
+    if !is_same_log || committed_at(origin.lsn).is_some_and(|own| own != origin) {
         return Err(ArchiveError::Foreign);
     }
-    let is_newer =
-        own(view.commit.0).is_some_and(|own| own.epoch > end.epoch && own.lsn >= origin.lsn);
+    if committed_at(end.lsn) == Some(end) {
+        let has_recycled_next = view.start.0 > end.lsn;
+        return Ok(if has_recycled_next { Relation::Gap } else { Relation::Continues });
+    }
+
+    let is_newer = committed_at(view.commit.0)
+        .is_some_and(|own| own.epoch > end.epoch && own.lsn >= origin.lsn);
     // A copy of the disks starts with a higher epoch too, so that alone proves nothing.
-    let may_fork =
-        view.accepted_loss_epoch > end.epoch || (view.start.0 > end.lsn && own(end.lsn).is_none());
-    Ok(match own(end.lsn) == Some(end) {
-        true if view.start.0 > end.lsn => Relation::Gap,
-        true => Relation::Continues,
-        false if is_newer && may_fork => Relation::Forked,
-        false => Relation::Behind,
-    })
+    let may_fork = view.accepted_loss_epoch > end.epoch
+        || (view.start.0 > end.lsn && committed_at(end.lsn).is_none());
+    if is_newer && may_fork { Ok(Relation::Forked) } else { Ok(Relation::Behind) }
 }
 
 /// Returns whether a replica has all commits of the current timeline.
 pub(crate) fn continues(manifest: &Manifest, source: &dyn Source) -> bool {
     matches!(relation(manifest, source.view(), source), Ok(Relation::Continues | Relation::Gap))
+}
+
+/// Returns the latest time before which the timeline provably has every acknowledged commit.
+fn complete_until(timeline: &Timeline, confirmations: [Option<Confirmation>; 2]) -> Time {
+    let mut complete = Time::default();
+
+    // Later blocks are sealed later, so they were not acknowledged by then.
+    if timeline.tip.sealed > timeline.began {
+        complete = timeline.tip.sealed;
+    }
+
+    for confirmation in confirmations.into_iter().flatten() {
+        if timeline.contains(confirmation.position) {
+            complete = complete.max(confirmation.time);
+        }
+    }
+    complete
+}
+
+/// Returns how many extents before `end` are log objects without a hole between them.
+fn count_unindexed(extents: &[Extent], mut end: u64) -> usize {
+    let mut count = 0;
+    for extent in extents.iter().rev() {
+        if extent.is_index || extent.to != end {
+            break;
+        }
+        end = extent.from;
+        count += 1;
+    }
+    count
 }
 
 /// The uploader of one replica. It has no clock and no thread of its own.
@@ -67,10 +101,29 @@ pub struct Uploader {
     options: ArchiveOptions,
     /// As the last round left it.
     pub(crate) manifest: Option<Manifest>,
-    /// The end at which the archive lags, and for how many rounds it has.
-    stalled: Option<(u64, u32)>,
-    /// The position after all commits before a time, from the last round of a primary.
-    confirmed: Option<(Time, Position)>,
+    stalled: Option<Stall>,
+    /// From the last round, if this replica was the primary then.
+    confirmed: Option<Confirmation>,
+}
+
+/// The end at which the archive lags, and for how many rounds it has.
+#[derive(Clone, Copy, Debug)]
+struct Stall {
+    end: u64,
+    rounds: u32,
+}
+
+/// A primary's proof that all commits before `time` lie before `position`.
+#[derive(Clone, Copy, Debug)]
+struct Confirmation {
+    time: Time,
+    position: Position,
+}
+
+/// The log of a timeline after an upload, which the manifest does not name yet.
+struct ExtendedLog {
+    tip: Tip,
+    extents: Vec<Extent>,
 }
 
 impl Uploader {
@@ -93,75 +146,79 @@ impl Uploader {
     /// Any error leaves the archive consistent, and the next round tries again.
     pub fn round(&mut self, source: &dyn Source, is_urgent: bool) -> Result<bool> {
         let identity = source.identity();
-        // An outage of the store is not the mirror's fault.
+        // An error below resets the count, because an outage is not the mirror's fault.
         let stalled = self.stalled.take();
         let found: Option<Manifest> =
             self.archive.read_manifest(&Manifest::name(identity.shard.0))?;
+
         // ORDER: the clock is read first, so the position has all commits before that time.
         let now = source.now();
-        let confirmed = source.confirm().map(|position| (now, position));
-        let earlier = std::mem::replace(&mut self.confirmed, confirmed).filter(|it| it.0 <= now);
-        let proofs = [earlier, confirmed];
+        let confirmed = source.confirm().map(|position| Confirmation { time: now, position });
+        let earlier = self.confirmed.filter(|earlier| earlier.time <= now);
+        self.confirmed = confirmed;
+        let is_primary = confirmed.is_some();
         let view = source.view();
-        let Some(seen) = found else {
-            if self.manifest.is_some() || self.archive.health()?.shards.contains(&identity.shard.0)
-            {
-                return Err(ArchiveError::Vanished);
-            }
-            self.archive.check_owner(identity.cluster)?;
-            return confirmed.map_or(Ok(false), |(_, at)| self.begin_timeline(source, None, at));
-        };
-        let (relation, end) = (relation(&seen, view, source)?, seen.current.tip.lsn);
-        if relation == Relation::Behind && confirmed.is_some() {
+
+        let Some(seen) = found else { return self.begin_archive(source) };
+        let relation = relation(&seen, view, source)?;
+        let end = seen.current.tip.lsn;
+        if relation == Relation::Behind && is_primary {
             return Err(ArchiveError::Diverged);
         }
         self.keep(source, seen.clone());
-        let rounds =
-            stalled.filter(|(at, _)| *at == end).map_or(0, |(_, rounds)| rounds.saturating_add(1));
-        self.stalled = (view.commit.0 > end || seen.uploader == 0).then_some((end, rounds));
+
+        let rounds = match stalled {
+            Some(stall) if stall.end == end => stall.rounds.saturating_add(1),
+            _ => 0,
+        };
+        if view.commit.0 > end || seen.uploader == 0 {
+            self.stalled = Some(Stall { end, rounds });
+        }
         let takes_over = rounds >= PATIENCE_ROUNDS || seen.uploader == identity.instance.0;
-        let has_turn = view.is_preferred || (confirmed.is_some() && takes_over);
+        let has_turn = view.is_preferred || (is_primary && takes_over);
+
         let needs_timeline = match relation {
             Relation::Continues => seen.current.was_clock_ahead(now),
             Relation::Gap => has_turn,
-            other => other == Relation::Forked,
+            Relation::Forked => true,
+            Relation::Behind => false,
         };
-        let wants_upload = match confirmed {
-            Some((_, at)) if needs_timeline => return self.begin_timeline(source, Some(&seen), at),
-            _ if relation == Relation::Continues => has_turn || is_urgent,
-            _ => return Ok(false),
-        };
-        // A store that is too full for log may still take the uptime, which its retention needs.
-        let extended = wants_upload.then(|| self.upload(source, &seen, view.commit)).transpose();
-        let record = |manifest: &mut Manifest| {
-            if let Ok(Some((tip, extents))) = &extended
-                && manifest.accepts_uploads(&seen, &self.archive)
-                && (&manifest.current.tip, &manifest.current.extents)
-                    == (&seen.current.tip, &seen.current.extents)
+        if needs_timeline && let Some(confirmed) = confirmed {
+            return self.begin_timeline(source, Some(&seen), confirmed.position);
+        }
+        if relation != Relation::Continues {
+            return Ok(false);
+        }
+
+        // A failed upload is reported only after the manifest is changed. A store that is too full
+        // for log may still take the uptime, which its retention needs.
+        let wants_upload = has_turn || is_urgent;
+        let extended =
+            if wants_upload { self.upload(source, &seen, view.commit).map(Some) } else { Ok(None) };
+
+        let manifest = self.archive.change(seen.shard, |manifest| {
+            if let Ok(Some(log)) = &extended
+                && self.can_extend(manifest, &seen)
             {
-                manifest.current.tip.clone_from(tip);
-                manifest.current.extents.clone_from(extents);
-                manifest.uploader = if has_turn { identity.instance.0 } else { manifest.uploader };
+                manifest.current.tip.clone_from(&log.tip);
+                manifest.current.extents.clone_from(&log.extents);
+                if has_turn {
+                    manifest.uploader = identity.instance.0;
+                }
             }
-            let (timeline, interval) = (&mut manifest.current, self.options.interval);
-            if confirmed.is_some() && timeline.number == seen.current.number {
-                manifest.uptime.advance(now, interval);
-                (manifest.interval, manifest.closed_at) = (interval, None);
-                timeline.tip.repeated.observe(now, seen.current.complete, interval);
+            if is_primary && manifest.current.number == seen.current.number {
+                self.record_sign_of_life(manifest, &seen, now);
             }
-            let proved = proofs.iter().flatten().filter(|(_, at)| timeline.contains(*at));
-            // Later blocks are sealed later, so they were not acknowledged by then.
-            let by_blocks = (timeline.tip.sealed > timeline.began).then_some(timeline.tip.sealed);
-            timeline.raise_complete(
-                proved.map(|(time, _)| *time).chain(by_blocks).max().unwrap_or_default(),
-            );
-        };
-        let manifest = self.archive.change(seen.shard, record)?;
-        let has_moved =
-            (&manifest.current, manifest.generation) != (&seen.current, seen.generation);
+
+            let complete = complete_until(&manifest.current, [earlier, confirmed]);
+            manifest.current.raise_complete(complete);
+        })?;
+
+        let has_moved = manifest.current != seen.current || manifest.generation != seen.generation;
         let has_more = wants_upload && has_moved && manifest.current.tip.lsn < view.commit.0;
         self.keep(source, manifest);
         extended?;
+
         if seen.current.complete.since(now) > MAX_SKEW && !has_more {
             return Err(ArchiveError::Local(format!(
                 "the archive has reached {}, and this host's clock only {now}; the log is \
@@ -170,6 +227,36 @@ impl Uploader {
             )));
         }
         Ok(has_more)
+    }
+
+    /// Creates the first manifest of the shard, if this replica is the primary.
+    fn begin_archive(&mut self, source: &dyn Source) -> Result<bool> {
+        let identity = source.identity();
+        if self.manifest.is_some() || self.archive.health()?.shards.contains(&identity.shard.0) {
+            return Err(ArchiveError::Vanished);
+        }
+        self.archive.check_owner(identity.cluster)?;
+
+        match self.confirmed {
+            Some(confirmed) => self.begin_timeline(source, None, confirmed.position),
+            None => Ok(false),
+        }
+    }
+
+    /// Returns whether log that was uploaded under `seen` still continues this manifest.
+    fn can_extend(&self, manifest: &Manifest, seen: &Manifest) -> bool {
+        manifest.accepts_uploads(seen, &self.archive)
+            && manifest.current.tip == seen.current.tip
+            && manifest.current.extents == seen.current.extents
+    }
+
+    /// Records that a primary serves at the time `now`.
+    fn record_sign_of_life(&self, manifest: &mut Manifest, seen: &Manifest, now: Time) {
+        let interval = self.options.interval;
+        manifest.uptime.advance(now, interval);
+        manifest.interval = interval;
+        manifest.closed_at = None;
+        manifest.current.tip.repeated.observe(now, seen.current.complete, interval);
     }
 
     /// Records that the log of a closed replica ends where the archive does, if that is so. The
@@ -183,11 +270,14 @@ impl Uploader {
         let Some(end) = source.position(source.view().commit) else { return Ok(false) };
         let Manifest { current, wants_snapshot, .. } =
             self.archive.change(source.identity().shard.0, |manifest| {
-                if let Some(time) = confirmed.filter(|_| end == manifest.current.end()) {
+                if let Some(time) = confirmed
+                    && end == manifest.current.end()
+                {
                     manifest.closed_at = Some(end);
                     manifest.current.raise_complete(time);
                 }
             })?;
+
         // A verification that finds the latest state lost asks for a snapshot.
         Ok(current.contains(end) && current.restores_its_end() && !wants_snapshot)
     }
@@ -204,56 +294,55 @@ impl Uploader {
         seen: Option<&Manifest>,
         start: Position,
     ) -> Result<bool> {
-        let (identity, now) = (source.identity(), source.now());
+        let identity = source.identity();
+        let now = source.now();
         source.retain(Lsn(start.lsn));
         // The first page of a restored log is the same in every restore of that state.
-        let oldest =
-            [Lsn(1), source.view().start.saturating_add(PAGE_BYTES + 1).min(Lsn(start.lsn))];
-        let origin = oldest.into_iter().find_map(|lsn| source.position(lsn)).unwrap_or(start);
-        let manifest =
-            self.archive.update(&Manifest::name(identity.shard.0), |found: Option<Manifest>| {
-                let Some(mut manifest) = found else {
-                    return Ok(Manifest {
-                        cluster: identity.cluster.0,
-                        shard: identity.shard.0,
-                        log: identity.log.0,
-                        segment_bytes: identity.segment_bytes,
-                        origin,
-                        generation: 1,
-                        uptime: Uptime::new(now),
-                        interval: self.options.interval,
-                        closed_at: None,
-                        swept: Duration::ZERO,
-                        uploader: 0,
-                        wants_snapshot: false,
-                        pins: Vec::new(),
-                        earlier: Vec::new(),
-                        current: Timeline::new(1, start, now),
-                    });
-                };
-                if seen.is_some_and(|seen| seen.current.tip == manifest.current.tip) {
-                    if manifest.current.was_clock_ahead(now) {
-                        manifest.current.complete = manifest.current.skipped.0;
-                    }
-                    let next = Timeline::new(manifest.current.number.saturating_add(1), start, now);
-                    manifest.earlier.push(std::mem::replace(&mut manifest.current, next));
-                    manifest.uploader = 0;
-                    manifest.raise_generation();
+        let after_first_page = source.view().start.saturating_add(PAGE_BYTES + 1);
+        let candidates = [Lsn(1), after_first_page.min(Lsn(start.lsn))];
+        let origin = candidates.into_iter().find_map(|lsn| source.position(lsn)).unwrap_or(start);
+
+        let name = Manifest::name(identity.shard.0);
+        let manifest = self.archive.update(&name, |found: Option<Manifest>| {
+            let Some(mut manifest) = found else {
+                return Ok(Manifest {
+                    cluster: identity.cluster.0,
+                    shard: identity.shard.0,
+                    log: identity.log.0,
+                    segment_bytes: identity.segment_bytes,
+                    origin,
+                    generation: 1,
+                    uptime: Uptime::new(now),
+                    interval: self.options.interval,
+                    closed_at: None,
+                    swept: Duration::ZERO,
+                    uploader: 0,
+                    wants_snapshot: false,
+                    pins: Vec::new(),
+                    earlier: Vec::new(),
+                    current: Timeline::new(1, start, now),
+                });
+            };
+
+            if seen.is_some_and(|seen| seen.current.tip == manifest.current.tip) {
+                if manifest.current.was_clock_ahead(now) {
+                    manifest.current.complete = manifest.current.skipped.start;
                 }
-                Ok(manifest)
-            })?;
+                let next = Timeline::new(manifest.current.number.saturating_add(1), start, now);
+                manifest.earlier.push(std::mem::replace(&mut manifest.current, next));
+                manifest.uploader = 0;
+                manifest.raise_generation();
+            }
+            Ok(manifest)
+        })?;
         self.keep(source, manifest);
         Ok(true)
     }
 
     /// Uploads log up to `commit`, or a part of it. Returns the timeline's new end and extents.
-    fn upload(
-        &self,
-        source: &dyn Source,
-        seen: &Manifest,
-        commit: Lsn,
-    ) -> Result<(Tip, Vec<Extent>)> {
-        let (mut tip, mut extents) = (seen.current.tip.clone(), seen.current.extents.clone());
+    fn upload(&self, source: &dyn Source, seen: &Manifest, commit: Lsn) -> Result<ExtendedLog> {
+        let mut tip = seen.current.tip.clone();
+        let mut extents = seen.current.extents.clone();
         for _ in 0..OBJECTS_PER_ROUND {
             let from = tip.lsn;
             let Some(object) = self.upload_object(source, seen, &mut tip, commit)? else { break };
@@ -265,27 +354,29 @@ impl Uploader {
                 object,
                 is_index: false,
             });
+
             // The log of another uploader may belong to another history.
             if tip.lsn > commit.0 || source.position(Lsn(tip.lsn)) != Some(tip.position(tip.lsn)) {
                 break;
             }
         }
-        let mut from = tip.lsn;
-        let is_adjacent =
-            |it: &&Extent| !it.is_index && it.to == std::mem::replace(&mut from, it.from);
-        let count = extents.iter().rev().take_while(is_adjacent).count();
+
+        // Entries move into an index, so that the manifest stays small.
+        let count = count_unindexed(&extents, tip.lsn);
         if count >= self.options.index_entries {
             let listed = extents.split_off(extents.len() - count);
+            let sizes = listed.iter().map(|extent| extent.log_bytes);
             extents.push(Extent {
                 from: listed.first().map_or(tip.lsn, |first| first.from),
                 to: tip.lsn,
                 sealed: tip.sealed,
-                log_bytes: listed.iter().map(|it| it.log_bytes).fold(0, u64::saturating_add),
+                log_bytes: sizes.fold(0, u64::saturating_add),
                 object: self.archive.create_index(seen, &listed)?,
                 is_index: true,
             });
         }
-        Ok((tip, extents))
+
+        Ok(ExtendedLog { tip, extents })
     }
 
     /// Uploads the blocks after `tip`, or adopts the object of an earlier attempt.
@@ -301,17 +392,19 @@ impl Uploader {
         if payload.is_empty() {
             return Ok(None);
         }
+
         let object = ObjectRef::new(seen.log_name(tip.position(tip.lsn)), &payload);
         if self.archive.create(&object.name, payload)? {
             *tip = after;
             return Ok(Some(object));
         }
+
         let adopted = self.archive.read_unlisted(&object.name).and_then(|payload| {
             for_each_block(&object.name, payload.clone(), seen.log, tip, |_| Ok(()))?;
             Ok(Some(ObjectRef::new(object.name.clone(), &payload)))
         });
         if matches!(adopted, Err(ArchiveError::Corrupt { .. })) {
-            // The next round uses other names.
+            // A corrupt object has taken the name, so the next round needs other names.
             self.archive.change(seen.shard, Manifest::raise_generation)?;
         }
         adopted
@@ -327,6 +420,7 @@ impl Uploader {
             if blocks.is_empty() {
                 break;
             }
+
             for block in blocks {
                 if !payload.is_empty() && payload.len() + block.stored().len() > limit {
                     return Ok(payload);
@@ -340,6 +434,7 @@ impl Uploader {
                 payload.extend_from_slice(block.stored());
             }
         }
+
         Ok(payload)
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use outrigger_replica::store::KeyRange;
+use outrigger_replica::store::{KeyRange, StateHash};
 use outrigger_wal::disk::plain::remove_all;
 
 use crate::archive::{Archive, ObjectRef, name_hash};
@@ -25,6 +25,9 @@ use crate::timeline::{Extent, Snapshot, Timeline, Tip};
 /// Limits the passes over the manifests. Each one reads only what the earlier ones have not seen.
 const MAX_PASSES: usize = 5;
 const WRONG_STATE: &str = "has another state than the snapshot before it with the log between them";
+
+/// What is wrong, by the name of the object.
+type Findings = BTreeMap<String, ArchiveError>;
 
 /// The result of [`verify`].
 #[derive(Debug)]
@@ -67,40 +70,48 @@ pub(crate) fn check(
     read: &mut BTreeSet<u64>,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Verification> {
-    let (mut earlier, mut passes) = (BTreeMap::new(), 0);
+    let mut earlier = BTreeMap::new();
+    let mut passes = 0;
     loop {
         let mut findings = Vec::new();
         let mut sound = Inventory::check(archive, &mut findings)?;
-        let (mut found, mut broken, mut listed) = (BTreeMap::new(), Vec::new(), 0);
+        let mut found = BTreeMap::new();
+        let mut broken = Vec::new();
+        let mut listed = 0;
+
         for manifest in sound.shards.values_mut() {
-            for RestorePoint { name, cut, .. } in &sound.cluster.points {
-                if cut.positions.get(&manifest.shard).is_some_and(|at| !manifest.restores(*at)) {
-                    let name = format!("the restore point {name}");
-                    found.insert(name.clone(), ArchiveError::corrupt(&name, "has lost its state"));
-                }
-            }
+            check_points(&sound.cluster.points, manifest, &mut found);
             let mut trusted = Listing::default();
             if let Depth::Existence { suspects } = depth {
                 trusted = archive.listing(&Manifest::directory(manifest.shard))?;
                 for suspect in suspects {
                     trusted.remove(*suspect);
                 }
-                // No checksum refutes what a replay has found, so that lasts until it expires.
-                let states = manifest.windows().map(|it| state_name(it.snapshot));
-                for name in states.filter(|it| suspects.contains(&name_hash(it))) {
-                    found.insert(name.clone(), ArchiveError::corrupt(&name, WRONG_STATE));
-                }
+                recall_wrong_states(suspects, manifest, &mut found);
             }
+
             listed = trusted.len().max(listed);
-            let (log, found, indexes) = (manifest.log, &mut found, BTreeMap::new());
-            let mut check = ShardCheck { archive, log, progress, trusted, read, found, indexes };
+            let mut check = ShardCheck {
+                archive,
+                log: manifest.log,
+                progress,
+                trusted,
+                read,
+                found: &mut found,
+                indexes: BTreeMap::new(),
+            };
+
             let was_whole = manifest.current.restores_its_end();
-            manifest.timelines_mut().try_for_each(|timeline| check.timeline(timeline))?;
+            for timeline in manifest.timelines_mut() {
+                check.timeline(timeline)?;
+            }
             if was_whole && !manifest.current.restores_its_end() {
                 broken.push(manifest.shard);
             }
         }
+
         passes += 1;
+
         // The copy of a new manifest follows it within a moment.
         let is_confirmed = found.keys().all(|name| earlier.contains_key(name))
             && (findings.is_empty() || passes > 1);
@@ -109,6 +120,28 @@ pub(crate) fn check(
             return Ok(Verification { findings, sound, broken, listed });
         }
         earlier = found;
+    }
+}
+
+/// Reports the restore points that a shard can no longer restore.
+fn check_points(points: &[RestorePoint], manifest: &Manifest, found: &mut Findings) {
+    for point in points {
+        let Some(position) = point.cut.positions.get(&manifest.shard) else { continue };
+        if !manifest.restores(*position) {
+            let name = format!("the restore point {}", point.name);
+            found.insert(name.clone(), ArchiveError::corrupt(&name, "has lost its state"));
+        }
+    }
+}
+
+/// Reports the snapshots that an earlier replay has found wrong. No checksum can refute that, so
+/// such a finding lasts until the snapshot expires.
+fn recall_wrong_states(suspects: &BTreeSet<u64>, manifest: &Manifest, found: &mut Findings) {
+    for window in manifest.windows() {
+        let name = state_name(window.snapshot);
+        if suspects.contains(&name_hash(&name)) {
+            found.insert(name.clone(), ArchiveError::corrupt(&name, WRONG_STATE));
+        }
     }
 }
 
@@ -124,7 +157,7 @@ struct ShardCheck<'a> {
     /// The objects that count as sound without being read, if their size is right.
     trusted: Listing,
     read: &'a mut BTreeSet<u64>,
-    found: &'a mut BTreeMap<String, ArchiveError>,
+    found: &'a mut Findings,
     /// Whether the snapshot with each index is sound. Snapshots may share one.
     indexes: BTreeMap<String, bool>,
 }
@@ -132,12 +165,17 @@ struct ShardCheck<'a> {
 impl ShardCheck<'_> {
     /// Records the result of reading an object, and turns corruption into a finding.
     fn record<T>(&mut self, name: &str, result: Result<T>) -> Result<Option<T>> {
-        if let Err(finding @ ArchiveError::Corrupt { .. }) = result {
-            self.found.insert(name.to_owned(), finding);
-            return Ok(None);
+        match result {
+            Ok(value) => {
+                self.read.insert(name_hash(name));
+                Ok(Some(value))
+            }
+            Err(finding @ ArchiveError::Corrupt { .. }) => {
+                self.found.insert(name.to_owned(), finding);
+                Ok(None)
+            }
+            Err(error) => Err(error),
         }
-        self.read.extend(result.is_ok().then(|| name_hash(name)));
-        result.map(Some)
     }
 
     fn is_unknown(&self, object: &ObjectRef) -> bool {
@@ -149,9 +187,10 @@ impl ShardCheck<'_> {
     /// Removes what is corrupt from a timeline.
     fn timeline(&mut self, timeline: &mut Timeline) -> Result<()> {
         let mut tip = Tip::default();
+
         // Objects outside of an index are read together, as those of an index are.
         let extents = std::mem::take(&mut timeline.extents);
-        for group in extents.chunk_by(|one, next| !one.is_index && !next.is_index) {
+        for group in extents.chunk_by(|extent, next| !extent.is_index && !next.is_index) {
             let mut objects = match group {
                 [index] if index.is_index => {
                     self.record(&index.object.name, self.archive.expand(index))?.unwrap_or_default()
@@ -159,35 +198,49 @@ impl ShardCheck<'_> {
                 _ => group.to_vec(),
             };
             self.read_log(&objects, &mut tip)?;
-            let lost =
-                objects.extract_if(.., |it| self.found.contains_key(&it.object.name)).count();
-            let is_whole = lost == 0 && !objects.is_empty();
+
+            let count = objects.len();
+            objects.retain(|extent| !self.found.contains_key(&extent.object.name));
+            let is_whole = objects.len() == count && !objects.is_empty();
             timeline.extents.extend_from_slice(if is_whole { group } else { &objects });
         }
+
         for snapshot in std::mem::take(&mut timeline.snapshots) {
-            let known = self.indexes.get(&snapshot.index.name).copied();
-            let is_sound = known.map_or_else(|| self.is_sound(&snapshot), Ok)?;
+            let is_sound = match self.indexes.get(&snapshot.index.name) {
+                Some(is_sound) => *is_sound,
+                None => self.is_sound(&snapshot)?,
+            };
             self.indexes.insert(snapshot.index.name.clone(), is_sound);
-            timeline.snapshots.extend(is_sound.then_some(snapshot));
+            if is_sound {
+                timeline.snapshots.push(snapshot);
+            }
         }
+
         Ok(())
     }
 
     fn read_log(&mut self, extents: &[Extent], tip: &mut Tip) -> Result<()> {
         let is_first = tip.lsn == 0;
-        if let Some(sample) = extents.iter().min_by_key(|it| it.object.bytes).filter(|_| is_first) {
+        if is_first && let Some(sample) = extents.iter().min_by_key(|extent| extent.object.bytes) {
             self.trusted.remove(name_hash(&sample.object.name));
         }
-        let new: Vec<_> = extents.iter().filter(|it| self.is_unknown(&it.object)).collect();
-        let payloads = self.archive.read_each(new.iter().map(|it| it.object.clone()).collect());
+
+        let new: Vec<_> = extents.iter().filter(|extent| self.is_unknown(&extent.object)).collect();
+        let payloads =
+            self.archive.read_each(new.iter().map(|extent| extent.object.clone()).collect());
         for (Extent { from, object, .. }, payload) in new.into_iter().zip(payloads) {
             if tip.lsn != *from {
                 *tip = Tip { lsn: *from, ..Tip::default() };
             }
-            let read =
-                payload.and_then(|it| for_each_block(&object.name, it, self.log, tip, |_| Ok(())));
-            self.record(&object.name, read)?.inspect(|()| (self.progress)(object.bytes));
+
+            let read = payload.and_then(|payload| {
+                for_each_block(&object.name, payload, self.log, tip, |_| Ok(()))
+            });
+            if self.record(&object.name, read)?.is_some() {
+                (self.progress)(object.bytes);
+            }
         }
+
         Ok(())
     }
 
@@ -198,16 +251,21 @@ impl ShardCheck<'_> {
         };
         let objects = || chunks.iter().map(|chunk| &chunk.object);
         let is_first = self.indexes.is_empty();
-        if let Some(sample) = objects().min_by_key(|it| it.bytes).filter(|_| is_first) {
+        if is_first && let Some(sample) = objects().min_by_key(|object| object.bytes) {
             self.trusted.remove(name_hash(&sample.name));
         }
-        let new = objects().filter(|it| self.is_unknown(it));
-        let new: BTreeMap<_, _> = new.map(|it| (&it.name, it)).collect();
-        let new: Vec<_> = new.into_values().cloned().collect();
+
+        // Files may repeat a chunk, which is read only once.
+        let mut new: Vec<_> = objects().filter(|object| self.is_unknown(object)).cloned().collect();
+        new.sort_by(|left, right| left.name.cmp(&right.name));
+        new.dedup_by(|left, right| left.name == right.name);
+
         for (payload, object) in archive.read_each(new.clone()).zip(new) {
-            self.record(&object.name, payload)?.inspect(|_| (self.progress)(object.bytes));
+            if self.record(&object.name, payload)?.is_some() {
+                (self.progress)(object.bytes);
+            }
         }
-        Ok(objects().all(|it| !self.found.contains_key(&it.name)))
+        Ok(objects().all(|object| !self.found.contains_key(&object.name)))
     }
 }
 
@@ -219,34 +277,76 @@ impl Verification {
     /// # Errors
     /// A restore fails. States that differ are a finding.
     pub fn replay_all(&mut self, scratch: &Path, open: OpenStore<'_>) -> Result<u64> {
-        let (archive, mut restores) = (&self.sound.archive, 0);
-        let timelines = |it| Manifest::timelines(it).map(move |timeline| (it, timeline));
-        for (manifest, timeline) in self.sound.shards.values().flat_map(timelines) {
-            let mut replayed = None;
-            for (index, window) in timeline.windows().enumerate() {
-                let plan = |lsn| ShardPlan::new(manifest, &window, timeline.tip.position(lsn));
-                let (at, name) = (window.snapshot.at, state_name(window.snapshot));
-                let next = timeline.snapshots.get(index + 1);
-                let end = plan(next.map_or(window.end, |it| it.at.min(window.end)));
-                let (dir, before) = (scratch.join("restore"), replayed.take());
-                let store = restore::into_directory(archive, &plan(at), &dir, open, &mut |_| {});
-                let result = store.and_then(|store| {
-                    let found = store.hash(&KeyRange::all())?;
-                    if before.is_some_and(|(at, hash)| at == found.at && hash != found.hash) {
-                        self.findings.push(ArchiveError::corrupt(&name, WRONG_STATE));
-                    }
-                    restore::replay(archive, &end, &*store, &mut |_| {})?;
-                    replayed = Some(store.hash(&KeyRange::all()).map(|it| (it.at, it.hash))?);
-                    Ok(())
-                });
-                remove_all(&dir).map_err(ArchiveError::local)?;
-                match result {
-                    Ok(()) => restores += 1,
-                    Err(_) if !end.is_kept_by(&archive.manifest(end.shard)?) => {}
-                    Err(error) => return Err(error),
-                }
+        let mut replay = Replay {
+            archive: &self.sound.archive,
+            dir: &scratch.join("restore"),
+            open,
+            findings: &mut self.findings,
+        };
+
+        let mut restores = 0;
+        for manifest in self.sound.shards.values() {
+            for timeline in manifest.timelines() {
+                restores += replay.timeline(manifest, timeline)?;
             }
         }
         Ok(restores)
+    }
+}
+
+/// The restores of [`Verification::replay_all`], which use one directory in turn.
+struct Replay<'a> {
+    archive: &'a Archive,
+    dir: &'a Path,
+    open: OpenStore<'a>,
+    findings: &'a mut Vec<ArchiveError>,
+}
+
+impl Replay<'_> {
+    /// Replays from each snapshot to the next, and returns the number of restores.
+    fn timeline(&mut self, manifest: &Manifest, timeline: &Timeline) -> Result<u64> {
+        let mut restores = 0;
+        let mut replayed = None;
+
+        for (index, window) in timeline.windows().enumerate() {
+            let plan = |lsn| ShardPlan::new(manifest, &window, timeline.tip.position(lsn));
+            let next = timeline.snapshots.get(index + 1);
+            let start = plan(window.snapshot.at);
+            let end = plan(next.map_or(window.end, |next| next.at.min(window.end)));
+
+            let result = self.window(&start, &end, replayed.take());
+            remove_all(self.dir).map_err(ArchiveError::local)?;
+
+            match result {
+                Ok(state) => {
+                    replayed = Some(state);
+                    restores += 1;
+                }
+
+                // Retention has deleted the objects meanwhile.
+                Err(_) if !end.is_kept_by(&self.archive.manifest(end.shard)?) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(restores)
+    }
+
+    /// Restores `start`, compares it with the result of the previous replay, and returns the hash
+    /// of the state at `end`.
+    fn window(
+        &mut self,
+        start: &ShardPlan,
+        end: &ShardPlan,
+        previous: Option<StateHash>,
+    ) -> Result<StateHash> {
+        let store = restore::into_directory(self.archive, start, self.dir, self.open, &mut |_| {})?;
+
+        let found = store.hash(&KeyRange::all())?;
+        if previous.is_some_and(|previous| previous.at == found.at && previous.hash != found.hash) {
+            self.findings.push(ArchiveError::corrupt(&state_name(&start.snapshot), WRONG_STATE));
+        }
+
+        restore::replay(self.archive, end, &*store, &mut |_| {})?;
+        Ok(store.hash(&KeyRange::all())?)
     }
 }

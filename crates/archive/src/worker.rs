@@ -27,7 +27,12 @@ impl Failure {
     pub fn record(last: &mut Option<Self>, task: &str, error: Option<&ArchiveError>) {
         let open = last.as_mut().filter(|last| !last.is_over);
         let cause = error.map(|error| error.to_string().chars().take(MAX_CAUSE_CHARS).collect());
-        metrics::counter!("outrigger_archive_errors_total").increment(cause.is_some().into());
+
+        // The counter is registered without an error too, so that it is exported from zero.
+        let errors = metrics::counter!("outrigger_archive_errors_total");
+        if cause.is_some() {
+            errors.increment(1);
+        }
         match (open, cause) {
             (Some(open), Some(cause)) => open.cause = cause,
             (Some(open), None) => {
@@ -48,7 +53,7 @@ impl Failure {
 
     /// Returns the failure to show: one that lasts, or else the latest one.
     pub fn most_relevant<'a>(all: impl IntoIterator<Item = &'a Self>) -> Option<&'a Self> {
-        all.into_iter().max_by_key(|it| (!it.is_over, it.since))
+        all.into_iter().max_by_key(|failure| (!failure.is_over, failure.since))
     }
 }
 

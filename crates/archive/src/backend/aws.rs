@@ -26,27 +26,21 @@ const EXPORT: &str = "aws configure export-credentials --format process";
 pub(super) fn settings(mut settings: Settings) -> Result<Settings> {
     let has_identity = settings.contains_key(KEY_ID) || settings.contains_key(WEB_IDENTITY);
     let name = settings.get("aws_profile").or(settings.get("aws_default_profile"));
-    let mut profile = Settings::new();
-    for (variable, file) in
-        [("aws_config_file", ".aws/config"), ("aws_shared_credentials_file", ".aws/credentials")]
-    {
-        let path = settings.get(variable).map(PathBuf::from);
-        let Some(path) = path.or_else(|| Some(std::env::home_dir()?.join(file))) else { continue };
-        let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let entries = profile_entries(&text, name.map_or("default", String::as_str));
-        if entries.contains_key(SECRET) && !has_identity {
-            check_key(&path)?;
-        }
-        profile.extend(entries);
-    }
+    let mut profile =
+        read_profile(&settings, name.map_or("default", String::as_str), has_identity)?;
+
     let has = |key| profile.contains_key(key);
     if has_identity {
         profile.retain(|key, _| ![KEY_ID, SECRET, TOKEN].contains(&key.as_str()));
     } else if has("aws_sso_role_name") || (has("aws_role_arn") && !has(WEB_IDENTITY)) {
         settings.extend(run_process(EXPORT)?);
-    } else if let Some(command) = profile.get("aws_credential_process").filter(|_| !has(KEY_ID)) {
+    } else if let Some(command) = profile.get("aws_credential_process")
+        && !has(KEY_ID)
+    {
         settings.extend(run_process(command)?);
-    } else if let Some(name) = name.filter(|_| profile.is_empty()) {
+    } else if let Some(name) = name
+        && profile.is_empty()
+    {
         return Err(
             format!("no file of the AWS tools that can be read has the profile {name}").into()
         );
@@ -56,12 +50,40 @@ pub(super) fn settings(mut settings: Settings) -> Result<Settings> {
         ("aws_endpoint", "aws_endpoint_url"),
         ("aws_ec2_metadata_service_endpoint", "aws_metadata_endpoint"),
     ] {
-        let value = settings.remove(theirs);
-        profile.extend(value.map(|it| (ours.to_owned(), it.trim_end_matches('/').to_owned())));
+        if let Some(value) = settings.remove(theirs) {
+            profile.insert(ours.to_owned(), value.trim_end_matches('/').to_owned());
+        }
     }
+
     // Without a file, the client would ignore AWS_CONTAINER_CREDENTIALS_FULL_URI.
     profile.insert("aws_container_authorization_token_file".to_owned(), "/dev/null".to_owned());
     profile.extend(settings);
+    Ok(profile)
+}
+
+/// Reads a profile from both files. Unless the variables have an identity, a secret in a file is
+/// used, so that file must be private.
+fn read_profile(settings: &Settings, name: &str, has_identity: bool) -> Result<Settings> {
+    let files =
+        [("aws_config_file", ".aws/config"), ("aws_shared_credentials_file", ".aws/credentials")];
+
+    let mut profile = Settings::new();
+    for (variable, default) in files {
+        let path = if let Some(path) = settings.get(variable) {
+            PathBuf::from(path)
+        } else if let Some(home) = std::env::home_dir() {
+            home.join(default)
+        } else {
+            continue;
+        };
+
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        let entries = profile_entries(&text, name);
+        if entries.contains_key(SECRET) && !has_identity {
+            check_key(&path)?;
+        }
+        profile.extend(entries);
+    }
     Ok(profile)
 }
 
@@ -69,17 +91,20 @@ pub(super) fn settings(mut settings: Settings) -> Result<Settings> {
 pub(super) fn builder(settings: &Settings) -> Result<AmazonS3Builder> {
     let endpoint = settings.get("aws_endpoint_url_s3").or(settings.get("aws_endpoint_url"));
     // As for the AWS tools, an endpoint with http:// is consent to plaintext.
-    let is_plain = endpoint.is_some_and(|it| it.starts_with("http://"));
+    let is_plain = endpoint.is_some_and(|url| url.starts_with("http://"));
+
     // The client would panic. The value is not shown, because it may hold a password.
-    if !is_plain && endpoint.is_some_and(|it| !it.starts_with("https://")) {
+    if !is_plain && endpoint.is_some_and(|url| !url.starts_with("https://")) {
         return Err("the endpoint of S3 must begin with http:// or https://".into());
     }
+
     let mut options = ClientOptions::new().with_allow_http(is_plain);
     if let Some(path) = settings.get("aws_ca_bundle") {
         let pem = std::fs::read(path)
             .map_err(|cause| format!("cannot read the certificates in {path}: {cause}"))?;
-        let authorities = Certificate::from_pem_bundle(&pem)?.into_iter();
-        options = authorities.fold(options, ClientOptions::with_root_certificate);
+        for authority in Certificate::from_pem_bundle(&pem)? {
+            options = options.with_root_certificate(authority);
+        }
     }
     Ok(AmazonS3Builder::new().with_client_options(options))
 }
@@ -89,20 +114,32 @@ fn run_process(command: &str) -> Result<Settings> {
     let output = Command::new("/bin/sh").args(["-c", command]).output()?;
     let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let fields = [(KEY_ID, "AccessKeyId"), (SECRET, "SecretAccessKey"), (TOKEN, "SessionToken")];
-    let read = |(key, field): (&str, &str)| Some((key.into(), printed[field].as_str()?.into()));
-    let found: Settings = fields.into_iter().filter_map(read).collect();
-    if output.status.success() && found.contains_key(SECRET) {
-        return Ok(found);
+
+    let mut credentials = Settings::new();
+    for (key, field) in fields {
+        if let Some(value) = printed[field].as_str() {
+            credentials.insert(key.to_owned(), value.to_owned());
+        }
     }
-    // Its arguments and its output may hold secrets.
-    let (program, status) = (command.split(' ').next().unwrap_or_default(), output.status);
+
+    if output.status.success() && credentials.contains_key(SECRET) {
+        return Ok(credentials);
+    }
+
+    // Only the program is named, because its arguments and its output may hold secrets.
+    let program = command.split(' ').next().unwrap_or_default();
+    let status = output.status;
     Err(format!("the profile gets its credentials from `{program}`, which gave none ({status})")
         .into())
 }
 
 fn profile_entries(text: &str, profile: &str) -> Settings {
     let headings = [format!("[{profile}]"), format!("[profile {profile}]")];
-    let lines = text.lines().map(str::trim).skip_while(|line| headings.iter().all(|it| it != line));
+    let lines = text
+        .lines()
+        .map(str::trim)
+        .skip_while(|line| headings.iter().all(|heading| heading != line));
+
     let entry = |line: &str| {
         let (key, value) = line.split_once('=')?;
         let key = key.trim().to_ascii_lowercase();

@@ -14,19 +14,21 @@ use crate::redact::without_password;
 
 pub(super) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// The client must not limit a slow transfer. The backend gives up a silent one.
+/// The client must not limit a slow transfer. The backend abandons one that is silent.
 const TIMEOUT: &str = "1day";
 
 pub(super) fn client(scheme: &str, url: &str) -> Result<Box<dyn ObjectStore>> {
     // This fails if the embedder has chosen a provider, which then stays.
     #[expect(deprecated, reason = "the provider that the cluster's connections use")]
     drop(rustls::crypto::ring::default_provider().install_default());
+
     // The default would hide an outage from `state` for three minutes.
     let retry = RetryConfig {
         max_retries: 2,
         retry_timeout: Duration::from_secs(10),
         ..RetryConfig::default()
     };
+
     // The builders share no trait.
     macro_rules! build {
         ($builder:expr, $settings:expr) => {{
@@ -40,6 +42,7 @@ pub(super) fn client(scheme: &str, url: &str) -> Result<Box<dyn ObjectStore>> {
             Box::new(builder.with_url(url).with_retry(retry).build()?)
         }};
     }
+
     Ok(match scheme {
         "gs" => build!(google_builder()?, variables("GOOGLE_")),
         "az" => build!(MicrosoftAzureBuilder::from_env(), variables("AZURE_")),
@@ -53,7 +56,10 @@ pub(super) fn client(scheme: &str, url: &str) -> Result<Box<dyn ObjectStore>> {
 /// Returns the variables with this prefix that are not empty, with their names in lower case.
 fn variables(prefix: &str) -> impl Iterator<Item = (String, String)> {
     vars_os().filter_map(move |(name, value)| {
-        let name = name.to_str().filter(|name| name.starts_with(prefix) && !value.is_empty())?;
+        let name = name.to_str()?;
+        if !name.starts_with(prefix) || value.is_empty() {
+            return None;
+        }
         Some((name.to_ascii_lowercase(), value.into_string().ok()?))
     })
 }
@@ -73,7 +79,9 @@ fn google_builder() -> Result<GoogleCloudStorageBuilder> {
     let named = [GoogleConfigKey::ServiceAccount, GoogleConfigKey::ApplicationCredentials];
     let named = named.iter().find_map(|key| builder.get_config_value(key)).map(PathBuf::from);
     let default = || Some(home_dir()?.join(".config/gcloud/application_default_credentials.json"));
-    named.or_else(default).iter().try_for_each(|path| check_key(path))?;
+    if let Some(path) = named.or_else(default) {
+        check_key(&path)?;
+    }
     Ok(builder)
 }
 

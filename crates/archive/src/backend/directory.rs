@@ -28,7 +28,7 @@ pub(super) fn parts(file: fs::File, size: u64) -> impl Stream<Item = io::Result<
         let read = move || {
             let mut part = vec![0; usize::try_from(rest.limit().min(1 << 20)).unwrap_or(0)];
             rest.read_exact(&mut part)?;
-            Ok((!part.is_empty()).then(|| (part.into(), rest)))
+            if part.is_empty() { Ok(None) } else { Ok(Some((part.into(), rest))) }
         };
         tokio::task::spawn_blocking(read).await?
     })
@@ -41,9 +41,7 @@ pub(super) fn write(
     bytes: &[u8],
     condition: &Condition,
 ) -> io::Result<bool> {
-    let random = ring::rand::generate(&ring::rand::SystemRandom::new());
-    let random =
-        u128::from_le_bytes(random.map_err(|_| io::Error::other("no random numbers"))?.expose());
+    let random = random_id()?;
     let path = root.join(name);
     let staged = if let Condition::Unchanged(_) = condition {
         path.with_file_name(format!("{random:032x}.staged"))
@@ -53,28 +51,46 @@ pub(super) fn write(
         if *condition != Condition::Always {
             fs::metadata(root)?;
         }
+
         plain::make_dir(path.parent().unwrap_or(root)).map_err(io::Error::other)?;
+
         // The listings of `object_store` leave out names of this form.
         root.join(format!("{name}#{random}"))
     };
+
     // The slow part comes first. Otherwise two swaps would keep removing each other's files.
-    let result = stage(root, &staged, bytes).and_then(|()| match condition {
-        Condition::Always => {
-            plain::replace(&staged, &path).map(|()| true).map_err(io::Error::other)
-        }
-        Condition::Absent => plain::link(&staged, &path).map_err(io::Error::other),
-        Condition::Unchanged(expected) => swap(&path, &staged, expected),
-    });
+    let result = stage(root, &staged, bytes).and_then(|()| publish(&staged, &path, condition));
     drop(fs::remove_file(&staged));
+
     match result {
         Err(error) if is_gone(&error) && matches!(condition, Condition::Unchanged(_)) => Ok(false),
-        result => result
-            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+        Ok(is_written) => Ok(is_written),
+    }
+}
+
+fn random_id() -> io::Result<u128> {
+    match ring::rand::generate(&ring::rand::SystemRandom::new()) {
+        Ok(random) => Ok(u128::from_le_bytes(random.expose())),
+        Err(_) => Err(io::Error::other("cannot read the system's random source")),
+    }
+}
+
+/// Gives a staged file its name. Returns whether the condition held.
+fn publish(staged: &Path, path: &Path, condition: &Condition) -> io::Result<bool> {
+    match condition {
+        Condition::Always => {
+            plain::replace(staged, path).map_err(io::Error::other)?;
+            Ok(true)
+        }
+        Condition::Absent => plain::link(staged, path).map_err(io::Error::other),
+        Condition::Unchanged(expected) => swap(path, staged, expected),
     }
 }
 
 fn stage(root: &Path, staged: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = private::options().create_new(true).open(staged)?;
+
     // A command of root changes manifests too, and the cluster must still be able to read them.
     if file.metadata()?.uid() == 0
         && let Ok(owner) = fs::metadata(root.join(CLUSTER_MANIFEST))
@@ -82,6 +98,7 @@ fn stage(root: &Path, staged: &Path, bytes: &[u8]) -> io::Result<()> {
     {
         fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
     }
+
     file.write_all(bytes)?;
     file.sync_all()
 }
@@ -89,7 +106,7 @@ fn stage(root: &Path, staged: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Returns whether a writer has named this file. The directory may have files of others, too.
 fn is_staged(path: &Path) -> bool {
     let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".staged"));
-    stem.is_some_and(|stem| stem.len() == 32 && stem.bytes().all(|it| it.is_ascii_hexdigit()))
+    stem.is_some_and(|stem| stem.len() == 32 && stem.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 fn is_gone(error: &io::Error) -> bool {
@@ -99,22 +116,29 @@ fn is_gone(error: &io::Error) -> bool {
 /// Replaces a file by the staged one if it has the expected version. Returns whether it did.
 fn swap(path: &Path, staged: &Path, expected: &Version) -> io::Result<bool> {
     fs::metadata(staged)?;
+
     // ORDER: stage, list, compare, rename.
     for entry in fs::read_dir(path.parent().unwrap_or(path))? {
         let other = entry?.path();
         if other != staged && is_staged(&other) {
-            fs::remove_file(other)
-                .or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
+            match fs::remove_file(other) {
+                Err(error) if is_gone(&error) => {}
+                removed => removed?,
+            }
         }
     }
+
     // LIMIT: as in a read, a file that is too large counts as empty.
     let is_too_large = fs::metadata(path)?.len() > MAX_OBJECT_BYTES;
-    if version(&if is_too_large { Vec::new() } else { fs::read(path)? }) != *expected {
+    let contents = if is_too_large { Vec::new() } else { fs::read(path)? };
+    if version(&contents) != *expected {
         return Ok(false);
     }
+
     match plain::replace(staged, path) {
+        Ok(()) => Ok(true),
         Err(DiskError::NotFound { .. }) => Ok(false),
-        result => result.map(|()| true).map_err(io::Error::other),
+        Err(error) => Err(io::Error::other(error)),
     }
 }
 
@@ -125,7 +149,8 @@ mod tests {
     #[test]
     fn a_swap_removes_no_file_that_another_program_has_staged() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, foreign) = (dir.path().join("manifest"), dir.path().join("dump.staged"));
+        let path = dir.path().join("manifest");
+        let foreign = dir.path().join("dump.staged");
         [&path, &foreign].iter().for_each(|file| fs::write(file, "").unwrap());
         let unchanged = Condition::Unchanged(version(b""));
         assert!(write(dir.path(), "manifest", b"new", &unchanged).unwrap());
@@ -145,14 +170,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("manifest");
         fs::write(&path, "").unwrap();
+
         let grow = || {
             let old = fs::read(&path).unwrap();
             let unchanged = Condition::Unchanged(version(&old));
             write(dir.path(), "manifest", &vec![0; old.len() + 1], &unchanged).unwrap()
         };
+
         std::thread::scope(|scope| {
             for _ in 0..4 {
-                scope.spawn(|| std::iter::repeat_with(grow).filter(|it| *it).take(100).count());
+                scope.spawn(|| std::iter::repeat_with(grow).filter(|won| *won).take(100).count());
             }
         });
         assert_eq!(fs::read(&path).unwrap().len(), 400);
@@ -174,6 +201,7 @@ mod tests {
         let put = |name| write(dir.path(), name, b"", &Condition::Always).unwrap();
         let owner = |name| dir.path().join(name).metadata().unwrap().uid();
         put("cluster");
+
         // This succeeds only for root. Any other user owns both files anyway.
         drop(std::os::unix::fs::chown(dir.path().join("cluster"), Some(65_534), None));
         put("manifest");

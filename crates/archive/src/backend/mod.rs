@@ -1,6 +1,6 @@
 //! Directories and object stores, through the crate `object_store`.
 //!
-//! A request is given up when the store is silent, not when it takes long. It is then repeated with
+//! A request is aborted when the store is silent, not when it takes long. It is then repeated with
 //! a new client, which also has the credentials and certificates as they are by then.
 
 #[cfg(feature = "cloud")]
@@ -74,17 +74,19 @@ impl Attempt<'_> {
         };
         let version =
             Version { tag: found.meta.e_tag.clone(), generation: found.meta.version.clone() };
+
         // LIMIT: the empty object fails its checksum, and so counts as corrupt.
         let size = found.meta.size;
         if size > max_bytes.min(MAX_OBJECT_BYTES) {
             return Ok(Some((Bytes::new(), version)));
         }
+
         let parts = match found.payload {
             // The stream of `object_store` would change threads for every 8 KiB.
             object_store::GetResultPayload::File(file, _) => {
-                directory::parts(file, size).map(|it| it.map_err(unavailable)).boxed()
+                directory::parts(file, size).map(|part| part.map_err(unavailable)).boxed()
             }
-            _ => found.into_stream().map(|it| it.map_err(unavailable)).boxed(),
+            _ => found.into_stream().map(|part| part.map_err(unavailable)).boxed(),
         };
         let parts = parts.inspect(|_| self.progress.notify_one());
         Ok(Some((object_store::collect_bytes(parts, Some(size)).await?, version)))
@@ -96,8 +98,9 @@ fn connect(url: &str) -> Result<Store> {
         ArchiveError::Config(format!("{url}: {}", redact::message(&cause.to_string())))
     };
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    let prefix = rest.split_once('/').unwrap_or_default().1;
+    let (_bucket, prefix) = rest.split_once('/').unwrap_or_default();
     let prefix = Path::parse(prefix).map_err(|cause| invalid(&cause))?;
+
     let store: Box<dyn ObjectStore> = match scheme {
         "file" => Box::new(LocalFileSystem::new().with_fsync(true)),
         #[cfg(feature = "cloud")]
@@ -110,11 +113,14 @@ fn connect(url: &str) -> Result<Store> {
 
 impl Backend {
     pub(crate) fn open(url: &str, timeout: Duration) -> Result<Self> {
-        let (directory, owned) = (url.strip_prefix("file://").map(PathBuf::from), url.to_owned());
+        let directory = url.strip_prefix("file://").map(PathBuf::from);
+        let owned = url.to_owned();
+
         // Credentials may appear later, and finding them may hang. Other errors are final.
         if directory.is_some() {
             connect(url)?;
         }
+
         let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build();
         Ok(Self {
             url: url.trim_end_matches('/').to_owned(),
@@ -130,9 +136,12 @@ impl Backend {
 
     async fn store(&self) -> Result<Store> {
         let known = self.client.lock().clone();
-        if let Some((store, _)) = known.filter(|(_, made)| made.elapsed() < MAX_CLIENT_AGE) {
+        if let Some((store, created)) = known
+            && created.elapsed() < MAX_CLIENT_AGE
+        {
             return Ok(store);
         }
+
         let connect = Arc::clone(&self.connect);
         let store = spawn_blocking(move || connect()).await.map_err(unavailable)??;
         *self.client.lock() = Some((Arc::clone(&store), Instant::now()));
@@ -146,18 +155,23 @@ impl Backend {
         request: &mut impl AsyncFnMut(Attempt<'_>) -> Result<T>,
     ) -> Option<Result<T>> {
         let interrupted = || ArchiveError::Unavailable("the request was interrupted".to_owned());
-        let (mut is_interrupted, progress) = (self.is_interrupted.subscribe(), &Notify::new());
+        let mut is_interrupted = self.is_interrupted.subscribe();
+        let progress = &Notify::new();
         let answer = async { request(Attempt { store: self.store().await?, progress }).await };
         let silence = async { while timeout(limit, progress.notified()).await.is_ok() {} };
         let result = self.runtime.as_ref()?.block_on(async {
             tokio::select! {
                 biased;
-                _ = is_interrupted.wait_for(|it| *it) => Some(Err(interrupted())),
+                _ = is_interrupted.wait_for(|is_set| *is_set) => Some(Err(interrupted())),
                 result = answer => Some(result),
                 () = silence => None,
             }
         });
-        self.client.lock().take_if(|_| !matches!(result, Some(Ok(_))));
+
+        // The client may be the cause of a failure, so the next attempt gets a new one.
+        if !matches!(result, Some(Ok(_))) {
+            *self.client.lock() = None;
+        }
         result
     }
 
@@ -171,8 +185,11 @@ impl Backend {
         if self.directory.is_some() {
             return self.attempt(self.timeout + extra, request);
         }
-        let first = self.attempt(self.timeout / 3 + extra, request).filter(Result::is_ok);
-        first.or_else(|| self.attempt(self.timeout * 2 / 3 + extra, request))
+
+        match self.attempt(self.timeout / 3 + extra, request) {
+            Some(Ok(answer)) => Some(Ok(answer)),
+            _ => self.attempt(self.timeout * 2 / 3 + extra, request),
+        }
     }
 
     fn run<T>(
@@ -200,6 +217,7 @@ impl Backend {
             let write = spawn_blocking(move || directory::write(&root, &name, &bytes, &condition));
             return write.await.map_err(unavailable)?.map_err(unavailable);
         }
+
         let mode = match condition {
             Condition::Always => PutMode::Overwrite,
             Condition::Absent => PutMode::Create,
@@ -207,22 +225,27 @@ impl Backend {
                 PutMode::Update(UpdateVersion { e_tag: tag, version: generation })
             }
         };
+
         match store.put_opts(&name.into(), bytes.into(), mode.into()).await {
             Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
-            result => result.map(|_| true).map_err(unavailable),
+            Err(error) => Err(unavailable(error)),
+            Ok(_) => Ok(true),
         }
     }
 }
 
 impl Objects for Backend {
     fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
-        let (mebibytes, pace) = (bytes.len() as f64 / f64::from(1 << 20), *self.pace.lock());
+        let mebibytes = bytes.len() as f64 / f64::from(1 << 20);
+        let pace = *self.pace.lock();
+
         // A small object tells nothing about the speed of the link.
         let set_pace = |extra: Duration| {
             if bytes.len() >= 64 << 10 {
                 *self.pace.lock() = extra.div_f64(mebibytes).clamp(MIN_PACE, MAX_PACE);
             }
         };
+
         let mut put = async |attempt: Attempt<'_>| {
             let began = Instant::now();
             let is_written =
@@ -232,21 +255,24 @@ impl Objects for Backend {
             }
             Ok(is_written)
         };
-        self.try_twice(pace.mul_f64(mebibytes), &mut put).unwrap_or_else(|| {
-            // The link may be slow, so the caller's next round gets more time. An outage does not
-            // add up here, because each round begins with a read.
-            set_pace(pace.mul_f64(mebibytes * 4.0));
-            Err(self.silence())
-        })
+        if let Some(result) = self.try_twice(pace.mul_f64(mebibytes), &mut put) {
+            return result;
+        }
+
+        // The link may be slow, so the caller's next round gets more time. An outage does not
+        // add up here, because each round begins with a read.
+        set_pace(pace.mul_f64(mebibytes * 4.0));
+        Err(self.silence())
     }
 
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
-        let found = self.run(Duration::ZERO, async |it| it.fetch(name, u64::MAX).await)?;
-        Ok(found.map(|(bytes, version)| {
-            let version =
-                if self.directory.is_some() { directory::version(&bytes) } else { version };
-            (bytes, version)
-        }))
+        let found =
+            self.run(Duration::ZERO, async |attempt| attempt.fetch(name, u64::MAX).await)?;
+        let Some((bytes, mut version)) = found else { return Ok(None) };
+        if self.directory.is_some() {
+            version = directory::version(&bytes);
+        }
+        Ok(Some((bytes, version)))
     }
 
     fn read_many(&self, names: &[(&str, u64)]) -> Vec<Result<Option<Bytes>>> {
@@ -276,8 +302,9 @@ impl Objects for Backend {
             let paths = stream::iter(names.clone()).map(|name| Ok(name.into())).boxed();
             let mut results = store.delete_stream(paths);
             while let Some(result) = results.next().await {
-                if !matches!(result, Err(Error::NotFound { .. })) {
-                    result.map_err(unavailable)?;
+                match result {
+                    Ok(_) | Err(Error::NotFound { .. }) => {}
+                    Err(error) => return Err(unavailable(error)),
                 }
                 progress.notify_one();
             }
@@ -287,12 +314,16 @@ impl Objects for Backend {
 
     fn place(&self) -> Option<u64> {
         let Some(root) = &self.directory else { return Some(name_hash(&self.url)) };
+
         // A copy on another host often has the same path, and a mount of the original another one.
         let found = self.run(Duration::ZERO, async |_| {
             let root = root.clone();
             spawn_blocking(move || root.metadata()).await.map_err(unavailable)
         });
-        Some(found.ok()?.ok()?.ino())
+        match found {
+            Ok(Ok(metadata)) => Some(metadata.ino()),
+            _ => None,
+        }
     }
 
     fn interrupt(&self) {
@@ -311,12 +342,19 @@ impl Drop for Backend {
 
 /// Describes an error with its root cause, which HTTP clients leave out.
 fn unavailable(error: impl std::error::Error) -> ArchiveError {
-    let root = std::iter::successors(error.source(), |it| it.source()).last();
+    let root = std::iter::successors(error.source(), |cause| cause.source()).last();
     let mut text = error.to_string();
-    if let Some(root) = root.map(ToString::to_string).filter(|root| !text.contains(root)) {
+    if let Some(root) = root.map(ToString::to_string)
+        && !text.contains(&root)
+    {
         // The TLS library's error arrives inside of several others, as text.
-        let advice = " (name a private authority in AWS_CA_BUNDLE or SSL_CERT_FILE)";
-        text = format!("{root}{}: {text}", if root.contains("certificate") { advice } else { "" });
+        let advice = if root.contains("certificate") {
+            " (name a private authority in AWS_CA_BUNDLE or SSL_CERT_FILE)"
+        } else {
+            ""
+        };
+        text = format!("{root}{advice}: {text}");
     }
+
     ArchiveError::Unavailable(redact::message(&text.replace(char::is_control, " ")))
 }

@@ -58,7 +58,8 @@ fn large_uploads_get_the_time_that_a_slow_link_needs() {
 
 #[test]
 fn an_answer_may_take_long_while_its_parts_arrive() {
-    let (slow, mut count) = (backend(vec![delayed(Duration::from_secs(1))]), 0);
+    let slow = backend(vec![delayed(Duration::from_secs(1))]);
+    let mut count = 0;
     assert!((0..60).all(|name| upload(&slow, &format!("log/{name}"), 1)));
     slow.list("log", &mut |_, _| count += 1).unwrap();
     assert_eq!(count, 60);
@@ -66,7 +67,8 @@ fn an_answer_may_take_long_while_its_parts_arrive() {
 
 #[test]
 fn a_listing_has_the_size_of_each_object() {
-    let (store, mut listed) = (backend(vec![delayed(Duration::ZERO)]), Vec::new());
+    let store = backend(vec![delayed(Duration::ZERO)]);
+    let mut listed = Vec::new();
     assert!(upload(&store, "log/emptied", 0) && upload(&store, "log/whole", 1));
     store.list("log", &mut |name, bytes| listed.push((name, bytes))).unwrap();
     assert_eq!(listed, [("log/emptied".to_owned(), 0), ("log/whole".to_owned(), 1)]);

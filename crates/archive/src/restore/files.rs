@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use outrigger_wal::disk::plain::{free_bytes, make_dir};
 use outrigger_wal::disk::private;
@@ -18,6 +18,13 @@ use crate::error::{ArchiveError, Result};
 use crate::objects::MAX_OBJECT_BYTES;
 use crate::snapshot::Chunk;
 
+/// A chunk that its file does not have yet.
+struct MissingChunk<'a> {
+    path: PathBuf,
+    offset: u64,
+    object: &'a ObjectRef,
+}
+
 /// Writes the files into `dir`, durably.
 pub(super) fn download(
     archive: &Archive,
@@ -25,7 +32,9 @@ pub(super) fn download(
     dir: &Path,
     progress: &mut dyn FnMut(u64),
 ) -> Result<()> {
-    let (mut missing, mut paths, mut done) = (Vec::new(), BTreeSet::new(), 0);
+    let mut missing = Vec::new();
+    let mut paths = BTreeSet::new();
+    let mut done = 0;
     for Chunk { place, object } in chunks {
         let (name, offset) =
             place.as_ref().ok_or_else(|| ArchiveError::corrupt(&object.name, "is in no file"))?;
@@ -34,41 +43,53 @@ pub(super) fn download(
         if paths.insert(directory.to_owned()) {
             make_dir(directory).map_err(ArchiveError::local)?;
         }
+
         paths.insert(path.clone());
         if existing_hash(&path, *offset, object) == Some(object.hash) {
             done = object.bytes.saturating_add(done);
             progress(done);
         } else {
-            missing.push((path, *offset, object));
+            missing.push(MissingChunk { path, offset: *offset, object });
         }
     }
+
     // Files may repeat a chunk, so a small archive can describe a state that fills any disk.
-    let needed = missing.iter().fold(0, |sum, (.., object)| object.bytes.saturating_add(sum));
-    if let Some(free) = free_bytes(dir).filter(|free| *free < needed) {
+    let needed = missing.iter().map(|chunk| chunk.object.bytes).fold(0, u64::saturating_add);
+    if let Some(free) = free_bytes(dir)
+        && free < needed
+    {
         return Err(ArchiveError::Local(format!(
             "{}: the snapshot needs {needed} more bytes, and the disk has {free}; free some space",
             dir.display()
         )));
     }
-    let payloads =
-        archive.read_each(missing.iter().map(|(.., object)| (*object).clone()).collect());
-    for ((path, offset, _), payload) in missing.iter().zip(payloads) {
-        let (payload, failed) = (payload?, ArchiveError::file(path));
+
+    let objects = missing.iter().map(|chunk| chunk.object.clone()).collect();
+    let payloads = archive.read_each(objects);
+    for (MissingChunk { path, offset, .. }, payload) in missing.iter().zip(payloads) {
+        let payload = payload?;
+        let failed = ArchiveError::file(path);
         let file = private::options().open(path).map_err(&failed)?;
         file.write_all_at(&payload, *offset).map_err(&failed)?;
+
         // This hint starts the write-back, so the disk works while the next chunks are read.
         fadvise(&file, *offset, NonZeroU64::new(payload.len() as u64), Advice::DontNeed).ok();
         done = done.saturating_add(payload.len() as u64);
         progress(done);
     }
-    paths.iter().try_for_each(|path| {
-        File::open(path).and_then(|it| it.sync_all()).map_err(ArchiveError::file(path))
-    })
+
+    for path in &paths {
+        File::open(path).and_then(|file| file.sync_all()).map_err(ArchiveError::file(path))?;
+    }
+    Ok(())
 }
 
+/// Returns the hash of the bytes that a file has in the place of a chunk, if it is long enough.
 fn existing_hash(path: &Path, offset: u64, object: &ObjectRef) -> Option<[u8; 32]> {
     let file = File::open(path).ok()?;
-    file.metadata().ok()?.len().checked_sub(offset.checked_add(object.bytes)?)?;
+    if file.metadata().ok()?.len() < offset.checked_add(object.bytes)? {
+        return None;
+    }
     let mut bytes = vec![0; usize::try_from(object.bytes.min(MAX_OBJECT_BYTES)).ok()?];
     file.read_exact_at(&mut bytes, offset).ok()?;
     Some(content_hash(&bytes))

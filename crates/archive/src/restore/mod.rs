@@ -51,25 +51,29 @@ pub fn into_directory(
     progress: &mut dyn FnMut(u64),
 ) -> Result<Arc<dyn StateStore>> {
     prepare(dir, &encode(plan, MAX_MANIFEST_BYTES)?)?;
-    let (directory, download) = (dir.join("store"), dir.join("download"));
+    let directory = dir.join("store");
+    let download = dir.join("download");
     if !directory.exists() {
         let chunks = archive.chunks(&plan.snapshot)?;
         if chunks.iter().all(|chunk| chunk.place.is_some()) {
             files::download(archive, &chunks, &download, progress)?;
         } else {
-            remove_all(&download)
-                .and_then(|()| make_dir(&download))
-                .map_err(ArchiveError::local)?;
+            remove_all(&download).map_err(ArchiveError::local)?;
+            make_dir(&download).map_err(ArchiveError::local)?;
             load_pairs(archive, plan, &*open(&download)?, progress)?;
         }
+
         // ORDER: the snapshot is complete and durable before it has the store's name.
         move_to(&download, &directory).map_err(ArchiveError::local)?;
     }
+
     let store = open(&directory)?;
+
     // A store in memory has forgotten the pairs.
     if store.applied() == Lsn::ZERO {
         load_pairs(archive, plan, &*store, progress)?;
     }
+
     replay(archive, plan, &*store, progress)?;
     Ok(store)
 }
@@ -94,10 +98,12 @@ fn claim(dir: &Path) -> Result<()> {
     if has_begun(dir) {
         return Ok(());
     }
+
     make_dir(dir).map_err(ArchiveError::local)?;
     if std::fs::read_dir(dir).map_err(ArchiveError::file(dir))?.next().is_some() {
         return Err(not_empty(dir));
     }
+
     // ORDER: the marker is durable before anything that a later attempt may remove.
     let marked = private::create(dir.join(PLAN)).and_then(|_| File::open(dir)?.sync_all());
     marked.map_err(ArchiveError::file(dir))
@@ -117,6 +123,7 @@ fn prepare(dir: &Path, plan: &[u8]) -> Result<()> {
     if std::fs::read(&path).is_ok_and(|found| found == plan) {
         return Ok(());
     }
+
     // ORDER: no plan claims files that are partly removed, or are those of another one.
     write_durably(&path, &[])?;
     for name in [new_replica::COMPLETE, "store", "download"] {
@@ -141,21 +148,29 @@ fn load_pairs(
     if chunks.iter().any(|chunk| chunk.place.is_some()) {
         return Err(another_program());
     }
-    let (mut failure, mut done) = (None, 0);
-    let mut pairs =
-        archive.read_each(chunks.into_iter().map(|it| it.object).collect()).flat_map(|payload| {
-            done += payload.as_ref().map_or(0, |it| it.len() as u64);
-            progress(done);
-            match payload.and_then(snapshot::pairs) {
-                Ok(pairs) => pairs.into_iter().map(Ok).collect(),
-                Err(error) => {
-                    vec![Err(StoreError::Other { cause: failure.insert(error).to_string() })]
-                }
+    let mut failure = None;
+    let mut done = 0;
+    let objects = chunks.into_iter().map(|chunk| chunk.object).collect();
+    let mut pairs = archive.read_each(objects).flat_map(|payload| {
+        done += payload.as_ref().map_or(0, |payload| payload.len() as u64);
+        progress(done);
+        match payload.and_then(snapshot::pairs) {
+            Ok(pairs) => pairs.into_iter().map(Ok).collect(),
+            Err(error) => {
+                let cause = error.to_string();
+                failure = Some(error);
+                vec![Err(StoreError::Other { cause })]
             }
-        });
+        }
+    });
     let restored = store.restore(Lsn(plan.snapshot.at), &mut pairs);
     drop(pairs);
-    failure.map_or(restored.map_err(Into::into), Err)
+
+    // The store has seen an error of the archive only as text, so the original is returned.
+    match failure {
+        Some(error) => Err(error),
+        None => Ok(restored?),
+    }
 }
 
 fn another_program() -> ArchiveError {
@@ -171,13 +186,16 @@ pub(crate) fn replay(
     store: &dyn StateStore,
     progress: &mut dyn FnMut(u64),
 ) -> Result<()> {
-    let (from, to) = (store.applied().0, plan.end.lsn);
+    let from = store.applied().0;
+    let to = plan.end.lsn;
     if from < plan.snapshot.at {
         return Err(another_program());
     }
+
     let manifest =
         archive.check_manifest::<Manifest>(&Manifest::name(plan.shard), &mut Vec::new())?;
-    let manifest = manifest.filter(|it| it.log == plan.log).ok_or(ArchiveError::NoArchive)?;
+    let manifest =
+        manifest.filter(|manifest| manifest.log == plan.log).ok_or(ArchiveError::NoArchive)?;
     let mut run = Vec::new();
     archive.read_log(&manifest, manifest.timeline(plan.timeline)?, from, to, |block| {
         run.append(&mut records(&block, from, to)?);
@@ -187,12 +205,14 @@ pub(crate) fn replay(
                 store.apply(&run)?;
                 run.clear();
             }
+
             store.advance(end);
             if end.since(store.checkpointed()) >= CHECKPOINT_BYTES {
                 store.checkpoint()?;
             }
             progress(plan.bytes().saturating_sub(to - end.0));
         }
+
         Ok(())
     })
 }

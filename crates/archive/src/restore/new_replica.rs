@@ -4,6 +4,7 @@
 //! starts after the archived one, as if everything before was recycled. Replicas of the same plan
 //! get the same first block, and need no base backup. Replicas of different plans share no epoch.
 
+use std::ffi::OsStr;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -53,20 +54,24 @@ pub fn stage(
 ) -> Result<()> {
     make_dir(data_dir).map_err(ArchiveError::local)?;
     let mut entries = std::fs::read_dir(data_dir).map_err(ArchiveError::file(data_dir))?.flatten();
-    if entries
-        .any(|it| [STAGING_DIR, LOCK_NAME, "lost+found"].iter().all(|ours| it.file_name() != *ours))
-    {
+    let is_allowed =
+        |name: &OsStr| name == STAGING_DIR || name == LOCK_NAME || name == "lost+found";
+    if !entries.all(|entry| is_allowed(&entry.file_name())) {
         return Err(not_empty(data_dir));
     }
+
     let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
     let dir = data_dir.join(STAGING_DIR);
     claim(&dir)?;
+
     // A store that has other last records is the work of another plan.
-    let (path, wanted) = (dir.join("last-records"), last_records.concat());
+    let path = dir.join("last-records");
+    let wanted = last_records.concat();
     if std::fs::read(&path).ok().as_ref() != Some(&wanted) {
         prepare(&dir, b"no plan")?;
         write_durably(&path, &wanted)?;
     }
+
     let store = into_directory(archive, plan, &dir, open, progress)?;
     let mut end = Lsn(plan.end.lsn);
     for body in last_records {
@@ -74,6 +79,7 @@ pub fn stage(
         end = lsn.saturating_add(body.len() as u64 + PAGE_BYTES);
         store.apply(&[Record { lsn, end, flag: RecordFlag::Record, body: body.clone() }])?;
     }
+
     store.advance(seeded_log::start_after(Lsn(plan.end.lsn)));
     store.checkpoint()?;
     drop(store);
@@ -90,7 +96,9 @@ pub fn unstage(data_dir: &Path) -> Result<()> {
     if !has_begun(&dir) {
         return Ok(());
     }
+
     let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
+
     // ORDER: the store goes before the marker.
     prepare(&dir, b"no plan")?;
     remove_all(&dir).map_err(ArchiveError::local)
@@ -99,11 +107,14 @@ pub fn unstage(data_dir: &Path) -> Result<()> {
 /// Reads the end of the restored log, from which the start and the hash of the new log follow.
 fn read_end(path: &Path) -> Result<Position> {
     let file = Bytes::from(std::fs::read(path).map_err(ArchiveError::file(path))?);
-    let end = COMPLETE_FORMAT.decode(&file).ok();
-    end.and_then(|(_, end)| postcard::from_bytes(&end).ok()).ok_or_else(|| {
-        let path = path.display();
-        ArchiveError::Local(format!("{path} is corrupt; restore again into an empty directory"))
-    })
+    if let Ok((_, body)) = COMPLETE_FORMAT.decode(&file)
+        && let Ok(end) = postcard::from_bytes(&body)
+    {
+        return Ok(end);
+    }
+
+    let path = path.display();
+    Err(ArchiveError::Local(format!("{path} is corrupt; restore again into an empty directory")))
 }
 
 /// Turns a staged data directory into a replica with these ids, in the place of `Replica::init`.
@@ -119,9 +130,15 @@ pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
         if !data_dir.join("store").exists() {
             move_to(&dir.join("store"), &data_dir.join("store")).map_err(ArchiveError::local)?;
         }
+
+        // The hash depends on the restored position, so that logs of different plans differ.
         let hash = RunningHash((end.nonce ^ u128::from(end.lsn) << 1) | 1);
         seeded_log::create(data_dir, identity, seeded_log::start_after(Lsn(end.lsn)), hash)
             .map_err(ArchiveError::local)?;
     }
-    if has_begun(&dir) { remove_all(&dir).map_err(ArchiveError::local) } else { Ok(()) }
+
+    if has_begun(&dir) {
+        remove_all(&dir).map_err(ArchiveError::local)?;
+    }
+    Ok(())
 }

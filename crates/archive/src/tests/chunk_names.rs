@@ -34,15 +34,17 @@ fn a_client_cannot_make_an_old_chunk_pass_for_a_new_one() {
 
 #[test]
 fn the_name_of_a_chunk_depends_on_the_key() {
-    let (dir, mut manifest) =
-        (tempfile::tempdir().unwrap(), Site::new().archive.manifest(0).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut manifest = Site::new().archive.manifest(0).unwrap();
     manifest.wants_snapshot = true;
+
     let name = |digit: Option<&str>| {
         let key_file = digit.map(|digit| {
             let mut file = tempfile::NamedTempFile::new_in(&dir).unwrap();
             std::io::Write::write_all(&mut file, digit.repeat(64).as_bytes()).unwrap();
             file.keep().unwrap().1
         });
+
         let archive = Archive::new(Arc::new(Bucket::default()), key_file);
         let uploaded = snapshot::upload(&archive, &manifest, &store(b"0001", b"9999"));
         uploaded.unwrap().1.remove(0).object.name

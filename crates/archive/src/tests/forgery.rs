@@ -27,11 +27,13 @@ fn forgeries(payload: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
 fn forge(site: &Site, name: &str, payload: Vec<u8>) {
     let forged = ObjectRef::new(name.to_owned(), &payload);
     let rename = |manifest: &mut Manifest| {
-        let extents = manifest.current.extents.iter_mut().map(|it| &mut it.object);
-        let all = extents.chain(manifest.current.snapshots.iter_mut().map(|it| &mut it.index));
-        all.filter(|it| it.name == name).for_each(|it| *it = forged.clone());
+        let extents = manifest.current.extents.iter_mut().map(|extent| &mut extent.object);
+        let all = extents
+            .chain(manifest.current.snapshots.iter_mut().map(|snapshot| &mut snapshot.index));
+        all.filter(|object| object.name == name).for_each(|object| *object = forged.clone());
     };
     site.archive.change(0, rename).unwrap();
+
     let mut objects = site.bucket.objects.lock();
     objects.remove(&format!("{name}-copy"));
     objects.insert(name.to_owned(), Keys::read(None).unwrap().seal(name, payload).unwrap());
@@ -43,7 +45,9 @@ fn no_bytes_in_a_manifest_or_an_index_cause_a_panic() {
     site.write([1010, 1020, 1030]);
     site.archive.try_create_point(ClusterId(0), &site.point("point")).unwrap();
     site.replica.commit(1, 1040);
-    let (sound, mut restores) = (site.bucket.objects.lock().clone(), 0);
+
+    let sound = site.bucket.objects.lock().clone();
+    let mut restores = 0;
     let manifests = ["cluster".to_owned(), Manifest::name(0)];
     for name in site.bucket.names("/index/").into_iter().chain(manifests) {
         site.bucket.objects.lock().clone_from(&sound);
@@ -51,18 +55,21 @@ fn no_bytes_in_a_manifest_or_an_index_cause_a_panic() {
             site.bucket.objects.lock().clone_from(&sound);
             forge(&site, &name, payload);
             drop(verify(&site.archive, &mut |_| {}));
+
             let Ok(inventory) = Inventory::read(&site.archive) else { continue };
             inventory.shards().for_each(drop);
             for target in [Target::Latest, Target::Time(time(1015))] {
-                for plan in inventory.plan_nearest(&target).iter().flat_map(|it| &it.shards) {
+                for plan in inventory.plan_nearest(&target).iter().flat_map(|plan| &plan.shards) {
                     let restored = restore::into_store(&site.archive, plan, &PairStore::default());
                     restores += u32::from(restored.is_ok());
                 }
             }
+
             drop(site.uploader.round(&site.replica, true));
             drop(site.maintenance.round(&site.replica));
         }
     }
+
     assert!(restores > 100, "{restores}: many forgeries get past the decoder");
 }
 
@@ -72,10 +79,12 @@ fn a_huge_object_is_corrupt_and_is_not_read() {
     let archive =
         Archive::open(&Location::new(format!("file://{}", dir.path().display()))).unwrap();
     archive.claim(ClusterId(0), 0).unwrap();
+
     let path = dir.path().join("cluster");
     std::fs::File::create(&path).unwrap().set_len(1 << 40).unwrap();
     let read = archive.read_each(vec![ObjectRef::new("cluster".to_owned(), b"small")]).next();
     assert!(matches!(read, Some(Err(ArchiveError::Corrupt { .. }))));
+
     archive.claim(ClusterId(0), 0).unwrap();
     assert!(path.metadata().unwrap().len() < 1000, "the copy has replaced it");
 }
@@ -101,6 +110,7 @@ fn a_small_object_cannot_expand_into_a_large_one() {
     let plain = postcard::to_stdvec(&Vec::from_iter(chunks)).unwrap();
     let payload = zstd::bulk::compress(&plain, 1).unwrap();
     assert!(payload.len() < 2000);
+
     forge(&site, &index, payload);
     let object = site.archive.manifest(0).unwrap().current.snapshots[0].index.clone();
     assert!(site.archive.read_index::<Vec<Chunk>>(&object).is_err());
@@ -118,25 +128,27 @@ fn a_document_that_compresses_well_can_be_read_back() {
 
 #[test]
 fn an_index_cannot_make_a_restore_repeat_its_work() {
-    let in_file = |it: &Chunk, name: &str, offset| Chunk {
+    let in_file = |chunk: &Chunk, name: &str, offset| Chunk {
         place: Some((name.to_owned(), offset)),
-        ..it.clone()
+        ..chunk.clone()
     };
     type Forgery<'a> = &'a dyn Fn(&Chunk) -> Vec<Chunk>;
+
     let forgeries: [Forgery<'_>; 5] = [
-        &|it| vec![it.clone(); 3],
-        &|it| vec![in_file(it, "a", 0); 3],
-        &|it| vec![in_file(it, "a", 0), in_file(it, "b", 0), in_file(it, "a", 0)],
-        &|it| vec![in_file(it, "a", 1 << 40)],
-        &|it| vec![in_file(it, "../a", 0)],
+        &|chunk| vec![chunk.clone(); 3],
+        &|chunk| vec![in_file(chunk, "a", 0); 3],
+        &|chunk| vec![in_file(chunk, "a", 0), in_file(chunk, "b", 0), in_file(chunk, "a", 0)],
+        &|chunk| vec![in_file(chunk, "a", 1 << 40)],
+        &|chunk| vec![in_file(chunk, "../a", 0)],
     ];
+
     for (number, forgery) in forgeries.into_iter().enumerate() {
         let site = Site::new();
         let index = site.archive.manifest(0).unwrap().current.snapshots[0].index.clone();
         let chunks = forgery(&site.archive.read_index::<Vec<Chunk>>(&index).unwrap()[0]);
         forge(&site, &index.name, encode(&chunks).unwrap());
-        let bytes = chunks.iter().map(|it| it.object.bytes).sum();
-        site.archive.change(0, |it| it.current.snapshots[0].bytes = bytes).unwrap();
+        let bytes = chunks.iter().map(|chunk| chunk.object.bytes).sum();
+        site.archive.change(0, |manifest| manifest.current.snapshots[0].bytes = bytes).unwrap();
         assert!(is_refused(&site, &index.name), "forgery {number}");
     }
 }
@@ -176,10 +188,12 @@ fn the_length_of_an_index_is_checked_before_its_entries_are_decoded() {
 
 #[test]
 fn a_staged_restore_with_any_flipped_bit_in_its_position_creates_no_replica() {
-    let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
+    let site = Site::new();
+    let dir = tempfile::tempdir().unwrap();
     let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
     let open = |_: &std::path::Path| Ok(std::sync::Arc::new(PairStore::default()) as _);
     restore::stage(&site.archive, &plan, dir.path(), &open, &[], &mut |_| {}).unwrap();
+
     let identity = Identity { segment_bytes: 1 << 20, ..Identity::default() };
     let path = dir.path().join(restore::STAGING_DIR).join("complete");
     let sound = std::fs::read(&path).unwrap();
@@ -189,6 +203,7 @@ fn a_staged_restore_with_any_flipped_bit_in_its_position_creates_no_replica() {
         std::fs::write(&path, flipped).unwrap();
         assert!(restore::create_replica(dir.path(), identity).is_err(), "byte {at}");
     }
+
     std::fs::write(&path, sound).unwrap();
     restore::create_replica(dir.path(), identity).unwrap();
 }

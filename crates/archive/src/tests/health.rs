@@ -19,13 +19,16 @@ fn a_lost_snapshot_is_replaced_and_reported_until_the_loss_is_accepted() {
     let mut site = Site::new();
     site.write([1010]);
     assert_eq!(losses(&site), 0);
+
     site.bucket.delete(site.bucket.names("/state/")).unwrap();
     let health = site.archive.check_health().unwrap();
     assert!(health.is_broken && health.restorable.is_empty());
+
     site.write([1020, 1030]);
     let health = site.archive.check_health().unwrap();
     assert_eq!((health.is_broken, health.losses.len()), (false, 1));
     assert_eq!(health.restorable, [time(1020)..=time(1030)]);
+
     site.archive.accept_losses().unwrap();
     assert_eq!(losses(&site), 0);
     site.bucket.delete(vec![site.bucket.names("/log/").remove(0)]).unwrap();
@@ -92,13 +95,16 @@ fn corruption_is_found_when_reading_is_due_and_remembered_until_it_is_repaired()
         site.archive.read_back(time(at), Duration::from_secs(100), &mut BTreeSet::new()).unwrap()
     };
     read_back(2000);
+
     let name = site.bucket.names("/log/").pop().unwrap();
     let sound = site.bucket.objects.lock()[&name].clone();
     site.bucket.objects.lock().insert(name.clone(), Bytes::from(vec![0; sound.len()]));
     assert_eq!((read_back(2060).as_secs(), losses(&site)), (40, 0));
+
     read_back(2100);
     assert_eq!([losses(&site), losses(&site)], [1, 1]);
     assert_eq!(site.archive.check_health().unwrap().read_at, Some(time(2000)));
+
     site.bucket.objects.lock().insert(name, sound);
     assert_eq!(losses(&site), 0);
 }
@@ -117,7 +123,8 @@ fn objects_that_are_listed_but_not_served_fail_the_frequent_check() {
 
 #[test]
 fn retention_that_overtakes_every_pass_of_a_verification_is_no_finding() {
-    let (mut site, mut seconds) = (Site::brief(), (1050..).step_by(50));
+    let mut site = Site::brief();
+    let mut seconds = (1050..).step_by(50);
     site.write(seconds.by_ref().take(20));
     let found = verify(&site.archive.clone(), &mut |_| site.write(seconds.by_ref().take(2)));
     assert_eq!(found.unwrap().findings.len(), 0);
@@ -125,12 +132,15 @@ fn retention_that_overtakes_every_pass_of_a_verification_is_no_finding() {
 
 #[test]
 fn a_replay_skips_what_has_expired_and_fails_at_what_is_lost() {
-    let (mut site, scratch) = (Site::brief(), tempfile::tempdir().unwrap());
+    let mut site = Site::brief();
+    let scratch = tempfile::tempdir().unwrap();
     site.write([1050, 1100, 1150, 1200]);
+
     let mut found = verify(&site.archive, &mut |_| {}).unwrap();
     let mut replay = || found.replay_all(scratch.path(), &|_| Ok(Arc::new(PairStore::default())));
     (1250..2000).step_by(50).for_each(|at| site.round(at).unwrap());
     assert_eq!(replay().unwrap(), 2);
+
     site.bucket.delete(site.bucket.names("/state/")).unwrap();
     replay().unwrap_err();
 }
@@ -140,18 +150,23 @@ fn only_a_copy_may_lack_the_last_uploads_and_none_may_have_a_hole() {
     let bucket = Bucket { place: Some(1).into(), ..Bucket::default() };
     let mut site = Site::in_bucket(bucket, ArchiveOptions::default());
     site.write([1010, 1020]);
-    let (listed, end) = (site.bucket.names(""), site.replica.end());
+
+    let listed = site.bucket.names("");
+    let end = site.replica.end();
     site.archive.request_snapshot(0).unwrap();
     site.write([1030]);
+
     let manifest = site.bucket.objects.lock()["shards/0/manifest"].clone();
     site.write([1040]);
     site.bucket.objects.lock().retain(|name, _| listed.contains(name));
     site.bucket.objects.lock().insert("shards/0/manifest".to_owned(), manifest);
+
     let findings = || verify(&site.archive, &mut |_| {}).unwrap().findings.len();
     assert_eq!(findings(), 4);
     *site.bucket.place.lock() = Some(2);
     assert_eq!((findings(), site.latest()), (0, end));
     assert_eq!(site.restorable(), [time(1000)..=time(1020)]);
+
     site.bucket.delete(vec![site.bucket.names("/log/").remove(0)]).unwrap();
     assert_eq!(findings(), 1);
     assert_eq!(losses(&site), 4, "a copy that the cluster moves to must be whole");
@@ -166,6 +181,7 @@ fn without_the_right_to_delete_only_retention_fails() {
         site.replica.commit(1, at);
         last = site.round(at);
     }
+
     assert!(matches!(last, Err(ArchiveError::Undeletable(_))), "{last:?}");
     assert_eq!((site.latest(), site.bucket.names("probe").len()), (site.replica.end(), 1));
 }
@@ -211,16 +227,20 @@ fn a_shard_that_is_removed_during_a_stop_does_not_begin_again_unnoticed() {
 
 #[test]
 fn a_wrong_state_with_valid_checksums_is_reported_until_it_expires() {
-    let (mut site, scratch) = (Site::brief(), tempfile::tempdir().unwrap());
+    let mut site = Site::brief();
+    let scratch = tempfile::tempdir().unwrap();
     site.write([1050]);
-    let falsify = |it: &mut manifest::Manifest| {
-        it.current.snapshots[1].index = it.current.snapshots[0].index.clone();
+
+    let falsify = |manifest: &mut manifest::Manifest| {
+        manifest.current.snapshots[1].index = manifest.current.snapshots[0].index.clone();
     };
     site.archive.change(0, falsify).unwrap();
+
     let mut found = verify(&site.archive, &mut |_| {}).unwrap();
     found.replay_all(scratch.path(), &|_| Ok(Arc::new(PairStore::default()))).unwrap();
     site.archive.suspect(&Vec::from_iter(found.lost())).unwrap();
     assert_eq!([losses(&site), losses(&site)], [1, 1]);
+
     site.write((1100..2500).step_by(50));
     assert_eq!(losses(&site), 0);
 }

@@ -22,14 +22,18 @@ const CLUSTER: ClusterId = ClusterId(0);
 fn the_mirror_uploads_until_it_falls_silent() {
     let mut primary = Site::new();
     let mut mirror = primary.copy();
-    (primary.replica.has_mirror, mirror.replica.is_mirror) = (true, true);
+    primary.replica.has_mirror = true;
+    mirror.replica.is_mirror = true;
     mirror.round(1006).unwrap();
+
     let before = primary.latest();
     primary.write([1010]);
     assert_eq!(primary.latest(), before);
+
     mirror.replica.catch_up(&primary.replica);
     mirror.round(1011).unwrap();
     assert_eq!(primary.latest(), primary.replica.end());
+
     primary.write([1015, 1020, 1025]);
     assert_eq!(primary.latest(), primary.replica.end());
 }
@@ -40,10 +44,12 @@ fn a_copy_of_the_disks_forks_the_archive_only_after_an_accepted_loss() {
     let mut copy = original.copy();
     original.write([1010]);
     original.archive.request_snapshot(0).unwrap();
+
     let before = original.bucket.objects.lock().clone();
     copy.replica.commit(2, 1011);
     assert!(matches!(copy.round(1011), Err(ArchiveError::Diverged)));
     assert!(*original.bucket.objects.lock() == before, "the copy has written");
+
     original.write([1015]);
     assert_eq!(original.latest(), original.replica.end());
     copy.replica.accepted_loss_epoch = 2;
@@ -110,12 +116,13 @@ fn sweeps_are_rarer_than_snapshots_and_expired_periods_go_too() {
         let layout = Layout { map, ..layout };
         site.archive.record_layout(CLUSTER, 1, &layout, is_open, Some(&cut)).unwrap();
         let periods = site.archive.cluster_manifest().unwrap().periods;
-        Vec::from_iter(periods.into_iter().filter_map(|it| Some(it.layout.map?.version)))
+        Vec::from_iter(periods.into_iter().filter_map(|period| Some(period.layout.map?.version)))
     };
     record(&site, 1, false);
     site.write((1010..1500).step_by(10));
     record(&site, 2, false);
     assert_eq!(record(&site, 3, true), [1, 2, 3]);
+
     site.write((1500..2000).step_by(10));
     assert_eq!(record(&site, 3, true), [2, 3]);
     let sweeps = site.archive.manifest(0).unwrap().generation - 1;
@@ -139,9 +146,11 @@ fn the_copy_of_a_manifest_never_goes_back_and_is_not_taken_for_the_latest_state(
     for (name, bytes, condition) in late.into_iter().rev() {
         site.bucket.write(&name, bytes, condition).unwrap();
     }
+
     site.bucket.delete(vec!["shards/0/manifest".to_owned()]).unwrap();
     site.inventory().plan(&Target::Latest).unwrap_err();
     site.inventory().plan(&Target::Time(time(1020))).unwrap();
+
     let nearest = site.inventory().plan_nearest(&Target::Latest).unwrap();
     assert_eq!(nearest.shards[0].end, site.replica.end());
     site.round(1020).unwrap();
@@ -152,7 +161,8 @@ fn the_copy_of_a_manifest_never_goes_back_and_is_not_taken_for_the_latest_state(
 fn a_listed_point_has_its_pin_whenever_a_deletion_runs() {
     for second_step in ["cluster", "shards/0/manifest"] {
         let site = Site::new();
-        let (archive, point) = (site.archive.clone(), site.point("point"));
+        let archive = site.archive.clone();
+        let point = site.point("point");
         let create = move || drop(archive.try_create_point(CLUSTER, &point));
         let archive = site.archive.clone();
         let delete = move || assert!(archive.delete_point("point").is_ok());
@@ -162,6 +172,7 @@ fn a_listed_point_has_its_pin_whenever_a_deletion_runs() {
             create();
             [Box::new(delete), Box::new(create)]
         };
+
         let mut inner = Some(inner);
         site.bucket.set_hook(move |name| {
             inner.take_if(|_| name == second_step).inspect(|inner| inner());
@@ -195,11 +206,13 @@ fn an_interrupted_restore_keeps_its_plan_only_while_that_answers_the_target() {
             inventory.can_continue(&earlier, &target, &inventory.plan(&target).unwrap())
         })
     };
+
     site.write([1010]);
     assert_eq!(continues(&site), [true, true]);
     site.archive.delete_point("nightly").unwrap();
     site.archive.try_create_point(CLUSTER, &site.point("nightly")).unwrap();
     assert_eq!(continues(&site), [true, false]);
+
     site.write([DAY]);
     assert_eq!(continues(&site), [false, false]);
 }
@@ -211,6 +224,7 @@ fn verification_names_the_moments_around_a_lost_object() {
     site.archive.request_snapshot(0).unwrap();
     site.write([1050, 1060]);
     site.bucket.delete(vec![site.bucket.names("/log/").remove(2)]).unwrap();
+
     let Verification { findings, sound, .. } = verify(&site.archive, &mut |_| {}).unwrap();
     assert_eq!(findings.len(), 1);
     assert_eq!(sound.restorable(), [time(1000)..=time(1020), time(1050)..=time(1060)]);
@@ -225,18 +239,21 @@ fn a_restore_that_reads_ahead_has_every_row_or_stops_at_a_lost_object() {
         (at - 3..at).for_each(|at| site.replica.commit(1, at));
         site.round(at).unwrap();
     }
+
     let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
     let hash = |store: &PairStore| store.hash(&KeyRange::all()).unwrap().hash;
     let store = PairStore::default();
     restore::into_store(&site.archive, &plan, &store).unwrap();
     assert_eq!(hash(&store), hash(&site.replica.store));
+
     site.bucket.delete(vec![site.bucket.names("/log/").remove(0)]).unwrap();
     restore::into_store(&site.archive, &plan, &PairStore::default()).unwrap_err();
 }
 
 /// Returns a store with 8 MiB of rows. `changed` has another length than the others.
 fn rows(at: Position, changed: u32) -> PairStore {
-    let (store, value) = (PairStore::default(), Bytes::from(vec![7; 16 << 10]));
+    let store = PairStore::default();
+    let value = Bytes::from(vec![7; 16 << 10]);
     let row = |key: u32| {
         Ok((key.to_be_bytes().to_vec().into(), value.slice(usize::from(key == changed)..)))
     };
@@ -250,8 +267,10 @@ fn a_snapshot_sends_only_the_chunks_that_changed() {
     site.replica.store = rows(site.replica.end(), 0);
     site.archive.request_snapshot(0).unwrap();
     site.round(1010).unwrap();
+
     let chunks = || site.bucket.names("/state/").len();
-    let (before, mut manifest) = (chunks(), site.archive.manifest(0).unwrap());
+    let before = chunks();
+    let mut manifest = site.archive.manifest(0).unwrap();
     manifest.raise_generation();
     snapshot::upload(&site.archive, &manifest, &rows(site.replica.end(), u32::MAX)).unwrap();
     assert!(before > 4 && chunks() == before + 1, "{before}, then {}", chunks());
@@ -277,6 +296,7 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
     record(Layout::default());
     record(Layout { shards: [0, 1].into(), map, is_key_value: true });
     assert_eq!(site.inventory().plan(&Target::Latest).unwrap().time, time(1004), "it may be new");
+
     site.round(1030).unwrap();
     site.inventory().plan(&Target::Latest).unwrap_err();
     assert_eq!(site.inventory().plan_nearest(&Target::Latest).unwrap().time, time(1004));
@@ -289,7 +309,8 @@ fn a_restore_removes_no_file_that_it_has_not_written() {
     let open: restore::OpenStore<'_> = &|_| Ok(std::sync::Arc::new(PairStore::default()));
     for name in ["restore/notes", "download/notes"] {
         let home = tempfile::tempdir().unwrap();
-        let (dir, file) = (home.path(), home.path().join(name));
+        let dir = home.path();
+        let file = home.path().join(name);
         std::fs::create_dir(file.parent().unwrap()).unwrap();
         std::fs::write(&file, "precious").unwrap();
         assert!(restore::stage(&site.archive, &plan, dir, open, &[], &mut |_| {}).is_err());
@@ -305,6 +326,7 @@ fn a_sweep_deletes_no_object_that_no_uploader_has_named() {
     for name in foreign {
         site.archive.objects.write(name, Bytes::new(), Condition::Always).unwrap();
     }
+
     let before = site.restorable();
     site.write((1..200).map(|round| 1000 + 5 * round));
     assert!(site.restorable()[0].start() > before[0].start(), "nothing has expired");
@@ -321,14 +343,17 @@ fn an_idle_source_shows_life_and_is_stopped_only_at_its_last_commit() {
         uploader.record_close(&site.replica, Some(time(1011))).unwrap();
     };
     let before = activity(&site);
+
     site.round(1010).unwrap();
     assert_ne!(activity(&site), before);
     site.replica.commit(1, 1011);
     close(&site);
     assert!(activity(&site).stopped_at.is_none(), "a commit is not archived");
+
     site.round(1012).unwrap();
     close(&site);
     assert!(activity(&site).stopped_at.is_some());
+
     site.round(1020).unwrap();
     assert!(activity(&site).stopped_at.is_none(), "a primary serves again");
 }

@@ -55,13 +55,19 @@ fn version(bytes: &Bytes) -> Version {
 impl Objects for Bucket {
     fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
         let mut hook = self.before_write.lock().take();
-        let allowed = hook.as_mut().map_or(Ok(()), |hook| hook(name));
+        let allowed = match &mut hook {
+            Some(hook) => hook(name),
+            None => Ok(()),
+        };
         *self.before_write.lock() = hook;
         allowed?;
+
         let mut objects = self.objects.lock();
         let found = objects.get(name).map(version).map_or(Condition::Absent, Condition::Unchanged);
         let holds = condition == Condition::Always || condition == found;
-        objects.extend(holds.then(|| (name.to_owned(), bytes.clone())));
+        if holds {
+            objects.insert(name.to_owned(), bytes.clone());
+        }
         self.writes.lock().push((name.to_owned(), bytes, condition));
         Ok(holds)
     }
@@ -109,8 +115,10 @@ pub(super) struct Replica {
 impl Replica {
     /// Commits a row, or the first block of this epoch.
     pub(super) fn commit(&mut self, number: u64, seconds: u64) {
-        let (epoch, log) = (Epoch { number, nonce: 7 }, self.identity().log);
-        let last = self.blocks.last().map(|(epoch, it)| (*epoch, it.end(), it.hash_after()));
+        let epoch = Epoch { number, nonce: 7 };
+        let log = self.identity().log;
+        let last =
+            self.blocks.last().map(|(epoch, block)| (*epoch, block.end(), block.hash_after()));
         let (previous, lsn, hash_before) = last.unwrap_or_default();
         let sealed_micros = time(seconds).0;
         let seal =
@@ -160,7 +168,10 @@ impl Source for Replica {
     }
 
     fn position(&self, lsn: Lsn) -> Option<Position> {
-        self.blocks.iter().rfind(|(_, it)| it.lsn() < lsn).map(|it| Position::new(it.0, lsn))
+        self.blocks
+            .iter()
+            .rfind(|(_, block)| block.lsn() < lsn)
+            .map(|(epoch, _)| Position::new(*epoch, lsn))
     }
 
     fn confirm(&self) -> Option<Position> {
@@ -169,7 +180,7 @@ impl Source for Replica {
 
     fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>> {
         let all = self.blocks.iter().map(|(_, block)| block);
-        Ok(all.filter(|it| it.lsn() >= from && it.end() <= to).cloned().collect())
+        Ok(all.filter(|block| block.lsn() >= from && block.end() <= to).cloned().collect())
     }
 
     fn retain(&self, _: Lsn) {}
@@ -232,7 +243,10 @@ impl Site {
         while matches!(uploaded, Ok(true)) {
             uploaded = self.uploader.round(&self.replica, false);
         }
-        uploaded.and(self.maintenance.round(&self.replica)).map(drop)
+        let maintained = self.maintenance.round(&self.replica);
+        uploaded?;
+        maintained?;
+        Ok(())
     }
 
     /// Returns a process on a copy of the disks, with the same archive.
@@ -256,7 +270,8 @@ impl Site {
 
     /// Returns a restore point at the end of the log.
     pub(super) fn point(&self, name: &str) -> RestorePoint {
-        let (now, positions) = (self.replica.now, [(0, self.replica.end())].into());
+        let now = self.replica.now;
+        let positions = [(0, self.replica.end())].into();
         let layout = Layout { shards: [0].into(), ..Layout::default() };
         RestorePoint {
             name: name.to_owned(),
