@@ -22,6 +22,7 @@ mod scripted_run;
 mod scrub;
 mod segment_reuse;
 mod support;
+mod sweep;
 mod wal_faults;
 mod wal_model;
 mod wal_open;

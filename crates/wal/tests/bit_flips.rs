@@ -21,6 +21,7 @@ use outrigger_wal::verify::{VerifyOptions, blocks, verify};
 use outrigger_wal::{Error, Lsn, Micros};
 
 use crate::support::*;
+use crate::sweep::Sweep;
 
 const PAGE: usize = 4096;
 
@@ -359,13 +360,15 @@ impl Reference {
     }
 }
 
-/// Checks all cases on all processors.
-fn check_all(all: &[Corruption], check: impl Fn(Corruption) + Sync) {
+/// Checks the cases of the sweep on all processors.
+fn check_cases(sweep: Sweep, all: &[Corruption], check: impl Fn(Corruption) + Sync) {
     let next = AtomicUsize::new(0);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
-                while let Some(corruption) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
+                while let Some(corruption) =
+                    all.get(next.fetch_add(sweep.step(), Ordering::Relaxed))
+                {
                     check(*corruption);
                 }
             });
@@ -396,9 +399,19 @@ fn the_reference_log_has_every_kind_of_block() {
 
 #[test]
 fn every_flipped_bit_in_a_closed_log_is_detected() {
+    flip_bits_of_a_closed_log(Sweep::OneIn(29));
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_flipped_bit_in_a_closed_log_is_detected_in_full() {
+    flip_bits_of_a_closed_log(Sweep::Full);
+}
+
+fn flip_bits_of_a_closed_log(sweep: Sweep) {
     let log = Reference::new(true);
     let mut all = log.stored_bits();
-    check_all(&all, |corruption| {
+    check_cases(sweep, &all, |corruption| {
         assert!(!log.is_sound(corruption), "{corruption:?}");
         log.check_reads(corruption);
         log.check_recovery(corruption);
@@ -406,7 +419,7 @@ fn every_flipped_bit_in_a_closed_log_is_detected() {
     all = (0..64 * 8)
         .map(|bit| Corruption::FlippedBit(FileId::CleanMark, bit / 8, bit % 8))
         .collect();
-    check_all(&all, |corruption| {
+    check_cases(sweep, &all, |corruption| {
         assert!(!log.is_sound(corruption), "{corruption:?}");
         log.check_recovery(corruption);
     });
@@ -414,8 +427,18 @@ fn every_flipped_bit_in_a_closed_log_is_detected() {
 
 #[test]
 fn flipped_bit_in_an_unclosed_log_is_corruption_only_below_the_durable_floor() {
+    flip_bits_of_an_unclosed_log(Sweep::OneIn(29));
+}
+
+#[test]
+#[ignore = "slow"]
+fn flipped_bit_in_an_unclosed_log_is_corruption_only_below_the_durable_floor_in_full() {
+    flip_bits_of_an_unclosed_log(Sweep::Full);
+}
+
+fn flip_bits_of_an_unclosed_log(sweep: Sweep) {
     let log = Reference::new(false);
-    check_all(&log.stored_bits(), |corruption| {
+    check_cases(sweep, &log.stored_bits(), |corruption| {
         log.check_reads(corruption);
         log.check_recovery(corruption);
     });
@@ -423,6 +446,16 @@ fn flipped_bit_in_an_unclosed_log_is_corruption_only_below_the_durable_floor() {
 
 #[test]
 fn flipped_bit_in_block_padding_is_detected_and_changes_no_record() {
+    flip_bits_of_the_padding(Sweep::OneIn(97));
+}
+
+#[test]
+#[ignore = "slow"]
+fn flipped_bit_in_block_padding_is_detected_and_changes_no_record_in_full() {
+    flip_bits_of_the_padding(Sweep::Full);
+}
+
+fn flip_bits_of_the_padding(sweep: Sweep) {
     let closed = Reference::new(true);
     let killed = Reference::new(false);
     let paddings = closed
@@ -433,7 +466,7 @@ fn flipped_bit_in_block_padding_is_detected_and_changes_no_record() {
     // matter.
     let (file, first) = closed.paddings().next().unwrap();
     let first = first.flat_map(|at| (0..8).map(move |bit| Corruption::FlippedBit(file, at, bit)));
-    check_all(&paddings.chain(first).collect::<Vec<_>>(), |corruption| {
+    check_cases(sweep, &paddings.chain(first).collect::<Vec<_>>(), |corruption| {
         assert!(!closed.is_sound(corruption), "{corruption:?}");
         let Corruption::FlippedBit(_, at, _) = corruption else { return };
         if at % 256 == 255 {
@@ -447,6 +480,16 @@ fn flipped_bit_in_block_padding_is_detected_and_changes_no_record() {
 
 #[test]
 fn flipped_bit_in_unused_space_changes_nothing() {
+    flip_bits_of_unused_space(Sweep::OneIn(29));
+}
+
+#[test]
+#[ignore = "slow"]
+fn flipped_bit_in_unused_space_changes_nothing_in_full() {
+    flip_bits_of_unused_space(Sweep::Full);
+}
+
+fn flip_bits_of_unused_space(sweep: Sweep) {
     let closed = Reference::new(true);
     let killed = Reference::new(false);
     let pages = closed.unused_pages();
@@ -461,7 +504,7 @@ fn flipped_bit_in_unused_space_changes_nothing() {
     all.extend(
         (0..HEADER_BYTES * 8).map(|bit| Corruption::FlippedBit(file, last + bit / 8, bit % 8)),
     );
-    check_all(&all, |corruption| {
+    check_cases(sweep, &all, |corruption| {
         assert!(closed.is_sound(corruption), "{corruption:?}");
         for log in [&closed, &killed] {
             log.check_reads(corruption);
@@ -472,6 +515,16 @@ fn flipped_bit_in_unused_space_changes_nothing() {
 
 #[test]
 fn short_file_never_loses_a_durable_record_silently() {
+    shorten_files(Sweep::OneIn(29));
+}
+
+#[test]
+#[ignore = "slow"]
+fn short_file_never_loses_a_durable_record_silently_in_full() {
+    shorten_files(Sweep::Full);
+}
+
+fn shorten_files(sweep: Sweep) {
     let closed = Reference::new(true);
     let killed = Reference::new(false);
     let mut all = Vec::new();
@@ -494,7 +547,7 @@ fn short_file_never_loses_a_durable_record_silently() {
     all.retain(
         |corruption| matches!(corruption, Corruption::ShortFile(_, len) if *len < 256 * PAGE),
     );
-    check_all(&all, |corruption| {
+    check_cases(sweep, &all, |corruption| {
         assert!(!closed.is_sound(corruption), "{corruption:?}");
         for log in [&closed, &killed] {
             log.check_reads(corruption);

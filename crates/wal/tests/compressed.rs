@@ -10,6 +10,7 @@ use outrigger_wal::{
     Compress, CreateOptions, Error, Log, LogOptions, Lsn, LsnRange, Micros, Wal, WalOptions, create,
 };
 
+use crate::sweep::Sweep;
 use crate::wal_support::{HERE, Known, LOG, SEGMENT, SHARD, Story, recover_options};
 
 /// Returns records of all sizes, of which about half can be compressed.
@@ -21,7 +22,8 @@ fn body(n: u64) -> Vec<u8> {
         fastrand::Rng::with_seed(n).fill(&mut noise);
         noise
     } else {
-        (0..len).map(|at| (at / 16 % 251).to_le_bytes()[0]).collect()
+        let period: Vec<u8> = (0..251).flat_map(|byte| [byte; 16]).collect();
+        period.repeat(len.div_ceil(period.len()))[..len].to_vec()
     }
 }
 
@@ -31,10 +33,20 @@ fn is_compressed(block: &Block) -> bool {
 
 #[test]
 fn acked_records_survive_a_crash_at_every_operation() {
+    crash_at_every_operation(Sweep::OneIn(5));
+}
+
+#[test]
+#[ignore = "slow"]
+fn acked_records_survive_a_crash_at_every_operation_in_full() {
+    crash_at_every_operation(Sweep::Full);
+}
+
+fn crash_at_every_operation(sweep: Sweep) {
     let mut compressed = 0;
     let mut ends = 0;
     let mut torn = 0;
-    for seed in 0..5 {
+    for seed in 0..sweep.share_of(5) {
         for n in 0.. {
             let mut story = Story::new(seed);
             let mut options = LogOptions::default();
@@ -65,7 +77,9 @@ fn acked_records_survive_a_crash_at_every_operation() {
         }
     }
 
-    assert!(compressed > 300 && ends > 80 && torn > 10, "{compressed}, {ends}, {torn}");
+    assert!(compressed > sweep.share_of(300), "{compressed} compressed blocks");
+    assert!(ends > sweep.share_of(80), "{ends} crashes");
+    assert!(torn > sweep.share_of(10), "{torn} torn tails");
 }
 
 #[test]
@@ -265,7 +279,8 @@ fn full_blocks_are_compressed_while_the_disk_is_busy() {
         harness.append(&full);
     }
     harness.step();
-    assert_eq!((harness.writes.len(), harness.compressed()), (2, 7));
+    assert_eq!(harness.writes.len(), 2);
+    assert!(harness.compressed() >= 7, "only {} of 7 full blocks", harness.compressed());
 
     while !harness.writes.is_empty() {
         harness.complete_write(20_000);

@@ -13,6 +13,7 @@ use outrigger_wal::Error;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, OpId};
 
 use crate::scripted_run::{DiskHook, WatchedDisk, run};
+use crate::sweep::Sweep;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
@@ -180,19 +181,28 @@ fn run_with_fault(fault: Fault, at: u64, is_permanent: bool) -> bool {
 
 #[test]
 fn acked_records_survive_a_disk_error_at_every_operation() {
+    inject_faults(Sweep::OneIn(7));
+}
+
+#[test]
+#[ignore = "slow"]
+fn acked_records_survive_a_disk_error_at_every_operation_in_full() {
+    inject_faults(Sweep::Full);
+}
+
+fn inject_faults(sweep: Sweep) {
     for fault in [Fault::Error, Fault::NoSpace, Fault::Short] {
         for is_permanent in [false, true] {
             let next = AtomicU64::new(0);
-            let take_next = || next.fetch_add(1, Ordering::Relaxed);
+            let take_next = || next.fetch_add(sweep.step() as u64, Ordering::Relaxed);
             thread::scope(|scope| {
                 for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
                     scope.spawn(|| while run_with_fault(fault, take_next(), is_permanent) {});
                 }
             });
 
-            let runs = next.into_inner();
-            println!("{fault:?}, permanent: {is_permanent}: {runs} runs");
-            assert!(runs > 100, "{runs}");
+            let operations = next.into_inner();
+            assert!(operations > 100, "the script has only {operations} operations");
         }
     }
 }

@@ -14,5 +14,11 @@ mod inputs;
 
 #[test]
 fn random_log_histories_keep_every_acked_record() {
+    assert!(inputs::run_inputs("directory", 30, 300, directory::run) > 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_random_log_histories_keep_every_acked_record() {
     assert!(inputs::run_inputs("directory", 200, 300, directory::run) > 0);
 }

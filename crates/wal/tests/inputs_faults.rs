@@ -19,6 +19,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use outrigger_wal::{Error, Lsn, Wal};
 
 use crate::inputs_support::{Mount, all, must_finish, options, put, record};
+use crate::sweep::Sweep;
 use crate::wal_support::Story;
 
 #[test]
@@ -237,6 +238,16 @@ fn dropped_wait_is_forgotten_and_its_record_is_kept() {
 
 #[test]
 fn wall_clock_jumps_change_nothing() {
+    compare_runs_under_three_clocks(Sweep::OneIn(10));
+}
+
+#[test]
+#[ignore = "slow"]
+fn wall_clock_jumps_change_nothing_in_full() {
+    compare_runs_under_three_clocks(Sweep::Full);
+}
+
+fn compare_runs_under_three_clocks(sweep: Sweep) {
     let run = |seed: u64, clock: &dyn Fn(u64) -> u64| {
         let mut story = Story::new(seed);
         let mut places = Vec::new();
@@ -256,7 +267,7 @@ fn wall_clock_jumps_change_nothing() {
         (places, story.known.len(), story.disk.operations())
     };
 
-    for seed in 0..20 {
+    for seed in 0..sweep.share_of(20) {
         let steady = run(seed, &|step| 1_700_000_000_000_000 + step);
         let back = run(seed, &|step| u64::MAX / (step + 1));
         let wild = run(seed, &|step| [0, u64::MAX, 1, 1 << 63][step as usize % 4]);

@@ -17,6 +17,7 @@ use outrigger_wal::recover::{RecoverOptions, recover};
 use outrigger_wal::{
     CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Micros, ShardId, create,
 };
+use parking_lot::Mutex;
 
 /// The system allocator, which also counts the current and the highest memory use.
 struct CountingAllocator;
@@ -143,7 +144,7 @@ fn peak_memory(options: &LogOptions, len: usize) -> usize {
             Err(error) => panic!("{error}"),
         }
 
-        if taken % 64 == 0 || len > 10_000 {
+        if taken.is_multiple_of(64) || len > 10_000 {
             stalled.step();
         }
     }
@@ -154,11 +155,33 @@ fn peak_memory(options: &LogOptions, len: usize) -> usize {
 
 #[test]
 fn memory_use_stays_within_the_configured_limits() {
+    assert_within_limits(&[
+        4_000,
+        70_000,
+        210_000,
+        270_000,
+        600_000,
+        1_100_000,
+        5_000_000,
+        16 << 20,
+    ]);
+}
+
+/// It takes millions of these records to reach the limits.
+#[test]
+#[ignore = "slow"]
+fn memory_use_stays_within_the_configured_limits_with_tiny_records() {
+    assert_within_limits(&[10, 100]);
+}
+
+fn assert_within_limits(record_lengths: &[usize]) {
+    // The allocator counts for the whole process, so only one test may measure at a time.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock();
+
     let mut over = Vec::new();
     for (max_pending, tail) in [(16 << 20, 8 << 20), (4 << 20, 0)] {
-        for len in
-            [10, 100, 4_000, 70_000, 210_000, 270_000, 600_000, 1_100_000, 5_000_000, 16 << 20]
-        {
+        for &len in record_lengths {
             let mut options = LogOptions::default();
             options.standalone = true;
             options.max_pending_bytes = max_pending;

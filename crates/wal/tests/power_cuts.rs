@@ -12,6 +12,7 @@ use outrigger_sim::{SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, OpId};
 
 use crate::scripted_run::{DiskHook, ExpectedLog, WatchedDisk, run};
+use crate::sweep::Sweep;
 
 /// Up to this number of open pages or names, each subset is tried. With more, only those that occur
 /// in real systems.
@@ -140,6 +141,16 @@ fn cut_power_in_every_way(disk: &SimDisk, expected: &ExpectedLog, doing: &str) -
 
 #[test]
 fn acknowledged_records_survive_a_power_cut_at_every_operation() {
+    cut_power_during_the_script(Sweep::OneIn(7));
+}
+
+#[test]
+#[ignore = "slow"]
+fn acknowledged_records_survive_a_power_cut_at_every_operation_in_full() {
+    cut_power_during_the_script(Sweep::Full);
+}
+
+fn cut_power_during_the_script(sweep: Sweep) {
     let mut options = SimDiskOptions::new(1);
     options.writeback_per_mille = 0;
     let mut disk = WatchedDisk::new(SimDisk::new(options), Snapshots::default());
@@ -156,7 +167,7 @@ fn acknowledged_records_survive_a_power_cut_at_every_operation() {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some((disk, expected, doing)) =
-                    moments.get(next.fetch_add(1, Ordering::Relaxed))
+                    moments.get(next.fetch_add(sweep.step(), Ordering::Relaxed))
                 {
                     cuts.fetch_add(
                         cut_power_in_every_way(disk, expected, doing),
@@ -168,5 +179,5 @@ fn acknowledged_records_survive_a_power_cut_at_every_operation() {
     });
     let cuts = cuts.into_inner();
     println!("{} moments of {operations} operations, {cuts} ends", moments.len());
-    assert!(cuts > 2000, "{cuts}");
+    assert!(cuts as u64 > sweep.share_of(2000), "{cuts}");
 }

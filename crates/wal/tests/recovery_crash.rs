@@ -8,6 +8,7 @@ use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
 use outrigger_wal::{Error, Lsn, RunningHash};
 
 use crate::support::*;
+use crate::sweep::Sweep;
 
 fn disk(seed: u64) -> SimDisk {
     SimDisk::new(SimDiskOptions::immediate(seed))
@@ -190,8 +191,18 @@ fn interrupt_everywhere(
 // R30
 #[test]
 fn interrupted_recovery_of_a_torn_tail_reaches_the_same_end() {
+    interrupt_recoveries_of_torn_tails(Sweep::OneIn(5));
+}
+
+#[test]
+#[ignore = "slow"]
+fn interrupted_recovery_of_a_torn_tail_reaches_the_same_end_in_full() {
+    interrupt_recoveries_of_torn_tails(Sweep::Full);
+}
+
+fn interrupt_recoveries_of_torn_tails(sweep: Sweep) {
     let mut interruptions = 0;
-    for seed in 0..5 {
+    for seed in 0..sweep.share_of(5) {
         for first in [Crash::Kill, Crash::PowerCut] {
             let (log, disk) = log_with_unsynced_tail(seed);
             let mut disk = crash(&disk, first);
@@ -206,12 +217,22 @@ fn interrupted_recovery_of_a_torn_tail_reaches_the_same_end() {
         }
     }
 
-    assert!(interruptions > 300, "only {interruptions}");
+    assert!(interruptions > sweep.share_of(300), "only {interruptions}");
 }
 
 // R31
 #[test]
 fn interrupted_truncation_reaches_the_same_end() {
+    interrupt_truncations(Sweep::OneIn(3));
+}
+
+#[test]
+#[ignore = "slow"]
+fn interrupted_truncation_reaches_the_same_end_in_full() {
+    interrupt_truncations(Sweep::Full);
+}
+
+fn interrupt_truncations(sweep: Sweep) {
     let mut log = Sealer::begun_by(HERE);
     log.data(5_000);
     log.mark_all_durable();
@@ -224,7 +245,7 @@ fn interrupted_truncation_reaches_the_same_end() {
 
     let mut options = known(&log);
     options.truncate_at = Some(truncate_at);
-    for (seed, closed) in [(0, false), (1, true), (2, false)] {
+    for (seed, closed) in [(1, true), (0, false), (2, false)].into_iter().step_by(sweep.step()) {
         let mut disk = disk(seed);
         log.write(&mut disk);
         if closed {

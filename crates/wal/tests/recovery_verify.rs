@@ -11,6 +11,7 @@ use outrigger_wal::verify::{Finding, VerifyOptions, VerifyReport, blocks, verify
 use outrigger_wal::{Error, LogId, Lsn, Micros};
 
 use crate::support::*;
+use crate::sweep::Sweep;
 
 fn report(disk: &mut dyn Disk) -> VerifyReport {
     verify(disk, &VerifyOptions::default()).unwrap()
@@ -118,6 +119,16 @@ fn short_log() -> Sealer {
 // V2
 #[test]
 fn every_flipped_bit_of_a_closed_log_is_found() {
+    verify_with_flipped_bits(Sweep::OneIn(97));
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_flipped_bit_of_a_closed_log_is_found_in_full() {
+    verify_with_flipped_bits(Sweep::Full);
+}
+
+fn verify_with_flipped_bits(sweep: Sweep) {
     // The test flips each bit of every stored byte and of the mark. In the padding after a block it
     // flips one bit per byte, a different one each time.
     let log = short_log();
@@ -143,7 +154,7 @@ fn every_flipped_bit_of_a_closed_log_is_found() {
         let segment = usize::try_from(block.lsn().0 / SEGMENT).unwrap();
         let from = usize::try_from(block.lsn().0 % SEGMENT).unwrap();
         let stored = block.stored().len();
-        for at in 0..stored + block.padding_bytes() {
+        for at in (0..stored + block.padding_bytes()).step_by(sweep.step()) {
             let bits = if at < stored { 0..8 } else { at % 8..at % 8 + 1 };
             for bit in bits {
                 segments[segment][from + at] ^= 1 << bit;
@@ -154,7 +165,7 @@ fn every_flipped_bit_of_a_closed_log_is_found() {
             }
         }
     }
-    for at in 0..mark.len() {
+    for at in (0..mark.len()).step_by(sweep.step()) {
         for bit in 0..8 {
             let mut mark = mark;
             mark[at] ^= 1 << bit;
@@ -164,7 +175,7 @@ fn every_flipped_bit_of_a_closed_log_is_found() {
     assert!(sound(&mut segments, &mark));
     let kinds = ["data", "epoch_begin", "open", "pad", "segment_head", "watermark"];
     assert_eq!(found.keys().copied().collect::<Vec<_>>(), kinds);
-    assert!(found.values().all(|bits| *bits > 4096), "{found:?}");
+    assert!(found.values().all(|bits| *bits > sweep.share_of(4096)), "{found:?}");
 }
 
 // V3

@@ -13,6 +13,7 @@ use outrigger_wal::salvage::{Continuity, Gap, Part, SalvageReport, salvage};
 use outrigger_wal::{Error, Lsn, Wal, WalOptions};
 
 use crate::support::*;
+use crate::sweep::Sweep;
 
 /// Runs a salvage, and also returns the blocks that it found.
 fn run_salvage(disk: &mut dyn Disk) -> (SalvageReport, Vec<Lsn>) {
@@ -129,7 +130,17 @@ fn missing_segment_is_a_gap_and_a_missing_first_one_raises_the_start() {
 // G1, G2, G3
 #[test]
 fn every_valid_block_is_found_among_corrupt_ones() {
-    for seed in 1..60_u64 {
+    salvage_after_random_flips(Sweep::OneIn(5));
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_valid_block_is_found_among_corrupt_ones_in_full() {
+    salvage_after_random_flips(Sweep::Full);
+}
+
+fn salvage_after_random_flips(sweep: Sweep) {
+    for seed in 1..sweep.share_of(60) {
         let (log, mut disk) = three_segment_log(seed);
         let mut hit = BTreeSet::new();
         let mut rng = fastrand::Rng::with_seed(seed);

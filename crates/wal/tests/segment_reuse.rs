@@ -14,6 +14,7 @@ use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
 use outrigger_wal::verify::{VerifyOptions, blocks, verify};
 use outrigger_wal::{Log, LogOptions, Lsn};
 
+use crate::sweep::Sweep;
 use crate::wal_support;
 use crate::wal_support::{Known, SEGMENT, Story, recover_options};
 
@@ -94,8 +95,18 @@ fn recycling_needs_only_a_few_files() {
 // R6, R10, R29, R30
 #[test]
 fn crash_during_file_reuse_loses_nothing() {
+    crash_while_files_are_reused(Sweep::OneIn(3));
+}
+
+#[test]
+#[ignore = "slow"]
+fn crash_during_file_reuse_loses_nothing_in_full() {
+    crash_while_files_are_reused(Sweep::Full);
+}
+
+fn crash_while_files_are_reused(sweep: Sweep) {
     let mut crashes = 0;
-    for n in 0.. {
+    for n in (0..).step_by(sweep.step()) {
         let mut story = Story::new(5);
         story.roll(4 * SEGMENT, 90_000);
         story.disk.crash_after(n);
@@ -131,12 +142,22 @@ fn crash_during_file_reuse_loses_nothing() {
         }
     }
 
-    assert!(crashes > 250, "only {crashes} crashes");
+    assert!(crashes > sweep.share_of(250), "only {crashes} crashes");
 }
 
 // R10
 #[test]
 fn leftovers_of_old_blocks_are_neither_saved_nor_reported() {
+    recover_among_old_blocks(Sweep::OneIn(3));
+}
+
+#[test]
+#[ignore = "slow"]
+fn leftovers_of_old_blocks_are_neither_saved_nor_reported_in_full() {
+    recover_among_old_blocks(Sweep::Full);
+}
+
+fn recover_among_old_blocks(sweep: Sweep) {
     let mut ends = 0;
     for (seed, old, new) in [(1, 250_000, 30_000), (2, 30_000, 90_000), (3, 250_000, 9_000)] {
         let mut story = Story::new(seed);
@@ -145,7 +166,9 @@ fn leftovers_of_old_blocks_are_neither_saved_nor_reported() {
 
         let to = story.log.end().saturating_add(SEGMENT + SEGMENT / 2);
         while story.log.end() < to {
-            story.put_bytes(new);
+            for _ in 0..sweep.step() {
+                story.put_bytes(new);
+            }
             story.drain();
             let disk = story.disk.duplicate(ends);
             disk.power_cut();
@@ -160,7 +183,7 @@ fn leftovers_of_old_blocks_are_neither_saved_nor_reported() {
         }
     }
 
-    assert!(ends > 150, "{ends}");
+    assert!(ends > sweep.share_of(150), "{ends}");
 }
 
 // R4, R10
@@ -207,6 +230,16 @@ fn torn_block_in_a_reused_file_is_truncated_saved_and_reported() {
 // R24
 #[test]
 fn log_can_be_truncated_inside_a_reused_file() {
+    truncate_at_block_boundaries(Sweep::OneIn(7));
+}
+
+#[test]
+#[ignore = "slow"]
+fn log_can_be_truncated_inside_a_reused_file_in_full() {
+    truncate_at_block_boundaries(Sweep::Full);
+}
+
+fn truncate_at_block_boundaries(sweep: Sweep) {
     let mut story = Story::new(4);
     story.roll(6 * SEGMENT, 40_000);
     story.drain();
@@ -218,7 +251,7 @@ fn log_can_be_truncated_inside_a_reused_file() {
         .collect();
     assert!(ends.len() > 10);
 
-    for (seed, truncate_at) in (0..).zip(ends) {
+    for (seed, truncate_at) in (0..).zip(ends).step_by(sweep.step()) {
         let disk = story.disk.duplicate(seed);
         disk.kill();
         let mut disk = disk.reopen();

@@ -9,10 +9,21 @@
 
 use outrigger_wal::{LogOptions, Lsn};
 
+use crate::sweep::Sweep;
 use crate::wal_support::{SEGMENT, Story};
 
 #[test]
 fn acked_records_survive_kills_and_power_cuts() {
+    crash_at_random(Sweep::OneIn(10));
+}
+
+#[test]
+#[ignore = "slow"]
+fn acked_records_survive_kills_and_power_cuts_in_full() {
+    crash_at_random(Sweep::Full);
+}
+
+fn crash_at_random(sweep: Sweep) {
     let mut crashes = 0;
     let mut torn = 0;
     let mut durable = 0;
@@ -21,7 +32,7 @@ fn acked_records_survive_kills_and_power_cuts() {
     let mut unsynced = 0;
     let mut syncs = 0;
 
-    for seed in 0..400 {
+    for seed in 0..sweep.share_of(400) {
         let mut story = Story::new(seed);
         for _ in 0..3 {
             let steps = story.rng.below(400);
@@ -39,11 +50,15 @@ fn acked_records_survive_kills_and_power_cuts() {
     }
 
     // These limits ensure that the runs covered each case.
+    assert!(crashes > sweep.share_of(1200), "{crashes} crashes");
+    assert!(torn > sweep.share_of(100), "{torn} torn tails");
+    assert!(durable > sweep.share_of(400 << 20), "{durable} bytes");
+    assert!(deleted > sweep.share_of(50), "{deleted} deletions");
+    assert!(compressed > sweep.share_of(300), "{compressed} compressed blocks");
     assert!(
-        crashes > 1200 && torn > 100 && durable > (400 << 20) && deleted > 50 && compressed > 300,
-        "{crashes} crashes, {torn} torn tails, {durable} bytes, {deleted} deletions, {compressed} compressed blocks"
+        syncs > sweep.share_of(300) && unsynced > 2 * syncs,
+        "{unsynced} writes, {syncs} syncs"
     );
-    assert!(syncs > 300 && unsynced > 2 * syncs, "{unsynced} writes, {syncs} syncs");
 }
 
 #[test]
@@ -82,8 +97,18 @@ fn one_sync_makes_a_backlog_durable_that_nobody_waits_for() {
 
 #[test]
 fn recycling_never_leaves_a_gap() {
+    crash_while_recycling(Sweep::OneIn(5));
+}
+
+#[test]
+#[ignore = "slow"]
+fn recycling_never_leaves_a_gap_in_full() {
+    crash_while_recycling(Sweep::Full);
+}
+
+fn crash_while_recycling(sweep: Sweep) {
     let mut at_a_boundary = 0;
-    for seed in 0..100 {
+    for seed in 0..sweep.share_of(100) {
         let mut story = Story::new(seed);
         let segments = story.rng.range(1..4);
         story.fill(Lsn(segments * SEGMENT - 50_000));
@@ -103,7 +128,7 @@ fn recycling_never_leaves_a_gap() {
         story.crash();
     }
 
-    assert!(at_a_boundary > 20, "{at_a_boundary}");
+    assert!(at_a_boundary > sweep.share_of(20), "{at_a_boundary}");
 }
 
 #[test]

@@ -17,7 +17,7 @@ use outrigger_wal::format::RecordFlag;
 use outrigger_wal::{Error, Lsn, LsnRange, Wal, WalOptions};
 use proptest::prelude::*;
 
-use crate::inputs_support::{all, must_finish};
+use crate::inputs_support::{all, must_finish, record};
 
 fn options() -> WalOptions {
     let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
@@ -39,7 +39,7 @@ fn put(wal: &Wal, body: &[u8]) -> Range<Lsn> {
 }
 
 fn body(n: u64, len: usize) -> Vec<u8> {
-    n.to_le_bytes().into_iter().cycle().take(len.max(8)).collect()
+    record(n, len.max(8))
 }
 
 fn block_on<F: Future>(future: F) -> F::Output {

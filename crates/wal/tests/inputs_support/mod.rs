@@ -21,7 +21,7 @@ pub(crate) fn options() -> WalOptions {
 
 /// Returns record `n`, whose bytes follow from its number.
 pub(crate) fn record(n: u64, len: usize) -> Vec<u8> {
-    n.to_le_bytes().into_iter().cycle().take(len).collect()
+    n.to_le_bytes().repeat(len.div_ceil(8))[..len].to_vec()
 }
 
 /// Returns every record of the log.

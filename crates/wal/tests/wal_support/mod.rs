@@ -213,7 +213,11 @@ impl Story {
             _ => self.rng.below(1 + u64::from(self.log.appender().max_record_bytes())),
         };
         let stamp = self.next_body.to_le_bytes();
-        (0..usize::try_from(len).unwrap()).map(|at| stamp[at % 8] ^ (at / 8) as u8).collect()
+        let len = usize::try_from(len).unwrap();
+
+        // The pattern repeats, and copying it is much faster than computing each byte.
+        let period: Vec<u8> = (0..len.min(2048)).map(|at| stamp[at % 8] ^ (at / 8) as u8).collect();
+        period.repeat(len.div_ceil(2048))[..len].to_vec()
     }
 
     /// Kills the process or cuts the power, and recovers the log. More crashes may happen
