@@ -25,7 +25,7 @@ pub mod store {
 /// A log by itself: append, group commit, read, recover, verify.
 pub mod wal {
     pub use outrigger_wal::disk::method::{Backend, SyncMode, WriteMethod};
-    pub use outrigger_wal::disk::method_benchmark::{MethodConstraints, UnknownBackend};
+    pub use outrigger_wal::disk::method_choice::{MethodConstraints, UnknownBackend};
     pub use outrigger_wal::disk::{Dir, DiskError, FileId};
     pub use outrigger_wal::format::{EpochEntry, MIN_SEGMENT_BYTES, Record, RecordFlag, RecordRef};
     pub use outrigger_wal::recover::{RecoveredLog, SavedRange};

@@ -12,7 +12,6 @@ use std::path::Path;
 use outrigger_replica::runtime::Replica;
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
-use outrigger_wal::disk::method_cache::METHOD_FILE_NAME;
 use outrigger_wal::disk::probe::PROBE_NAME;
 use outrigger_wal::disk::{Dir, FileId, plain, private};
 use rustix::fs::CWD;
@@ -191,7 +190,7 @@ fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
 fn is_log_file(kind: Dir, name: &OsStr) -> bool {
     name.to_str().is_some_and(|name| {
         FileId::parse(kind, name).is_some()
-            || (kind == Dir::Log && [LOCK_NAME, PROBE_NAME, METHOD_FILE_NAME].contains(&name))
+            || (kind == Dir::Log && [LOCK_NAME, PROBE_NAME].contains(&name))
     })
 }
 

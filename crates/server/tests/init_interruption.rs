@@ -27,7 +27,7 @@ fn back_to(step: usize, dir: &Path) {
     let name = Replica::read_identity(dir).unwrap().instance.to_string();
     fs::write(dir.join("newborn"), name).unwrap();
     // These files are created after all of the steps.
-    for later in ["owned-by", "probe", "release", "wal/probe", "wal/method"] {
+    for later in ["owned-by", "probe", "release", "wal/probe"] {
         fs::remove_file(dir.join(later)).ok();
     }
     if step == 5 {

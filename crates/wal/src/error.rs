@@ -4,7 +4,7 @@
 //! Errors inside a single block are in [`crate::format::BlockError`], and those of a disk operation
 //! in [`DiskError`]. Both appear here together with their position.
 
-use crate::disk::method_benchmark::{BACKEND_VARIABLE, UnknownBackend};
+use crate::disk::method_choice::{BACKEND_VARIABLE, UnknownBackend};
 use crate::disk::{DiskError, FileId};
 use crate::lsn::{Epoch, LogId, Lsn, RunningHash, ShardId};
 

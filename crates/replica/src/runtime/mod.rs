@@ -83,9 +83,8 @@ pub struct ReplicaOptions {
     pub net: TransportConfig,
     /// Minimum number of disk threads. Default 3.
     pub disk_threads: usize,
-    /// Constraints for the write method of the log. The fastest method that meets them is measured
-    /// when the log is first opened. That takes about 20 ms, and the result is stored in the log's
-    /// directory. It also determines how many writes are in flight.
+    /// Settings for the log's durable writes, including how many are in flight. By default, the log
+    /// uses an io_uring and direct I/O where they work.
     pub disk: MethodConstraints,
     /// Log space after which the store writes a checkpoint, in bytes. A restart replays about this
     /// much. Default 64 MiB.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-use outrigger_wal::disk::{Dir, DiskExt, FileId, MethodConstraints, select_method_cached};
+use outrigger_wal::disk::{Dir, DiskExt, FileId, MethodConstraints, choose_method};
 use outrigger_wal::{ClusterId, CreateOptions, Error, Lsn, Micros, create};
 
 use super::apply_thread::Applier;
@@ -40,7 +40,7 @@ fn disk(data_dir: &Path, create: bool) -> Result<PlainDisk, ReplicaError> {
     Ok(PlainDisk::open(options)?)
 }
 
-/// Opens the disk for a running log, with the fastest write method.
+/// Opens the disk for a running log, and chooses its write method.
 fn log_disk(
     data_dir: &Path,
     threads: usize,
@@ -49,7 +49,7 @@ fn log_disk(
     let mut options = PlainOptions::new(log_dir(data_dir));
     options.instance_dir = Some(data_dir.to_owned());
     options.method =
-        select_method_cached(&options.log_dir, wanted.with_environment().map_err(Error::from)?);
+        choose_method(&options.log_dir, wanted.with_environment().map_err(Error::from)?);
     // One thread stays free for slow operations, such as preallocating the next segment.
     options.threads = threads.max(options.method.in_flight.saturating_add(1));
     Ok(PlainDisk::open(options)?)

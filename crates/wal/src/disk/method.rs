@@ -1,7 +1,7 @@
 //! Methods for durable writes: system calls, page cache or direct I/O, and queue depth.
 //!
 //! All methods give the guarantees of the [`Disk`](super::Disk) trait; they differ in speed only.
-//! [`super::choose_method()`] finds the fastest one.
+//! [`super::choose_method()`] picks one for a directory.
 
 use std::fmt;
 use std::str::FromStr;

@@ -22,15 +22,13 @@ pub mod lock;
 #[cfg(feature = "testing")]
 pub mod memory;
 pub mod method;
-pub mod method_benchmark;
-pub mod method_cache;
+pub mod method_choice;
 pub mod plain;
 pub mod private;
 pub mod probe;
 
 pub use blocking::{BlockingDisk, DiskExt};
-pub use method_benchmark::{MethodConstraints, choose_method};
-pub use method_cache::select_method_cached;
+pub use method_choice::{MethodConstraints, choose_method};
 
 /// Id of a submitted operation. The caller chooses it, unique among the operations in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -35,8 +35,7 @@ pub(super) fn open(dir: &Path, options: &WalOptions) -> Result<OpenedLog, Error>
     let mut plain =
         PlainOptions { threads: options.threads, create: options.create, ..PlainOptions::new(dir) };
 
-    // ORDER: the directory exists before it is locked, and it is locked before write methods are
-    // measured in it.
+    // ORDER: the directory exists before it is locked, and is locked before direct I/O is tried.
     let directory = match PlainDisk::open(plain.clone()) {
         Err(DiskError::NotFound { .. }) => {
             return Err(Error::NoLog { directory: dir.display().to_string() });

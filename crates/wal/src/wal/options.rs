@@ -25,8 +25,8 @@ pub struct WalOptions {
     /// The scrub finds bytes that the device has corrupted while another replica still has them.
     /// [`Wal::corrupt_ranges`](crate::Wal::corrupt_ranges) returns the result.
     pub scrub_bytes_per_second: u64,
-    /// Constraints on how durable writes are made. By default, a short benchmark selects the
-    /// fastest method ([`choose_method`](crate::disk::choose_method())).
+    /// Settings for durable writes. By default, the log uses an io_uring and direct I/O where they
+    /// work.
     pub disk: MethodConstraints,
     /// Options of the running log. `max_writes_in_flight` is set from the write method.
     pub log: LogOptions,

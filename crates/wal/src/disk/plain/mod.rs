@@ -54,7 +54,7 @@ pub struct PlainOptions {
     /// Whether to create missing directories. Default false: a missing directory is an error.
     pub create: bool,
     /// Method for durable writes. Default [`WriteMethod::BUFFERED`];
-    /// [`choose_method`](super::choose_method()) finds the fastest one.
+    /// [`choose_method`](super::choose_method()) picks a faster one where that works.
     pub method: WriteMethod,
 }
 
@@ -158,12 +158,6 @@ impl PlainDisk {
     /// has submitted.
     pub(crate) fn hand_off_next(&self) {
         self.owner.pool.hand_off_next();
-    }
-
-    /// Whether durable writes to a file bypass the page cache: requested, and supported by the file
-    /// system.
-    pub(super) fn uses_direct_io(&self, file: FileId) -> bool {
-        matches!(self.owner.pool.files().direct_file(file), Ok(Some(_)))
     }
 
     /// Makes operations fail, for tests.

@@ -20,7 +20,6 @@ use super::PlainOptions;
 use super::directory::{OpenDirectory, make_dir};
 use crate::disk::lock::LOCK_NAME;
 use crate::disk::method::WriteMethod;
-use crate::disk::method_cache::METHOD_FILE_NAME;
 use crate::disk::plain::aligned::AlignedBuffers;
 use crate::disk::probe::PROBE_NAME;
 use crate::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId};
@@ -317,7 +316,7 @@ impl Files {
             let name = entry.file_name().to_string_lossy().into_owned();
             // Subdirectories of the instance are its log and its store; `saved` belongs to the log.
             let may_be_directory = dir == Dir::Instance || (dir == Dir::Log && name == SAVED_NAME);
-            let is_known_file = [LOCK_NAME, PROBE_NAME, METHOD_FILE_NAME].contains(&name.as_str());
+            let is_known_file = [LOCK_NAME, PROBE_NAME].contains(&name.as_str());
             if is_known_file || (kind.is_dir() && may_be_directory) {
                 continue;
             }

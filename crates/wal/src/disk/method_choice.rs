@@ -1,0 +1,117 @@
+//! The choice of the method for durable writes.
+//!
+//! The order is fixed: an io_uring with direct I/O, threads with direct I/O, and then threads that
+//! write through the page cache. A log takes the first one that works. Nothing is timed, because a
+//! benchmark that is short enough for a start measures mostly noise.
+
+use std::env;
+use std::path::Path;
+
+use super::FileId;
+use super::method::{Backend, WriteMethod};
+use super::probe::supports_direct_io;
+
+/// Environment variable with the method for all logs that set no backend: `io_uring`, `plain`, or
+/// `buffered`, which is `plain` without direct I/O.
+pub const BACKEND_VARIABLE: &str = "OUTRIGGER_WAL_BACKEND";
+
+/// The file on which direct I/O is tried. Recovery removes it if a crash leaves it behind.
+const SCRATCH_FILE: FileId = FileId::Prepared(u32::MAX - 32);
+
+/// Settings that override the default method for durable writes.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct MethodConstraints {
+    /// Backend that submits the writes. Default: `OUTRIGGER_WAL_BACKEND`, or else an io_uring if
+    /// writes are direct.
+    pub backend: Option<Backend>,
+    /// Whether writes bypass the page cache (`O_DIRECT`). Default: if the file system allows it.
+    pub direct: Option<bool>,
+    /// Largest number of writes in flight, 1 to 16. Default 2.
+    pub in_flight: Option<usize>,
+}
+
+/// `OUTRIGGER_WAL_BACKEND` names no known backend. The text says which ones there are.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct UnknownBackend(pub(crate) String);
+
+impl MethodConstraints {
+    /// Adds the backend from `OUTRIGGER_WAL_BACKEND` if none is set.
+    ///
+    /// # Errors
+    /// [`UnknownBackend`] if the variable names no known backend.
+    pub fn with_environment(self) -> Result<Self, UnknownBackend> {
+        self.or_named(&env::var(BACKEND_VARIABLE).unwrap_or_default())
+    }
+
+    fn or_named(mut self, name: &str) -> Result<Self, UnknownBackend> {
+        if self.backend.is_some() || name.is_empty() {
+            return Ok(self);
+        }
+
+        if name == "buffered" {
+            self.backend = Some(Backend::Plain);
+            self.direct.get_or_insert(false);
+        } else if let Ok(backend) = name.parse() {
+            self.backend = Some(backend);
+        } else {
+            let cause = format!("{name:?} is not a log backend; use buffered, plain or io_uring");
+            return Err(UnknownBackend(cause));
+        }
+        Ok(self)
+    }
+}
+
+/// Returns the method for durable writes in `dir`, which must exist and be locked.
+///
+/// If the kernel refuses an io_uring later, the disk falls back to threads by itself.
+#[must_use]
+pub fn choose_method(dir: &Path, constraints: MethodConstraints) -> WriteMethod {
+    let direct = match constraints.direct {
+        Some(direct) => direct,
+        None => supports_direct_io(&dir.join(SCRATCH_FILE.name())),
+    };
+    let default = if direct { WriteMethod::RING } else { WriteMethod::BUFFERED };
+
+    WriteMethod {
+        backend: constraints.backend.unwrap_or(default.backend),
+        in_flight: constraints.in_flight.unwrap_or(default.in_flight).clamp(1, 16),
+        ..default
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::probe::Probe;
+
+    #[test]
+    fn the_ring_is_chosen_where_direct_writes_work_and_no_file_is_left() {
+        let dir = tempfile::tempdir().unwrap();
+        let method = choose_method(dir.path(), MethodConstraints::default());
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+
+        let is_direct = Probe::open(dir.path()).unwrap().is_direct();
+        assert_eq!(method, if is_direct { WriteMethod::RING } else { WriteMethod::BUFFERED });
+    }
+
+    #[test]
+    fn buffered_writes_are_chosen_where_direct_ones_fail() {
+        let missing = Path::new("/no/such/directory");
+        assert_eq!(choose_method(missing, MethodConstraints::default()), WriteMethod::BUFFERED);
+    }
+
+    #[test]
+    fn settings_override_the_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let unset = MethodConstraints::default();
+        let named = |name| choose_method(dir.path(), unset.or_named(name).unwrap());
+
+        assert_eq!(named("io_uring").backend, Backend::IoUring);
+        assert_eq!(named("plain").backend, Backend::Plain);
+        assert_eq!(named("buffered"), WriteMethod::BUFFERED);
+        unset.or_named("fastest").unwrap_err();
+
+        let deeper = MethodConstraints { in_flight: Some(3), ..unset };
+        assert_eq!(choose_method(dir.path(), deeper).in_flight, 3);
+    }
+}
