@@ -25,9 +25,27 @@ const VERSION: u8 = 3;
 /// An envelope adds at most this to its payload.
 pub(crate) const ENVELOPE_BYTES: u64 = 64;
 
+/// The flag, the version and the checksum.
+const TRAILER_BYTES: u64 = 1 + 1 + 4;
+/// The tag, the salt and the id of the key.
+const ENCRYPTION_BYTES: u64 = 16 + 32 + 8;
+
 struct Key(Vec<u8>);
 
 impl Key {
+    /// Parses 64 hexadecimal digits.
+    fn parse(line: &str) -> Option<Self> {
+        if line.len() != 64 {
+            return None;
+        }
+
+        let mut bytes = Vec::new();
+        for at in (0..line.len()).step_by(2) {
+            bytes.push(u8::from_str_radix(line.get(at..at + 2)?, 16).ok()?);
+        }
+        Some(Self(bytes))
+    }
+
     fn id(&self) -> u64 {
         let hash = digest::digest(&digest::SHA256, &[b"outrigger key id", &*self.0].concat());
         hash.as_ref().first_chunk().map_or(0, |id| u64::from_be_bytes(*id))
@@ -51,19 +69,12 @@ impl Keys {
             ArchiveError::Config(format!("the key file {}: {cause}", file.display()))
         };
         let text = private::read_key(file).map_err(|cause| invalid(&cause))?;
-        let key = |line: &str| {
-            let byte = |at| u8::from_str_radix(line.get(at..at + 2)?, 16).ok();
-            (0..64)
-                .step_by(2)
-                .map(byte)
-                .collect::<Option<_>>()
-                .filter(|_| line.len() == 64)
-                .map(Key)
-        };
         let keys: Option<Vec<_>> =
-            String::from_utf8_lossy(&text).split_whitespace().map(key).collect();
-        let keys = keys.filter(|keys| !keys.is_empty()).map(Self);
-        keys.ok_or_else(|| invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`"))
+            String::from_utf8_lossy(&text).split_whitespace().map(Key::parse).collect();
+        match keys {
+            Some(keys) if !keys.is_empty() => Ok(Self(keys)),
+            _ => Err(invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`")),
+        }
     }
 
     /// Returns the name for a payload with this hash, in hexadecimal digits.
@@ -79,6 +90,11 @@ impl Keys {
         Ok(hex(hmac::sign(&key.into(), hash).as_ref()))
     }
 
+    /// Returns how many bytes [`Self::seal`] adds to a payload.
+    pub(crate) const fn envelope_bytes(&self) -> u64 {
+        if self.0.is_empty() { TRAILER_BYTES } else { ENCRYPTION_BYTES + TRAILER_BYTES }
+    }
+
     pub(crate) fn seal(&self, name: &str, mut bytes: Vec<u8>) -> Result<Bytes> {
         bytes.reserve_exact(64);
         if let Some(key) = self.0.first() {
@@ -91,7 +107,9 @@ impl Keys {
             cipher.seal_in_place_append_tag(nonce, Aad::from(name), &mut bytes).map_err(failed)?;
             bytes.extend(salt.into_iter().chain(key.id().to_be_bytes()));
         }
-        bytes.extend([u8::from(!self.0.is_empty()), VERSION]);
+
+        let is_encrypted = !self.0.is_empty();
+        bytes.extend([u8::from(is_encrypted), VERSION]);
         bytes.extend(checksum(name, &bytes));
         Ok(bytes.into())
     }
@@ -107,13 +125,14 @@ impl Keys {
             return Err(ArchiveError::Config(cause));
         }
         if *is_encrypted == 0 {
-            // Otherwise a forger would need no key.
+            // A reader with a key refuses plain objects, or a forger would need no key.
             if !self.0.is_empty() {
                 let cause = "the archive is not encrypted; give no key file, or use another URL";
                 return Err(ArchiveError::WrongKey(cause.to_owned()));
             }
             return Ok(stored.slice(..body.len()));
         }
+
         let (body, id) = body.split_last_chunk().ok_or_else(|| corrupt("is too short"))?;
         let (body, salt) = body.split_last_chunk::<32>().ok_or_else(|| corrupt("is too short"))?;
         let id = u64::from_be_bytes(*id);
@@ -123,9 +142,11 @@ impl Keys {
                  has it (--key-file)"
             ))
         })?;
+
         let forged = |Unspecified| corrupt("fails its authentication");
         let (cipher, nonce) = key.derive(salt).map_err(forged)?;
         stored.truncate(body.len());
+
         let mut bytes = Vec::from(stored);
         let len = cipher.open_in_place(nonce, Aad::from(name), &mut bytes).map_err(forged)?.len();
         bytes.truncate(len);
@@ -156,6 +177,7 @@ mod tests {
                 |name, bytes| matches!(keys.open(name, bytes), Err(ArchiveError::Corrupt { .. }));
             assert_eq!(keys.open("a", sealed.clone()).unwrap(), "rows");
             assert!(is_corrupt("b", sealed.clone()));
+
             for at in 0..sealed.len() {
                 let mut flipped = sealed.to_vec();
                 flipped[at] ^= 1;
@@ -165,15 +187,25 @@ mod tests {
     }
 
     #[test]
+    fn the_stored_size_follows_from_the_size_of_the_payload() {
+        for keys in [keys(&[]), keys(&[1])] {
+            let sealed = keys.seal("a", vec![7; 100]).unwrap();
+            assert_eq!(sealed.len() as u64, 100 + keys.envelope_bytes());
+        }
+    }
+
+    #[test]
     fn only_the_key_of_an_object_opens_it() {
         let seal = |with| keys(with).seal("a", b"secret".to_vec()).unwrap();
         assert_eq!(keys(&[2, 1]).open("a", seal(&[1])).unwrap(), "secret");
         assert!(!seal(&[1]).starts_with(b"secret"));
+
         for (sealed, with) in
             [(seal(&[1]), keys(&[2])), (seal(&[1]), keys(&[])), (seal(&[]), keys(&[1]))]
         {
             assert!(matches!(with.open("a", sealed), Err(ArchiveError::WrongKey(_))));
         }
+
         let mut forged = seal(&[1]).to_vec();
         forged.truncate(forged.len() - 4);
         forged[0] ^= 1;

@@ -22,7 +22,7 @@ pub struct Version {
 /// The condition of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Condition {
-    /// None.
+    /// The write is unconditional.
     Always,
     /// No object has the name.
     Absent,
@@ -46,11 +46,11 @@ pub trait Objects: Send + Sync {
         names.iter().map(|(name, _)| Ok(self.read(name)?.map(|(bytes, _)| bytes))).collect()
     }
 
-    /// Passes the names of all objects below a directory to `found`, possibly more than once.
-    /// Empty ones should be left out: the archive writes none, so they have lost their contents.
-    fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()>;
+    /// Passes the name and the size in bytes of every object below a directory to `found`, possibly
+    /// more than once.
+    fn list(&self, directory: &str, found: &mut dyn FnMut(String, u64)) -> Result<()>;
 
-    /// Deletes objects. Missing ones are no error.
+    /// Deletes objects. It is not an error if one is missing.
     fn delete(&self, names: Vec<String>) -> Result<()>;
 
     /// Returns a value that a copy of the archive would not have, if the store can tell.

@@ -178,6 +178,7 @@ impl Client {
                 "check the system's random source",
             )
         })?;
+
         Ok(Self {
             shared: Arc::new(Shared {
                 request_timeout: options.request_timeout,
@@ -209,19 +210,26 @@ impl Client {
         if let Err(RequestError::Failed(text)) = &connection {
             refusal.get_or_insert_with(|| format!("the write was not sent: {text}"));
         }
-        // After connecting, because a new connection reports the current map version.
+
+        // The map version is read only now, because a new connection reports the current one.
         let map_version = shared.connector.map_version();
         let request =
             write_request(level, sequence.client, sequence.number, map_version, changes.clone());
-        let (body, refusal) = match request.encode() {
-            _ if refusal.is_some() => (None, refusal),
-            Ok(body) => (Some(body), None),
-            Err(error) => (None, Some(error.to_string())),
-        };
-        let response = connection.ok().zip(body).and_then(|(connection, body)| {
-            let response = connection.request(Service::Rows, body).ok()?;
-            Some((connection, response))
-        });
+        let mut response = None;
+
+        if refusal.is_none() {
+            match request.encode() {
+                Ok(body) => {
+                    if let Ok(connection) = connection
+                        && let Ok(pending) = connection.request(Service::Rows, body)
+                    {
+                        response = Some((connection, pending));
+                    }
+                }
+                Err(error) => refusal = Some(error.to_string()),
+            }
+        }
+
         let shared = Arc::clone(shared);
         PendingWrite { shared, level, changes, sequence, map_version, deadline, response, refusal }
     }
@@ -232,6 +240,7 @@ impl Client {
         if let Some(owns) = self.shared.connector.owns(changes).await {
             return if owns { Ok(()) } else { Err(moved_message()) };
         }
+
         for change in changes {
             let key = Bytes::copy_from_slice(change.key());
             let get = Request::Read { key, consistency: ReadConsistency::Local, timeout_millis: 0 };
@@ -245,6 +254,7 @@ impl Client {
                     .to_owned());
             }
         }
+
         Ok(())
     }
 
@@ -307,7 +317,8 @@ impl Client {
 
 fn random_id() -> Result<ClientId, getrandom::Error> {
     let mut id = [0; 16];
-    getrandom::fill(&mut id).map(|()| ClientId(u128::from_le_bytes(id)))
+    getrandom::fill(&mut id)?;
+    Ok(ClientId(u128::from_le_bytes(id)))
 }
 
 fn write_request(
@@ -353,6 +364,7 @@ impl PendingWrite {
     pub async fn wait_each(mut self) -> Result<Vec<CommitPosition>, ClientError> {
         let mut next = self.wait_ack().await?.position;
         let mut positions = Vec::with_capacity(self.changes.len());
+
         // The records of one write follow each other, and the position is that of the last one.
         for change in self.changes.iter().rev() {
             let bytes = record_bytes(change);
@@ -360,6 +372,7 @@ impl PendingWrite {
             positions.push(next);
             next.end = next.lsn;
         }
+
         positions.reverse();
         Ok(positions)
     }
@@ -369,21 +382,23 @@ impl PendingWrite {
         if let Some(text) = self.refusal.take() {
             return Err(ClientError::Refused(text));
         }
+
         let mut answer = match self.response.take() {
             None => Err(RequestError::Disconnected),
             Some((connection, response)) => {
                 self.shared.wait_response(&connection, response, self.deadline).await
             }
         };
+
         let mut backoff = RETRY_BACKOFF;
         loop {
             // A write that the primary may never have received is settled like one in doubt.
             match answer {
                 Ok(Answer::Committed(position)) => return Ok(self.committed_ack(position)),
-                Ok(Answer::LevelReached { position, epoch_nonce: nonce, committed }) => {
+                Ok(Answer::LevelReached { position, epoch_nonce, committed }) => {
                     return Ok(WriteAck {
                         position,
-                        epoch_nonce: Some(nonce),
+                        epoch_nonce: Some(epoch_nonce),
                         is_committed: committed,
                     });
                 }
@@ -392,7 +407,7 @@ impl PendingWrite {
                 Ok(Answer::Moved { .. }) if !self.shared.connector.is_by_key() => {
                     return Err(ClientError::Refused(moved_message()));
                 }
-                // Not appended: send the same number again under the newer map.
+                // The write was not appended, so it keeps its number and goes by the newer map.
                 Ok(Answer::Moved { map_version }) => {
                     if map_version <= self.map_version {
                         sleep(backoff.next_delay()).await;
@@ -401,7 +416,7 @@ impl PendingWrite {
                     answer = self.resend().await;
                     continue;
                 }
-                // Not appended: send the same number again to the next primary.
+                // The write was not appended, so it keeps its number and goes to the next primary.
                 Ok(Answer::NotPrimary { .. } | Answer::Busy) => {
                     sleep(backoff.next_delay()).await;
                     answer = self.resend().await;
@@ -419,6 +434,7 @@ impl PendingWrite {
                 Ok(_) | Err(RequestError::Disconnected) => {}
                 Err(RequestError::Failed(text)) => return Err(ClientError::InDoubt(text)),
             }
+
             match self.settle().await? {
                 Some(position) => return Ok(self.committed_ack(position)),
                 None => answer = self.resend_renamed().await,
@@ -429,16 +445,21 @@ impl PendingWrite {
     /// Decides the write on the current primary. Returns its position, or `None` if it has no
     /// effect and never will.
     async fn settle(&self) -> Result<Option<CommitPosition>, ClientError> {
-        let (client, sequence) = (self.sequence.client.0, self.sequence.number);
+        let client = self.sequence.client.0;
+        let sequence = self.sequence.number;
         let encode = |request: Request| {
             request.encode().map_err(|error| ClientError::InDoubt(error.to_string()))
         };
+
         // The router asks every shard that may have received the write under this map version.
         let map_version = self.map_version;
-        let by_key = self.shared.connector.is_by_key();
-        let key = || self.changes.first().filter(|_| by_key).map(|change| change.key().clone());
+        let key = || match self.changes.first() {
+            Some(change) if self.shared.connector.is_by_key() => Some(change.key().clone()),
+            _ => None,
+        };
         let outcome = encode(Request::WriteStatus { client, sequence, map_version, key: key() })?;
         let settle = encode(Request::Settle { client, sequence, map_version, key: key() })?;
+
         let mut body = &outcome;
         let mut backoff = RETRY_BACKOFF;
         loop {
@@ -470,7 +491,9 @@ impl PendingWrite {
         // ORDER: connect first, because a new connection may report a newer map.
         self.shared.connection(self.deadline).await?;
         self.map_version = self.map_version.max(self.shared.connector.map_version());
-        let (client, changes) = (self.sequence.client, self.changes.clone());
+
+        let client = self.sequence.client;
+        let changes = self.changes.clone();
         let request =
             write_request(self.level, client, self.sequence.number, self.map_version, changes);
         let body = request.encode().map_err(|error| RequestError::Failed(error.to_string()))?;
@@ -507,23 +530,25 @@ impl Shared {
     /// Returns the next number once it is close enough to the oldest open one.
     async fn next_sequence(self: &Arc<Self>) -> OpenSequence {
         loop {
-            let mut freed = std::pin::pin!(self.sequence_released.notified());
+            let mut released = std::pin::pin!(self.sequence_released.notified());
             // From here on no notification is missed.
-            freed.as_mut().enable();
+            released.as_mut().enable();
+
             {
-                let mut names = self.sequences.lock();
-                let next = names.last + 1;
-                if names.open.first().is_none_or(|oldest| next - oldest < MAX_OPEN_WRITES) {
-                    names.last = next;
-                    names.open.insert(next);
+                let mut sequences = self.sequences.lock();
+                let next = sequences.last + 1;
+                if sequences.open.first().is_none_or(|oldest| next - oldest < MAX_OPEN_WRITES) {
+                    sequences.last = next;
+                    sequences.open.insert(next);
                     return OpenSequence {
                         shared: Arc::clone(self),
-                        client: names.client,
+                        client: sequences.client,
                         number: next,
                     };
                 }
             }
-            freed.await;
+
+            released.await;
         }
     }
 
@@ -550,6 +575,7 @@ impl Shared {
                 return Err(RequestError::Disconnected);
             }
         };
+
         let answer = match result {
             Ok(Ok(body)) => {
                 Answer::decode(body).map_err(|error| RequestError::Failed(error.to_string()))?
@@ -559,6 +585,7 @@ impl Shared {
                 return Err(RequestError::Failed("the primary did not answer in time".to_owned()));
             }
         };
+
         if matches!(answer, Answer::NotPrimary { .. }) {
             let mut current = self.connection.lock();
             self.connector.skip_current();
@@ -578,10 +605,11 @@ impl Shared {
         if !self.connector.has_alternatives() {
             return std::future::pending().await;
         }
+
         loop {
             sleep(HEDGE_DELAY).await;
             // One task probes on behalf of all that wait.
-            let Ok(_one) = self.connect_lock.try_lock() else { continue };
+            let Ok(_connecting) = self.connect_lock.try_lock() else { continue };
             if let Some(connection) = self.connector.connect_to_alternative().await {
                 return connection;
             }
@@ -600,18 +628,21 @@ impl Shared {
             if let Some(connection) = self.current_connection() {
                 return Ok(connection);
             }
+
             let finding = timeout_at(deadline, async {
-                let _one = self.connect_lock.lock().await;
+                let _connecting = self.connect_lock.lock().await;
                 match self.current_connection() {
                     Some(connection) => Ok(connection),
                     None => self.connect().await,
                 }
             });
+
             match finding.await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(RpcError(cause))) => last_error = cause,
                 Err(_) => return Err(self.timed_out(&last_error)),
             }
+
             let delay = backoff.next_delay();
             if Instant::now() + delay >= deadline {
                 return Err(self.timed_out(&last_error));

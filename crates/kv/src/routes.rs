@@ -74,9 +74,12 @@ impl RouteReceiver {
     fn decode(&self, table: Arc<RoutingTable>) -> Routes {
         let buckets = table.partition_map.as_ref().and_then(|map| {
             let mut decoded = self.decoded.lock();
-            if let Some(known) = decoded.as_ref().filter(|known| known.version().0 == map.version) {
+            if let Some(known) = &*decoded
+                && known.version().0 == map.version
+            {
                 return Some(Arc::clone(known));
             }
+
             match Buckets::from_partition_map(map) {
                 Ok(buckets) => *decoded = Some(Arc::new(buckets)),
                 Err(error) => {
@@ -88,6 +91,7 @@ impl RouteReceiver {
                     *decoded = None;
                 }
             }
+
             decoded.clone()
         });
         Routes { table, buckets }

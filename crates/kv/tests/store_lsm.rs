@@ -26,39 +26,21 @@ const SMALL: LsmOptions = LsmOptions {
     sessions: SessionLimits { writes_per_client: 4, clients: 3 },
 };
 
-/// A small random number generator with reproducible results.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % limit
-    }
-
-    fn byte(&mut self) -> u8 {
-        self.below(256).to_le_bytes()[0]
-    }
-}
-
 /// Puts, deletes and settlements of a few clients with a few keys.
 fn mixed_log(seed: u64, records: u64) -> Vec<Record> {
-    let mut random = Random(seed);
+    let mut random = fastrand::Rng::with_seed(seed);
     (0..records)
-        .map(|n| {
-            let key = Bytes::from(format!("key-{}", random.below(40)));
-            let op = match random.below(8) {
+        .map(|number| {
+            let key = Bytes::from(format!("key-{}", random.u64(..40)));
+            let op = match random.u64(..8) {
                 0 => Op::Settle,
                 1 | 2 => Op::Delete { key },
-                _ => Op::Put {
-                    key,
-                    value: Bytes::from(b"value-".repeat(usize::from(random.byte() % 20))),
-                },
+                _ => Op::Put { key, value: Bytes::from(b"value-".repeat(random.usize(..20))) },
             };
+
             // Clients come and go, and one whose session has ended may write once more.
-            let client = ClientId(u128::from(1 + n / 40 + random.below(4)));
-            record(n, Write { client, sequence: 1 + random.below(200), op }.encode().unwrap())
+            let client = ClientId(u128::from(1 + number / 40 + random.u64(..4)));
+            record(number, Write { client, sequence: 1 + random.u64(..200), op }.encode().unwrap())
         })
         .collect()
 }
@@ -69,23 +51,27 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
         let log = mixed_log(seed, 1500);
         let dir = tempfile::tempdir().unwrap();
         let memory = MemoryStore::new(SMALL.sessions);
+
         let mut store = LsmStore::open(dir.path(), SMALL).unwrap();
-        for (n, run) in log.chunks(150).enumerate() {
+        for (number, run) in log.chunks(150).enumerate() {
             let before = memory.hash(&KeyRange::all()).unwrap();
             let held = store.snapshot(&KeyRange::all()).unwrap();
             memory.apply(run).unwrap();
             store.apply(run).unwrap();
             assert_eq!(held.into_hash().unwrap(), before, "a snapshot from before the run");
-            if n % 4 == 3 {
+
+            if number % 4 == 3 {
                 drop(store);
                 store = LsmStore::open(dir.path(), SMALL).unwrap();
                 assert!(store.applied() >= log[0].end, "it has flushed on its own");
-                store.apply(&log[..(n + 1) * 150]).unwrap();
+                store.apply(&log[..(number + 1) * 150]).unwrap();
             }
+
             let expected = memory.hash(&KeyRange::all()).unwrap();
             let found = store.hash(&KeyRange::all()).unwrap();
-            assert_eq!(found, expected, "seed {seed}, run {n}");
+            assert_eq!(found, expected, "seed {seed}, run {number}");
             assert_eq!(store.count().unwrap(), memory.count().unwrap());
+
             for key in 0..40 {
                 let key = format!("key-{key}");
                 assert_eq!(store.get(key.as_bytes()), memory.get(key.as_bytes()));
@@ -99,16 +85,18 @@ fn the_directory_holds_exactly_the_checkpoint_at_any_time() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir.path().join("live"));
     let mut expected = store.hash(&KeyRange::all()).unwrap();
-    for n in 0..3_u64 {
-        let body = |value: &'static str| put(format!("key-{n}"), value);
-        store.apply(&[record(2 * n, body("kept"))]).unwrap();
-        if n > 0 {
+    for number in 0..3_u64 {
+        let body = |value: &'static str| put(format!("key-{number}"), value);
+        store.apply(&[record(2 * number, body("kept"))]).unwrap();
+        if number > 0 {
             assert_eq!(store.checkpoint().unwrap(), store.applied());
             expected = store.hash(&KeyRange::all()).unwrap();
         }
-        store.apply(&[record(2 * n + 1, body("lost"))]).unwrap();
-        let replica = dir.path().join(format!("copy-{n}"));
+
+        store.apply(&[record(2 * number + 1, body("lost"))]).unwrap();
+        let replica = dir.path().join(format!("copy-{number}"));
         copy_dir(&dir.path().join("live"), &replica);
+
         let replica = open(&replica);
         assert_eq!(replica.applied(), store.checkpointed());
         assert_eq!(replica.hash(&KeyRange::all()).unwrap(), expected);
@@ -118,25 +106,29 @@ fn the_directory_holds_exactly_the_checkpoint_at_any_time() {
 #[test]
 fn a_crash_in_the_middle_of_a_restore_leaves_an_empty_store() {
     let dir = tempfile::tempdir().unwrap();
-    let (live, replica) = (dir.path().join("live"), dir.path().join("copy"));
+    let live = dir.path().join("live");
+    let replica = dir.path().join("copy");
     let store = LsmStore::open(&live, SMALL).unwrap();
-    let pairs =
-        |n: u64| -> Pair { (Bytes::from(format!("rkey-{n:05}")), Bytes::from(vec![b'v'; 100])) };
-    let mut all = (0..500).map(|n| {
-        if n == 400 {
+    let pairs = |number: u64| -> Pair {
+        (Bytes::from(format!("rkey-{number:05}")), Bytes::from(vec![b'v'; 100]))
+    };
+    let mut all = (0..500).map(|number| {
+        if number == 400 {
             let tables = std::fs::read_dir(live.join("tables")).unwrap().count();
             assert_eq!(tables, 2, "the marker of the restore, and the rows so far");
             copy_dir(&live, &replica);
         }
-        Ok::<_, StoreError>(pairs(n))
+        Ok::<_, StoreError>(pairs(number))
     });
     store.restore(Lsn(8192), &mut all).unwrap();
     assert_eq!(store.count(), Ok(500));
+
     let copy_store = LsmStore::open(&replica, SMALL).unwrap();
     assert_eq!((copy_store.applied(), copy_store.count()), (Lsn::ZERO, Ok(0)));
     let files = std::fs::read_dir(replica.join("tables")).unwrap().count();
     assert_eq!(files, 0, "the files of the incomplete restore are deleted");
-    copy_store.restore(Lsn(8192), &mut (0..500).map(|n| Ok(pairs(n)))).unwrap();
+
+    copy_store.restore(Lsn(8192), &mut (0..500).map(|number| Ok(pairs(number)))).unwrap();
     drop(copy_store);
     let copy_store = LsmStore::open(&replica, SMALL).unwrap();
     let all = KeyRange::all();
@@ -145,10 +137,20 @@ fn a_crash_in_the_middle_of_a_restore_leaves_an_empty_store() {
 
 #[test]
 fn point_reads_during_flushes_and_compactions_never_go_back() {
+    read_while_counting_to(1000);
+}
+
+#[test]
+#[ignore = "slow"]
+fn point_reads_during_flushes_and_compactions_never_go_back_in_a_long_run() {
+    read_while_counting_to(6000);
+}
+
+fn read_while_counting_to(count: u64) {
     let dir = tempfile::tempdir().unwrap();
     let store = LsmStore::open(dir.path(), SMALL).unwrap();
-    let count = 6000_u64;
     store.apply(&[record(0, put("counter", 0_u64.to_be_bytes().to_vec()))]).unwrap();
+
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -164,8 +166,9 @@ fn point_reads_during_flushes_and_compactions_never_go_back() {
                 }
             });
         }
-        for n in 1..=count {
-            store.apply(&[record(n, put("counter", n.to_be_bytes().to_vec()))]).unwrap();
+
+        for number in 1..=count {
+            store.apply(&[record(number, put("counter", number.to_be_bytes().to_vec()))]).unwrap();
         }
         done.store(true, Ordering::Release);
     });
@@ -176,11 +179,12 @@ fn point_reads_during_flushes_and_compactions_never_go_back() {
 fn the_largest_rows_survive_flushes_and_compactions() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let value = |n: u64| Bytes::from(vec![n.to_le_bytes()[0]; 15 * 1024 * 1024]);
-    for n in 0..6 {
-        store.apply(&[record(n, put(format!("key-{}", n % 2), value(n)))]).unwrap();
+    let value = |number: u64| Bytes::from(vec![number.to_le_bytes()[0]; 15 * 1024 * 1024]);
+    for number in 0..6 {
+        store.apply(&[record(number, put(format!("key-{}", number % 2), value(number)))]).unwrap();
         store.checkpoint().unwrap();
     }
+
     drop(store);
     let store = open(dir.path());
     assert_eq!(store.get(b"key-0").unwrap(), Some(value(4)));
@@ -195,14 +199,18 @@ fn deleted_and_overwritten_rows_give_their_space_back() {
         LsmStore::open(dir.path(), LsmOptions { memtable_bytes: 100_000, ..SMALL }).unwrap();
     for round in 0..40_u64 {
         let run: Vec<_> = (0..100)
-            .map(|n| record(round * 100 + n, put(format!("key-{n}"), vec![b'v'; 1000])))
+            .map(|number| {
+                record(round * 100 + number, put(format!("key-{number}"), vec![b'v'; 1000]))
+            })
             .collect();
         store.apply(&run).unwrap();
     }
+
     store.checkpoint().unwrap();
     drop(store);
     let tables = std::fs::read_dir(dir.path().join("tables")).unwrap();
     let bytes: u64 = tables.map(|entry| entry.unwrap().metadata().unwrap().len()).sum();
+
     // 4 MB were written, of which 100 kB are live. Level 0 may have a dozen flushes that are not
     // merged yet.
     assert!(bytes < 1_900_000, "{bytes} bytes on disk");
@@ -213,9 +221,12 @@ fn corrupt_files_never_yield_wrong_rows() {
     let dir = tempfile::tempdir().unwrap();
     let sound = dir.path().join("sound");
     let store = open(&sound);
-    for n in 0..300 {
-        store.apply(&[record(n, put(format!("key-{n}"), format!("value-{n}")))]).unwrap();
+    for number in 0..300 {
+        store
+            .apply(&[record(number, put(format!("key-{number}"), format!("value-{number}")))])
+            .unwrap();
     }
+
     store.checkpoint().unwrap();
     let rows = store.scan(b"", 1000).unwrap();
     let applied = store.applied();
@@ -226,9 +237,11 @@ fn corrupt_files_never_yield_wrong_rows() {
             true
         })
         .unwrap();
+
     let tables = files_below(&sound.join("tables"));
     assert_eq!(verified, tables.iter().map(|(_, len)| *len as u64).sum::<u64>());
     drop(store);
+
     let mut seen = BTreeMap::from([("refused", 0), ("unreadable", 0), ("harmless", 0)]);
     for (file, len) in files_below(&sound) {
         for at in (0..len).step_by(if len > 1000 { 211 } else { 1 }) {
@@ -238,6 +251,7 @@ fn corrupt_files_never_yield_wrong_rows() {
             let mut bytes = std::fs::read(&corrupt).unwrap();
             bytes[at] ^= 0x10;
             std::fs::write(&corrupt, bytes).unwrap();
+
             let what = match LsmStore::open(&replica, LsmOptions::default()) {
                 Err(_) => "refused",
                 Ok(store) => {
@@ -249,6 +263,7 @@ fn corrupt_files_never_yield_wrong_rows() {
                         "{}",
                         file.display()
                     );
+
                     match store.scan(b"", 1000) {
                         Err(_) => "unreadable",
                         Ok(found) => {
@@ -262,6 +277,7 @@ fn corrupt_files_never_yield_wrong_rows() {
             std::fs::remove_dir_all(&replica).unwrap();
         }
     }
+
     assert!(seen["refused"] > 50 && seen["unreadable"] > 0, "{seen:?}");
 }
 
@@ -280,6 +296,7 @@ fn files_below(dir: &Path) -> Vec<(std::path::PathBuf, usize)> {
             }
         }
     }
+
     files.sort();
     files
 }
@@ -307,11 +324,13 @@ fn an_implausible_part_count_is_reported() {
     store.apply(&mixed_log(1, 100)).unwrap();
     store.checkpoint().unwrap();
     drop(store);
+
     let table = std::fs::read_dir(dir.path().join("tables")).unwrap().next().unwrap().unwrap();
     let mut bytes = std::fs::read(table.path()).unwrap();
     let parts = bytes.windows(4).rposition(|found| found == b"TOC!").unwrap();
     bytes[parts + 7] ^= 0x80;
     std::fs::write(table.path(), bytes).unwrap();
+
     let opened = LsmStore::open(dir.path(), LsmOptions::default());
     let Err(StoreError::Corrupt { place, .. }) = opened else { panic!("{opened:?}") };
     assert_eq!(place, table.path().display().to_string());
@@ -319,15 +338,25 @@ fn an_implausible_part_count_is_reported() {
 
 #[test]
 fn adjacent_lsns_are_read_correctly() {
+    read_adjacent_lsns(30);
+}
+
+#[test]
+#[ignore = "slow"]
+fn adjacent_lsns_are_read_correctly_after_many_compactions() {
+    read_adjacent_lsns(200);
+}
+
+fn read_adjacent_lsns(records: u64) {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    for n in 0..200_u64 {
-        let body = put("key", n.to_be_bytes().to_vec());
-        let dense = Record { lsn: Lsn(n), end: Lsn(n + 1), ..record(n, body) };
+    for number in 0..records {
+        let body = put("key", number.to_be_bytes().to_vec());
+        let dense = Record { lsn: Lsn(number), end: Lsn(number + 1), ..record(number, body) };
         store.apply(&[dense]).unwrap();
-        assert_eq!(store.checkpoint(), Ok(Lsn(n + 1)));
+        assert_eq!(store.checkpoint(), Ok(Lsn(number + 1)));
         let value = store.get(b"key").unwrap().unwrap();
-        assert_eq!(value.as_ref(), n.to_be_bytes());
+        assert_eq!(value.as_ref(), number.to_be_bytes());
         assert_eq!(store.count(), Ok(1));
     }
 }
@@ -339,9 +368,11 @@ fn a_failed_flush_is_permanent_and_reads_continue() {
     let store = open(&path);
     store.apply(&[record(0, put("a", "1"))]).unwrap();
     std::fs::remove_dir_all(path.join("tables")).unwrap();
+
     let failed = store.checkpoint().unwrap_err();
     assert!(matches!(failed, StoreError::Io { operation: "flushing", .. }), "{failed}");
     assert_eq!(store.checkpointed(), Lsn::ZERO);
+
     std::fs::create_dir(path.join("tables")).unwrap();
     assert_eq!(store.checkpoint(), Err(failed.clone()), "nothing is retried");
     assert_eq!(store.apply(&[record(1, put("a", "2"))]), Err(failed));
@@ -391,12 +422,15 @@ fn a_corrupt_manifest_is_detected_and_not_offered_for_a_backup() {
     let store = open(dir.path());
     store.apply(&[record(0, put("key", "value"))]).unwrap();
     store.checkpoint().unwrap();
+
     let mut names = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
-    let manifest = names.find(|it| it.file_name().to_str().unwrap().starts_with('v')).unwrap();
+    let manifest =
+        names.find(|entry| entry.file_name().to_str().unwrap().starts_with('v')).unwrap();
     let mut bytes = std::fs::read(manifest.path()).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 0x08;
     std::fs::write(manifest.path(), bytes).unwrap();
+
     for found in [store.verify(&mut |_| true), store.files().map(drop)] {
         assert!(matches!(found, Err(StoreError::Corrupt { .. })), "{found:?}");
     }

@@ -1,4 +1,4 @@
-//! Command line of the simulators: `cargo run -p outrigger-sim -- --seeds N`.
+//! Command line of the simulators: `cargo run -p outrigger-sim -F simulators -- --seeds N`.
 
 #![forbid(unsafe_code)]
 
@@ -10,9 +10,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::cluster_sim::Bug;
-use outrigger_sim::stats::{Stats, Suite};
-use outrigger_sim::suite::Runner;
+use outrigger_sim::{Bug, Runner, Stats, Suite};
 
 /// From this many seeds on, a suite fails if it has exercised an event too rarely. A smaller suite
 /// only lists such events.
@@ -67,6 +65,7 @@ impl Arguments {
             (_, true) => Suite::Group,
             _ => Suite::Shard,
         };
+
         Ok(Runner {
             suite,
             rules: self.rule.as_deref().map_or(Ok(Rules::all()), rules_without)?,
@@ -84,10 +83,21 @@ impl Arguments {
             (self.cluster, " --cluster"),
             (self.archive, " --archive"),
         ];
-        let mut command = format!("cargo run -p outrigger-sim -- --seed {seed} --trace");
-        command.extend(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)));
-        command.extend(self.rule.iter().map(|rule| format!(" --rule {rule}")));
-        command.extend(self.bug.iter().map(|bug| format!(" --bug {bug}")));
+
+        let mut command =
+            format!("cargo run -p outrigger-sim -F simulators -- --seed {seed} --trace");
+        for (is_set, flag) in flags {
+            if is_set {
+                command += flag;
+            }
+        }
+
+        if let Some(rule) = &self.rule {
+            command += &format!(" --rule {rule}");
+        }
+        if let Some(bug) = &self.bug {
+            command += &format!(" --bug {bug}");
+        }
         command
     }
 }
@@ -99,11 +109,11 @@ fn main() -> ExitCode {
     } else {
         run(&Arguments::parse())
     };
+
     match result {
         Ok(code) => code,
         Err(error) => {
-            let written = writeln!(io::stderr(), "{error}");
-            drop(written);
+            writeln!(io::stderr(), "{error}").ok();
             ExitCode::from(2)
         }
     }
@@ -114,6 +124,7 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     if arguments.archive {
         return archive_suite::run(&mut out, arguments);
     }
+
     let runner = arguments.runner()?;
     if let Some(seed) = arguments.seed {
         let outcome = runner.run_seed(seed);
@@ -121,34 +132,53 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
         report(&mut out, &outcome.stats)?;
         let Some(violation) = outcome.violation else { return Ok(ExitCode::SUCCESS) };
         writeln!(out, "VIOLATION: {violation}")?;
-        return Ok(ExitCode::FAILURE);
+        writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
+        return Ok(failure_code(outcome.panicked));
     }
+
     let seeds = arguments.from..arguments.from.saturating_add(arguments.seeds);
     let summary = runner.run_seeds(seeds, arguments.stop_after);
     for failure in &summary.failures {
-        let (seed, violation) = (failure.seed, failure.violation.as_deref().unwrap_or_default());
+        let seed = failure.seed;
+        let violation = failure.violation.as_deref().unwrap_or_default();
         writeln!(out, "seed {seed} failed (trace hash {:016x}): {violation}", failure.trace_hash)?;
         writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
     }
+
     writeln!(out, "{} seeds, {} failed", summary.seeds, summary.failures.len())?;
     report(&mut out, &summary.stats)?;
     if !summary.failures.is_empty() {
-        return Ok(ExitCode::FAILURE);
+        return Ok(failure_code(summary.failures.iter().any(|failure| failure.panicked)));
     }
+
     let min_count = if arguments.cluster { MIN_ROW_COUNT } else { MIN_COUNT };
     let rare = runner.rare_events(&summary.stats, min_count);
     if rare.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
+
     writeln!(out, "too rare; {FULL_SUITE} seeds must exercise each at least {min_count} times:")?;
-    rare.iter().try_for_each(|it| writeln!(out, "{:>10} {}", it.count, it.event))?;
+    for counter in rare {
+        writeln!(out, "{:>10} {}", counter.count, counter.event)?;
+    }
+
     let is_full = arguments.seeds >= FULL_SUITE && !arguments.kills_only;
     Ok(if is_full { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
+/// A panic keeps its usual exit code, so that a script that disables a rule does not take it for
+/// proof that the checker sees the loss.
+fn failure_code(panicked: bool) -> ExitCode {
+    if panicked { ExitCode::from(101) } else { ExitCode::FAILURE }
+}
+
 fn report(out: &mut impl Write, stats: &Stats) -> io::Result<()> {
-    let mut happened = stats.counters().into_iter().filter(|counter| counter.count > 0);
-    happened.try_for_each(|counter| writeln!(out, "{:>10} {}", counter.count, counter.event))
+    for counter in stats.counters() {
+        if counter.count > 0 {
+            writeln!(out, "{:>10} {}", counter.count, counter.event)?;
+        }
+    }
+    Ok(())
 }
 
 fn find_by_name<T: Copy + std::fmt::Debug>(known: &[T], name: &str) -> io::Result<T> {

@@ -2,7 +2,7 @@
 //!
 //! ```
 //! use outrigger_node::state_machine::StateMachine;
-//! use outrigger_sim::state_machine::Simulation;
+//! use outrigger_sim::Simulation;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Clone, Default, Serialize, Deserialize)]
@@ -39,6 +39,7 @@ use outrigger_node::state_machine::{
     ApplyContext, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
     copy_through_snapshot,
 };
+use outrigger_replica::config::register::Register;
 use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 use serde::Serialize;
@@ -48,7 +49,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::effects::WriteId;
 use crate::rng::Rng;
 use crate::shard_sim::ShardSim;
-use crate::world::{Plan, UserState};
+use crate::world::{Outcome, Plan, UserState};
 
 type Commands<S> = Box<dyn Fn(&mut Rng) -> <S as ReplicatedState>::Command + Send + Sync>;
 type Invariant<S> =
@@ -151,10 +152,10 @@ impl<S: ReplicatedState> Simulation<S> {
         let machine = Arc::new(self);
         let mut report = SimulationReport::default();
         for seed in 0..seeds {
-            let one = simulate(&machine, seed)?;
-            report.commands += one.commands;
-            report.crashes += one.crashes;
-            report.promotions += one.promotions;
+            let run = simulate(&machine, seed)?;
+            report.commands += run.commands;
+            report.crashes += run.crashes;
+            report.promotions += run.promotions;
         }
         Ok(report)
     }
@@ -178,15 +179,20 @@ fn simulate<S: ReplicatedState>(
     assert!(machine.commands.is_some(), "set the commands before the simulation runs");
     let mut plan = Plan::swarm(seed);
     plan.replicas = machine.replicas;
+
     // These faults end with an accepted loss, or with a replica that must be rebuilt.
     plan.faults.forced_step_down = 0;
     plan.faults.bit_flip = 0;
     plan.faults.rollback = 0;
+
     let run = Arc::new(Run { machine: Arc::clone(machine), seed, seen: Mutex::default() });
-    let mut sim = ShardSim::new(plan);
+    let mut sim = ShardSim::with_register(plan, Register::default());
     let first = Replica { state: (machine.first)(), run };
-    sim.nodes.iter_mut().for_each(|node| node.store.set_user_state(&first));
-    let outcome = sim.run();
+    for node in &mut sim.nodes {
+        node.store.set_user_state(&first);
+    }
+
+    let outcome = Outcome::of(seed, || sim.run());
     match outcome.violation {
         Some(cause) => Err(SimulationFailure { seed, cause }),
         None => Ok(SimulationReport {
@@ -221,6 +227,7 @@ impl<S: ReplicatedState> UserState for Replica<S> {
         let state = self.state.as_mut().map_err(|cause| cause.clone())?;
         let machine = &self.run.machine;
         let Some(draw) = &machine.commands else { return Ok(()) };
+
         let label = format!("{}.{}", write.client, write.sequence);
         let command = draw(&mut Rng::new(self.run.seed).fork(&label));
         let context = ApplyContext::new(lsn, 1, UNIX_EPOCH + Duration::from_millis(lsn.0 / 4));
@@ -228,6 +235,7 @@ impl<S: ReplicatedState> UserState for Replica<S> {
             .map_err(|_| "a command panicked".to_owned())??;
         let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
         compare(&mut seen.replies, lsn, digest(&reply)?, "gave another reply to a command")?;
+
         match machine.invariants.iter().find(|(_, holds)| !holds(state.view())) {
             Some((at, _)) => Err(format!("the property at {at} does not hold after a command")),
             None => Ok(()),
@@ -240,7 +248,7 @@ impl<S: ReplicatedState> UserState for Replica<S> {
     }
 
     fn duplicate(&self) -> Box<dyn UserState> {
-        // As a snapshot does it. So each replica has its own order of a `HashMap`, too.
+        // The copy goes through a snapshot, which also gives each `HashMap` an order of its own.
         let state = self.state.as_ref().map_err(String::clone).and_then(|state| state.copy());
         Box::new(Self { state, run: Arc::clone(&self.run) })
     }
@@ -293,7 +301,8 @@ impl<M: OnDiskStateMachine> State<OnDisk<M>> for Database<M> {
         let machine = self.store.machine();
         let applied = machine.begin().and_then(|mut transaction| {
             let reply = M::apply(&mut transaction, command)?;
-            machine.commit(transaction).map(|()| reply)
+            machine.commit(transaction)?;
+            Ok(reply)
         });
         applied.map_err(|error| format!("a command failed: {error}"))
     }
@@ -316,7 +325,8 @@ fn compare(seen: &mut BTreeMap<Lsn, u64>, at: Lsn, new: u64, what: &str) -> Resu
         Ok(())
     } else {
         Err(format!(
-            "this replica {what} than another one, at LSN {at}; `apply` may depend only on the state and the command"
+            "this replica {what} than another one, at LSN {at}; `apply` may depend only on \
+             the state and the command"
         ))
     }
 }
@@ -345,6 +355,7 @@ fn sort_maps(value: &mut Value) -> Result<(), String> {
                 sort_maps(&mut value)?;
                 sorted.insert(encoded(&key)?, (key, value));
             }
+
             entries.extend(sorted.into_values());
             Ok(())
         }

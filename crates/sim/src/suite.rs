@@ -41,9 +41,13 @@ impl Runner {
         Self { suite, rules: Rules::all(), bug: None, kills_only: false, trace: false }
     }
 
-    /// Runs one seed.
+    /// Runs one seed. A panic fails the seed like any other violation.
     #[must_use]
     pub fn run_seed(&self, seed: u64) -> Outcome {
+        Outcome::of(seed, || self.simulate(seed))
+    }
+
+    fn simulate(&self, seed: u64) -> Outcome {
         let adjust = |plan| Plan { rules: self.rules, trace: self.trace, ..plan };
         match self.suite {
             Suite::Shard if self.kills_only => ShardSim::new(adjust(Plan::kills_only(seed))).run(),
@@ -75,6 +79,7 @@ impl Runner {
                 }
             }
         }
+
         summary
     }
 
@@ -82,7 +87,9 @@ impl Runner {
     #[must_use]
     pub fn rare_events(&self, stats: &Stats, min_count: u64) -> Vec<Counter> {
         let mut counters = stats.counters();
-        counters.retain(|it| it.required_by.contains(&self.suite) && it.count < min_count);
+        counters.retain(|counter| {
+            counter.required_by.contains(&self.suite) && counter.count < min_count
+        });
         counters
     }
 }

@@ -1,30 +1,47 @@
 //! Complete runs of the cluster simulator: reproducible, without violations, and with a violation
 //! if a defect is seeded.
 
-use outrigger_sim::cluster_sim::Bug;
-use outrigger_sim::stats::{Stats, Suite};
-use outrigger_sim::suite::Runner;
-use outrigger_sim::world::Outcome;
+use outrigger_sim::{Bug, Outcome, Runner, Stats, Suite};
 
 fn run_seed(seed: u64) -> Outcome {
     Runner::new(Suite::Cluster).run_seed(seed)
 }
 
+fn assert_repeats(seed: u64) {
+    let first = run_seed(seed);
+    let second = run_seed(seed);
+    assert_eq!(first.trace_hash, second.trace_hash, "seed {seed}");
+    assert_eq!(first.stats, second.stats, "seed {seed}");
+}
+
 #[test]
 fn one_seed_is_one_run() {
+    assert_repeats(0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn each_of_several_seeds_is_a_run_of_its_own() {
     for seed in [0, 3, 8, 41] {
-        let (one, two) = (run_seed(seed), run_seed(seed));
-        assert_eq!(one.trace_hash, two.trace_hash, "seed {seed}");
-        assert_eq!(one.stats, two.stats, "seed {seed}");
+        assert_repeats(seed);
     }
     assert_ne!(run_seed(1).trace_hash, run_seed(2).trace_hash);
+}
+
+#[test]
+fn the_first_seeds_lose_no_row() {
+    let summary = Runner::new(Suite::Cluster).run_seeds(1..3, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+    assert!(summary.stats.commits > 0 && summary.stats.failovers > 0, "{:?}", summary.stats);
 }
 
 /// Every row of the fault table happens, no row is lost, no agent or instance obeys two
 /// coordinators, and the cluster converges to its catalog.
 #[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_row_and_every_fault_happens() {
-    let (runner, mut stats) = (Runner::new(Suite::Cluster), Stats::default());
+    let runner = Runner::new(Suite::Cluster);
+    let mut stats = Stats::default();
     std::thread::scope(|scope| {
         // Every row happens within these seeds.
         let half = |first: u64| scope.spawn(move || runner.run_seeds((first..200).step_by(2), 1));
@@ -34,6 +51,7 @@ fn no_seed_loses_a_row_and_every_fault_happens() {
             stats.add(&summary.stats);
         }
     });
+
     let missing = runner.rare_events(&stats, 1);
     assert!(missing.is_empty(), "{missing:?}");
     assert!(stats.frozen_processes > 0);
@@ -42,6 +60,7 @@ fn no_seed_loses_a_row_and_every_fault_happens() {
 fn assert_detected(bug: Bug, seeds: u64) {
     let summary = Runner { bug: Some(bug), ..Runner::new(Suite::Cluster) }.run_seeds(0..seeds, 1);
     assert!(!summary.failures.is_empty(), "{} runs do not detect {bug:?}", summary.seeds);
+    assert!(!summary.failures[0].panicked, "{:?}", summary.failures[0].violation);
 }
 
 #[test]
@@ -55,6 +74,7 @@ fn an_agent_that_restarts_instances_by_itself_is_detected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failover_before_every_replica_has_reported_is_detected() {
     assert_detected(Bug::FailoverUnproved, 300);
 }

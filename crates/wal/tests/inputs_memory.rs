@@ -17,6 +17,7 @@ use outrigger_wal::recover::{RecoverOptions, recover};
 use outrigger_wal::{
     CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Micros, ShardId, create,
 };
+use parking_lot::Mutex;
 
 /// The system allocator, which also counts the current and the highest memory use.
 struct CountingAllocator;
@@ -61,17 +62,22 @@ struct StalledLog {
 impl StalledLog {
     fn new(options: LogOptions) -> Self {
         let mut disk = MemoryDisk::new();
-        let (log, shard, segment_bytes) = (LogId(7), ShardId(0), SEGMENT);
+        let log = LogId(7);
+        let shard = ShardId(0);
+        let segment_bytes = SEGMENT;
         create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+
         let known = RecoverOptions {
             log: Some(log),
             shard: Some(shard),
             segment_bytes: Some(segment_bytes),
             ..RecoverOptions::default()
         };
+
         let recovered = recover(&mut disk, &known).unwrap().unwrap();
         let mut log = Log::new(recovered, options, OpId(0));
         log.begin_epoch(Epoch { number: 1, nonce: 1 }, InstanceId(1)).unwrap();
+
         let mut stalled = Self { log, disk, held_writes: Vec::new(), ios: Vec::new(), now: 0 };
         for _ in 0..10 {
             stalled.step();
@@ -83,6 +89,7 @@ impl StalledLog {
         self.now += 1;
         let mut sealed = Vec::new();
         self.log.poll(Micros(self.now), &mut sealed, &mut self.ios);
+
         for (op, io) in std::mem::take(&mut self.ios) {
             if matches!(io, DiskOp::Write { file: FileId::Segment(_), .. }) {
                 self.held_writes.push((op, io));
@@ -90,6 +97,7 @@ impl StalledLog {
                 self.disk.submit(op, io);
             }
         }
+
         let mut done = Vec::new();
         self.disk.reap(None, &mut done);
         for (op, result) in done {
@@ -119,7 +127,9 @@ fn peak_memory(options: &LogOptions, len: usize) -> usize {
     let mut stalled = StalledLog::new(options.clone());
     let before = IN_USE.load(Ordering::Relaxed);
     PEAK.store(before, Ordering::Relaxed);
-    let (mut taken, mut refused) = (0_u64, 0);
+
+    let mut taken = 0_u64;
+    let mut refused = 0;
     while refused < 150 {
         match stalled.log.appender().append(&body) {
             Ok(_) => taken += 1,
@@ -133,33 +143,60 @@ fn peak_memory(options: &LogOptions, len: usize) -> usize {
             }
             Err(error) => panic!("{error}"),
         }
-        if taken % 64 == 0 || len > 10_000 {
+
+        if taken.is_multiple_of(64) || len > 10_000 {
             stalled.step();
         }
     }
+
     assert!(taken * (len as u64 + 2) >= options.max_pending_bytes / 2, "only {taken} of {len}");
     PEAK.load(Ordering::Relaxed) - before
 }
 
 #[test]
 fn memory_use_stays_within_the_configured_limits() {
+    assert_within_limits(&[
+        4_000,
+        70_000,
+        210_000,
+        270_000,
+        600_000,
+        1_100_000,
+        5_000_000,
+        16 << 20,
+    ]);
+}
+
+/// It takes millions of these records to reach the limits.
+#[test]
+#[ignore = "slow"]
+fn memory_use_stays_within_the_configured_limits_with_tiny_records() {
+    assert_within_limits(&[10, 100]);
+}
+
+fn assert_within_limits(record_lengths: &[usize]) {
+    // The allocator counts for the whole process, so only one test may measure at a time.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock();
+
     let mut over = Vec::new();
     for (max_pending, tail) in [(16 << 20, 8 << 20), (4 << 20, 0)] {
-        for len in
-            [10, 100, 4_000, 70_000, 210_000, 270_000, 600_000, 1_100_000, 5_000_000, 16 << 20]
-        {
+        for &len in record_lengths {
             let mut options = LogOptions::default();
             options.standalone = true;
-            (options.max_pending_bytes, options.tail_bytes) = (max_pending, tail);
+            options.max_pending_bytes = max_pending;
+            options.tail_bytes = tail;
+
             // Blocks share buffers, of which a quarter may stay empty. One record more than the
             // limit is accepted. The buffer of the last large record exists until the next one has
             // its own.
-            let may = (max_pending + tail) as usize / 3 * 4 + 2 * len + OVERHEAD_BYTES;
-            let most = peak_memory(&options, len);
-            if most > may {
-                over.push(format!("records of {len}: {most} bytes, {may} are allowed"));
+            let allowed = (max_pending + tail) as usize / 3 * 4 + 2 * len + OVERHEAD_BYTES;
+            let peak = peak_memory(&options, len);
+            if peak > allowed {
+                over.push(format!("records of {len}: {peak} bytes, {allowed} are allowed"));
             }
         }
     }
+
     assert!(over.is_empty(), "{over:#?}");
 }

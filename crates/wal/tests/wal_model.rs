@@ -9,13 +9,30 @@
 
 use outrigger_wal::{LogOptions, Lsn};
 
+use crate::sweep::Sweep;
 use crate::wal_support::{SEGMENT, Story};
 
 #[test]
 fn acked_records_survive_kills_and_power_cuts() {
-    let (mut crashes, mut torn, mut durable, mut deleted, mut compressed) = (0, 0, 0, 0, 0);
-    let (mut unsynced, mut syncs) = (0, 0);
-    for seed in 0..400 {
+    crash_at_random(Sweep::OneIn(10));
+}
+
+#[test]
+#[ignore = "slow"]
+fn acked_records_survive_kills_and_power_cuts_in_full() {
+    crash_at_random(Sweep::Full);
+}
+
+fn crash_at_random(sweep: Sweep) {
+    let mut crashes = 0;
+    let mut torn = 0;
+    let mut durable = 0;
+    let mut deleted = 0;
+    let mut compressed = 0;
+    let mut unsynced = 0;
+    let mut syncs = 0;
+
+    for seed in 0..sweep.share_of(400) {
         let mut story = Story::new(seed);
         for _ in 0..3 {
             let steps = story.rng.below(400);
@@ -23,6 +40,7 @@ fn acked_records_survive_kills_and_power_cuts() {
             durable += story.log.durable().0;
             story.crash();
         }
+
         crashes += story.crashes;
         torn += story.torn;
         deleted += story.deleted;
@@ -30,23 +48,32 @@ fn acked_records_survive_kills_and_power_cuts() {
         unsynced += story.unsynced;
         syncs += story.syncs;
     }
+
     // These limits ensure that the runs covered each case.
+    assert!(crashes > sweep.share_of(1200), "{crashes} crashes");
+    assert!(torn > sweep.share_of(100), "{torn} torn tails");
+    assert!(durable > sweep.share_of(400 << 20), "{durable} bytes");
+    assert!(deleted > sweep.share_of(50), "{deleted} deletions");
+    assert!(compressed > sweep.share_of(300), "{compressed} compressed blocks");
     assert!(
-        crashes > 1200 && torn > 100 && durable > (400 << 20) && deleted > 50 && compressed > 300,
-        "{crashes} crashes, {torn} torn tails, {durable} bytes, {deleted} deletions, {compressed} compressed blocks"
+        syncs > sweep.share_of(300) && unsynced > 2 * syncs,
+        "{unsynced} writes, {syncs} syncs"
     );
-    assert!(syncs > 300 && unsynced > 2 * syncs, "{unsynced} writes, {syncs} syncs");
 }
 
 #[test]
 fn one_sync_makes_a_backlog_durable_that_nobody_waits_for() {
     let mut story = Story::new(2);
+
     // Compressed blocks leave gaps, so they would be written one by one.
     let mut options = LogOptions::default();
-    (options.standalone, options.target_block_bytes, options.max_write_bytes) =
-        (true, 50_000, 200_000);
+    options.standalone = true;
+    options.target_block_bytes = 50_000;
+    options.max_write_bytes = 200_000;
     story.reopened_with(options);
-    let (mut unsynced, mut syncs) = (0, 0);
+
+    let mut unsynced = 0;
+    let mut syncs = 0;
     for _ in 0..20 {
         story.awaited = Some(Lsn::ZERO);
         let before = (story.unsynced, story.syncs);
@@ -55,34 +82,53 @@ fn one_sync_makes_a_backlog_durable_that_nobody_waits_for() {
             let is_taken = story.log.appender().append(&[7; 50_000]).is_ok();
             story.step(if is_taken { 10 } else { 1000 });
         }
+
         while !story.log.is_drained() {
             story.step(100);
         }
         assert_eq!(story.log.durable(), story.log.end());
+
         unsynced += story.unsynced - before.0;
         syncs += story.syncs - before.1;
     }
+
     assert!(syncs * 3 < unsynced, "{syncs} syncs for {unsynced} writes");
 }
 
 #[test]
 fn recycling_never_leaves_a_gap() {
+    crash_while_recycling(Sweep::OneIn(5));
+}
+
+#[test]
+#[ignore = "slow"]
+fn recycling_never_leaves_a_gap_in_full() {
+    crash_while_recycling(Sweep::Full);
+}
+
+fn crash_while_recycling(sweep: Sweep) {
     let mut at_a_boundary = 0;
-    for seed in 0..100 {
+    for seed in 0..sweep.share_of(100) {
         let mut story = Story::new(seed);
         let segments = story.rng.range(1..4);
         story.fill(Lsn(segments * SEGMENT - 50_000));
+
         let durable = story.log.durable();
-        at_a_boundary += u64::from(durable.0.is_multiple_of(SEGMENT));
+        if durable.0.is_multiple_of(SEGMENT) {
+            at_a_boundary += 1;
+        }
+
         story.delete_below(durable);
         for _ in 0..story.rng.below(20) {
             story.step(100);
         }
+
         story.crash();
         story.fill(durable.saturating_add(100_000));
         story.crash();
     }
-    assert!(at_a_boundary > 20, "{at_a_boundary}");
+
+    assert!(at_a_boundary > sweep.share_of(20), "{at_a_boundary}");
 }
 
 #[test]

@@ -10,7 +10,7 @@
 //!
 //! [`bucket_of`] never changes. An expansion moves as few buckets as an even distribution allows.
 
-mod codec;
+mod catalog;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -18,15 +18,28 @@ mod tests;
 use std::collections::BTreeMap;
 
 use outrigger_wal::ShardId;
+use serde::{Deserialize, Serialize};
 
-pub use codec::MAX_PAST;
+use crate::encoding::bounded_list;
+
+/// Maximum number of past owners of a bucket.
+pub const MAX_PAST: usize = 64;
 
 /// Number of buckets, the same in every cluster and release.
 pub const BUCKETS: usize = 1024;
 
 /// One of the [`BUCKETS`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[serde(try_from = "u16")]
 pub struct Bucket(u16);
+
+impl TryFrom<u16> for Bucket {
+    type Error = &'static str;
+
+    fn try_from(number: u16) -> Result<Self, Self::Error> {
+        Self::new(number).ok_or("the bucket number is out of range")
+    }
+}
 
 impl Bucket {
     /// Returns the bucket with this number, or `None` from [`BUCKETS`] on.
@@ -58,7 +71,9 @@ pub fn bucket_of(key: &[u8]) -> Bucket {
 }
 
 /// Version of a map; 0 means none.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize,
+)]
 pub struct MapVersion(pub u64);
 
 impl MapVersion {
@@ -84,7 +99,7 @@ pub enum MoveStep {
 }
 
 /// State of a bucket's migration.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MoveState {
     /// Rows are being copied; the old owner serves.
@@ -106,13 +121,14 @@ pub struct BucketMove {
 }
 
 /// Owner of a bucket, with its history.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BucketAssignment {
     /// The shard that serves the bucket; during a handoff, the one that served it last.
     pub owner: ShardId,
     /// Version of the map that made it the owner.
     pub since: MapVersion,
     /// Earlier owners, each once, without the current one.
+    #[serde(deserialize_with = "bounded_list")]
     pub past_owners: Vec<ShardId>,
     /// The other shard of a migration, and its state. The other shard is the target, and after the
     /// move the source.
@@ -147,10 +163,11 @@ pub enum BucketsError {
 }
 
 /// Assignment of buckets to shards.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Buckets {
     version: MapVersion,
     /// Indexed by bucket number; has exactly [`BUCKETS`] entries.
+    #[serde(deserialize_with = "bounded_list")]
     assignments: Vec<BucketAssignment>,
 }
 
@@ -161,18 +178,19 @@ impl Buckets {
     /// Fails if these shards cannot hold rows.
     pub fn even(shards: &[ShardId]) -> Result<Self, BucketsError> {
         let shards = plan::validated(shards)?;
-        let count = shards.len();
-        let rows = (0..count).zip(shards).flat_map(|(at, owner)| {
-            let held = BUCKETS * (at + 1) / count - BUCKETS * at / count;
-            let holder = BucketAssignment {
+
+        let mut assignments = Vec::with_capacity(BUCKETS);
+        for (index, &owner) in shards.iter().enumerate() {
+            let range_end = BUCKETS * (index + 1) / shards.len();
+            let assignment = BucketAssignment {
                 owner,
                 since: MapVersion::FIRST,
                 past_owners: Vec::new(),
                 moving: None,
             };
-            std::iter::repeat_n(holder, held)
-        });
-        Ok(Self { version: MapVersion::FIRST, assignments: rows.collect() })
+            assignments.resize(range_end, assignment);
+        }
+        Ok(Self { version: MapVersion::FIRST, assignments })
     }
 
     /// Returns the fewest moves after which exactly these shards hold all buckets, with at most one
@@ -205,13 +223,16 @@ impl Buckets {
 
     /// Starts migrations: rows are copied from now on.
     fn begin_moves(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
-        self.change(moves, |holder, step| match holder.moving {
-            Some(_) => Err(BucketsError::Moving { bucket: step.bucket }),
-            None if step.from != holder.owner || step.to == holder.owner || step.to.0 < 0 => {
-                Err(invalid_step(holder, step))
+        self.change(moves, |assignment, planned| match assignment.moving {
+            Some(_) => Err(BucketsError::Moving { bucket: planned.bucket }),
+            None if planned.from != assignment.owner
+                || planned.to == assignment.owner
+                || planned.to.0 < 0 =>
+            {
+                Err(invalid_step(assignment, planned))
             }
             None => {
-                holder.moving = Some((step.to, MoveState::Copying));
+                assignment.moving = Some((planned.to, MoveState::Copying));
                 Ok(())
             }
         })
@@ -219,11 +240,13 @@ impl Buckets {
 
     /// Starts the handoff: nobody serves these buckets from now on.
     fn begin_handoff(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
-        self.change(moves, |holder, step| {
-            if holder.owner != step.from || holder.moving != Some((step.to, MoveState::Copying)) {
-                return Err(invalid_step(holder, step));
+        self.change(moves, |assignment, planned| {
+            if assignment.owner != planned.from
+                || assignment.moving != Some((planned.to, MoveState::Copying))
+            {
+                return Err(invalid_step(assignment, planned));
             }
-            holder.moving = Some((step.to, MoveState::Handoff));
+            assignment.moving = Some((planned.to, MoveState::Handoff));
             Ok(())
         })
     }
@@ -231,21 +254,24 @@ impl Buckets {
     /// Makes the targets the owners of these buckets.
     fn finish_handoff(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
         let version = self.version.next();
-        self.change(moves, |holder, step| {
-            let handoff = Some((step.to, MoveState::Handoff));
-            if holder.owner != step.from || holder.moving != handoff {
-                return Err(invalid_step(holder, step));
+        self.change(moves, |assignment, planned| {
+            let handoff = Some((planned.to, MoveState::Handoff));
+            if assignment.owner != planned.from || assignment.moving != handoff {
+                return Err(invalid_step(assignment, planned));
             }
-            holder.past_owners.retain(|past| *past != step.to);
-            if !holder.past_owners.contains(&step.from) {
-                holder.past_owners.push(step.from);
+
+            assignment.past_owners.retain(|past| *past != planned.to);
+            if !assignment.past_owners.contains(&planned.from) {
+                assignment.past_owners.push(planned.from);
             }
-            if holder.past_owners.len() > MAX_PAST {
-                return Err(BucketsError::TooManyPast { bucket: step.bucket });
+
+            if assignment.past_owners.len() > MAX_PAST {
+                return Err(BucketsError::TooManyPast { bucket: planned.bucket });
             }
-            holder.owner = step.to;
-            holder.since = version;
-            holder.moving = Some((step.from, MoveState::Moved));
+
+            assignment.owner = planned.to;
+            assignment.since = version;
+            assignment.moving = Some((planned.from, MoveState::Moved));
             Ok(())
         })
     }
@@ -253,16 +279,21 @@ impl Buckets {
     /// Ends migrations. Before the handoff this cancels them; afterwards it says that the old
     /// owners have deleted their rows.
     fn end_moves(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
-        self.change(moves, |holder, step| {
-            let over = match holder.moving {
-                Some((to, MoveState::Copying)) => (holder.owner, to) == (step.from, step.to),
-                Some((from, MoveState::Moved)) => (from, holder.owner) == (step.from, step.to),
+        self.change(moves, |assignment, planned| {
+            let can_end = match assignment.moving {
+                Some((to, MoveState::Copying)) => {
+                    (assignment.owner, to) == (planned.from, planned.to)
+                }
+                Some((from, MoveState::Moved)) => {
+                    (from, assignment.owner) == (planned.from, planned.to)
+                }
                 _ => false,
             };
-            if !over {
-                return Err(invalid_step(holder, step));
+            if !can_end {
+                return Err(invalid_step(assignment, planned));
             }
-            holder.moving = None;
+
+            assignment.moving = None;
             Ok(())
         })
     }
@@ -273,14 +304,15 @@ impl Buckets {
         moves: &[BucketMove],
         mut change: impl FnMut(&mut BucketAssignment, &BucketMove) -> Result<(), BucketsError>,
     ) -> Result<(), BucketsError> {
-        let mut rows = self.assignments.clone();
-        for step in moves {
-            if let Some(assignment) = rows.get_mut(step.bucket.index()) {
-                change(assignment, step)?;
+        let mut changed = self.assignments.clone();
+        for planned in moves {
+            if let Some(assignment) = changed.get_mut(planned.bucket.index()) {
+                change(assignment, planned)?;
             }
         }
-        if rows != self.assignments {
-            self.assignments = rows;
+
+        if changed != self.assignments {
+            self.assignments = changed;
             self.version = self.version.next();
         }
         Ok(())
@@ -294,11 +326,11 @@ impl Buckets {
 
     /// Returns the migrations in progress.
     pub fn moves(&self) -> impl Iterator<Item = (BucketMove, MoveState)> {
-        self.iter().filter_map(|(bucket, holder)| {
-            let (other, state) = holder.moving?;
+        self.iter().filter_map(|(bucket, assignment)| {
+            let (other, state) = assignment.moving?;
             let (from, to) = match state {
-                MoveState::Moved => (other, holder.owner),
-                MoveState::Copying | MoveState::Handoff => (holder.owner, other),
+                MoveState::Moved => (other, assignment.owner),
+                MoveState::Copying | MoveState::Handoff => (assignment.owner, other),
             };
             Some((BucketMove { bucket, from, to }, state))
         })
@@ -331,13 +363,13 @@ impl Buckets {
     #[must_use]
     pub fn counts(&self) -> BTreeMap<ShardId, usize> {
         let mut counts = BTreeMap::new();
-        for holder in &self.assignments {
-            *counts.entry(holder.owner).or_insert(0) += 1;
+        for assignment in &self.assignments {
+            *counts.entry(assignment.owner).or_insert(0) += 1;
         }
         counts
     }
 }
 
-const fn invalid_step(holder: &BucketAssignment, step: &BucketMove) -> BucketsError {
-    BucketsError::InvalidStep { bucket: step.bucket, owner: holder.owner }
+const fn invalid_step(assignment: &BucketAssignment, planned: &BucketMove) -> BucketsError {
+    BucketsError::InvalidStep { bucket: planned.bucket, owner: assignment.owner }
 }

@@ -5,7 +5,11 @@ use std::collections::BTreeSet;
 use outrigger_wal::ShardId;
 use proptest::prelude::*;
 
-use super::{BUCKETS, Bucket, BucketMove, Buckets, BucketsError, MapVersion, MoveState, bucket_of};
+use super::{
+    BUCKETS, Bucket, BucketAssignment, BucketMove, Buckets, BucketsError, MapVersion, MoveState,
+    bucket_of,
+};
+use crate::encoding::encode;
 
 fn shards(numbers: impl IntoIterator<Item = i32>) -> Vec<ShardId> {
     numbers.into_iter().map(ShardId).collect()
@@ -73,6 +77,7 @@ fn move_steps_follow_their_order_and_past_owners_are_recorded() {
     assert_eq!(map.begin_handoff(&there), out_of_step);
     assert_eq!(map.finish_handoff(&there), out_of_step);
     assert_eq!(map.end_moves(&there), out_of_step);
+
     map.begin_moves(&there).unwrap();
     assert_eq!(map.begin_moves(&there), Err(BucketsError::Moving { bucket }));
     assert_eq!(map.plan_expansion(&shards(0..2)), Err(BucketsError::Moving { bucket }));
@@ -82,18 +87,23 @@ fn move_steps_follow_their_order_and_past_owners_are_recorded() {
         "the old owner serves while rows are \
                                                         copied"
     );
+
     map.begin_handoff(&there).unwrap();
     assert_eq!(map.end_moves(&there), out_of_step, "a handoff cannot be cancelled");
     map.finish_handoff(&there).unwrap();
-    let holder = map.assignment(bucket).clone();
-    assert_eq!((holder.owner, holder.since), (ShardId(1), map.version()));
-    assert_eq!(holder.past_owners, [ShardId(0)]);
-    assert_eq!(holder.moving, Some((ShardId(0), MoveState::Moved)));
+
+    let assignment = map.assignment(bucket).clone();
+    assert_eq!((assignment.owner, assignment.since), (ShardId(1), map.version()));
+    assert_eq!(assignment.past_owners, [ShardId(0)]);
+    assert_eq!(assignment.moving, Some((ShardId(0), MoveState::Moved)));
+
     map.end_moves(&there).unwrap();
+
     // And back: each past owner is listed once.
     let back = [BucketMove { bucket, from: ShardId(1), to: ShardId(0) }];
     complete_moves(&mut map, &back);
     assert_eq!(map.assignment(bucket).past_owners, [ShardId(1)]);
+
     complete_moves(&mut map, &there);
     assert_eq!(map.assignment(bucket).past_owners, [ShardId(0)]);
 }
@@ -105,9 +115,13 @@ fn an_abandoned_move_leaves_the_bucket_with_its_owner() {
     let there = [BucketMove { bucket, from: ShardId(0), to: ShardId(1) }];
     map.begin_moves(&there).unwrap();
     map.end_moves(&there).unwrap();
-    let holder = map.assignment(bucket);
-    assert_eq!((holder.owner, holder.past_owners.len(), holder.moving), (ShardId(0), 0, None));
-    assert_eq!(holder.since, MapVersion::FIRST, "writes under this version stay valid");
+
+    let assignment = map.assignment(bucket);
+    assert_eq!(
+        (assignment.owner, assignment.past_owners.len(), assignment.moving),
+        (ShardId(0), 0, None)
+    );
+    assert_eq!(assignment.since, MapVersion::FIRST, "writes under this version stay valid");
 }
 
 #[test]
@@ -124,24 +138,38 @@ fn either_all_moves_begin_or_none() {
 }
 
 #[test]
-fn inconsistent_maps_are_refused() {
-    let map = Buckets::even(&shards([0])).unwrap();
-    let bytes = map.encode().unwrap();
+#[ignore = "slow"]
+fn a_map_that_is_truncated_anywhere_is_refused() {
+    let bytes = encode(&Buckets::even(&shards([0])).unwrap());
     for len in 0..bytes.len() {
         assert!(Buckets::decode(&bytes[..len]).is_err());
     }
+}
+
+#[test]
+fn inconsistent_maps_are_refused() {
+    let map = Buckets::even(&shards([0])).unwrap();
+    let bytes = encode(&map);
+    assert!(Buckets::decode(&bytes[..bytes.len() - 1]).is_err());
     assert!(Buckets::decode(&[&bytes[..], &[0]].concat()).is_err());
-    let changed = |at: usize, byte: u8| {
-        let mut bytes = bytes.to_vec();
-        bytes[at] = byte;
-        Buckets::decode(&bytes)
+
+    let is_refused = |change: fn(&mut BucketAssignment)| {
+        let mut map = map.clone();
+        change(&mut map.assignments[7]);
+        Buckets::decode(&encode(&map)).is_err()
     };
-    assert!(changed(0, 2).is_err(), "a newer version");
-    assert!(changed(12, 0x80).is_err(), "a negative owner");
-    assert!(changed(13, 2).is_err(), "assigned in a later map");
-    assert!(changed(13, 0).is_err(), "assigned in no map");
-    assert!(changed(21, 200).is_err(), "more past owners than bytes");
-    assert!(changed(23, 9).is_err(), "an unknown state");
+    assert!(!is_refused(|bucket| bucket.past_owners = shards(1..=64)));
+    assert!(is_refused(|bucket| bucket.past_owners = shards(1..=65)));
+    assert!(is_refused(|bucket| bucket.past_owners = shards([1, 1])));
+    assert!(is_refused(|bucket| bucket.owner = ShardId(-1)));
+    assert!(is_refused(|bucket| bucket.since = MapVersion(2)));
+    assert!(is_refused(|bucket| bucket.since = MapVersion(0)));
+    assert!(is_refused(|bucket| bucket.moving = Some((ShardId(0), MoveState::Copying))));
+    assert!(is_refused(|bucket| bucket.moving = Some((ShardId(1), MoveState::Moved))));
+
+    let mut incomplete = map;
+    incomplete.assignments.pop();
+    assert!(Buckets::decode(&encode(&incomplete)).is_err());
 }
 
 proptest! {
@@ -157,33 +185,34 @@ proptest! {
             let moves = map.plan_expansion(&over).unwrap();
             // A shard with more than the larger share has to give the difference away. A shard with
             // less than the smaller share has to get the difference.
-            let (each, more) = (BUCKETS / over.len(), BUCKETS % over.len());
+            let share = BUCKETS / over.len();
+            let remainder = BUCKETS % over.len();
             let held = |shard: &ShardId| before.get(shard).copied().unwrap_or(0);
             let mut kept: Vec<_> = over.iter().map(held).collect();
             kept.sort_unstable_by(|a, b| b.cmp(a));
             let stay: usize =
-                kept.iter().enumerate().map(|(at, n)| (*n).min(each + usize::from(at < more))).sum();
+                kept.iter().enumerate().map(|(at, n)| (*n).min(share + usize::from(at < remainder))).sum();
             prop_assert_eq!(moves.len(), BUCKETS - stay);
             complete_moves(&mut map, &moves);
             prop_assert!(is_even(&map, &over));
             for step in &moves {
-                let holder = map.assignment(step.bucket);
-                prop_assert_eq!(holder.owner, step.to);
-                prop_assert!(holder.past_owners.contains(&step.from));
+                let assignment = map.assignment(step.bucket);
+                prop_assert_eq!(assignment.owner, step.to);
+                prop_assert!(assignment.past_owners.contains(&step.from));
             }
-            prop_assert_eq!(Buckets::decode(&map.encode().unwrap()).unwrap(), map.clone());
+            prop_assert_eq!(Buckets::decode(&encode(&map)).unwrap(), map.clone());
         }
     }
 
     #[test]
-    fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0_usize..26_000, byte: u8) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0_usize..4_100, byte: u8) {
         Buckets::decode(&bytes).ok();
-        let mut whole = Buckets::even(&shards(0..3)).unwrap().encode().unwrap().to_vec();
+        let mut whole = encode(&Buckets::even(&shards(0..3)).unwrap()).to_vec();
         if let Some(place) = whole.get_mut(at) {
             *place = byte;
         }
         if let Ok(map) = Buckets::decode(&whole) {
-            prop_assert_eq!(&map.encode().unwrap()[..], &whole[..]);
+            prop_assert_eq!(&encode(&map)[..], &whole[..]);
         }
     }
 }

@@ -39,7 +39,10 @@ struct State {
 
 impl State {
     fn check_space(&self) -> Result<(), StoreError> {
-        self.disk_full.clone().map_or(Ok(()), Err)
+        match &self.disk_full {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 }
 
@@ -58,6 +61,7 @@ impl Signal {
             tracing::error!(%error, "the store's disk is full; committed records are not applied \
                                      until there is space");
         }
+
         state.disk_full = Some(error);
         self.changed.notify_all();
         let until = Instant::now() + delay;
@@ -108,13 +112,16 @@ impl Flusher {
             state.check_space()?;
             self.signal.changed.wait(&mut state);
         }
+
         shared.check_not_failed()?;
+
         // Lock order: this state before the writer.
         let mut writer = shared.writer.lock();
         let at = shared.tree.visible();
         if at == writer.sealed {
             return Ok(at);
         }
+
         let bytes = shared.tree.memtable_bytes();
         writer
             .seal(&shared.tree, &shared.ownership, at)
@@ -141,7 +148,9 @@ impl Drop for Flusher {
     fn drop(&mut self) {
         self.signal.state.lock().stop = true;
         self.signal.changed.notify_all();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
             tracing::error!(
                 "the flush thread panicked; the next start replays more log, report this defect"
             );
@@ -155,9 +164,14 @@ fn run(shared: &Shared, compactor: &Compactor, signal: &Signal) {
         while state.sealed.is_none() && !state.stop {
             signal.changed.wait(&mut state);
         }
-        let Some((at, bytes)) = state.sealed.take().filter(|_| !state.stop) else {
+
+        if state.stop {
+            return;
+        }
+        let Some((at, bytes)) = state.sealed.take() else {
             return;
         };
+
         drop(state);
         let needed = bytes.saturating_add(bytes / 4).saturating_add(MIN_FREE_BYTES);
         let mut backoff = Backoff::new(FULL_DISK_POLL_INTERVAL, MAX_RETRY_DELAY);
@@ -169,10 +183,12 @@ fn run(shared: &Shared, compactor: &Compactor, signal: &Signal) {
             if shared.check_free_space(needed).is_err() {
                 backoff.reset();
             }
+
             if !signal.wait_for_space(error, backoff.next_delay()) {
                 return;
             }
         };
+
         match flushed {
             Ok(()) => {
                 tracing::debug!(path = %shared.path.display(), %at, "checkpoint");
@@ -182,6 +198,7 @@ fn run(shared: &Shared, compactor: &Compactor, signal: &Signal) {
                 tracing::error!(%error, "flushing the store failed; it accepts no more changes");
             }
         }
+
         // This wakes callers that wait for the checkpoint. Callers that want to seal also wait for
         // compaction.
         signal.state.lock().disk_full = None;

@@ -131,29 +131,34 @@ impl LsmStore {
             tree = Tree::open(path, options.cache_bytes)?;
             meta = Meta::default();
         }
-        let mut outcomes = ClientSessions::new(options.sessions);
+
+        let mut sessions = ClientSessions::new(options.sessions);
         for pair in tree.newest_range(&[SESSION_PREFIX], &[SESSIONS_END]) {
             let (key, value) = pair?;
-            outcomes.import(&key, &value)?;
+            sessions.import(&key, &value)?;
         }
-        let holdings = BucketOwnership::default();
+
+        let ownership = BucketOwnership::default();
         for pair in tree.newest_range(&[OWNERSHIP_PREFIX], &[OWNERSHIP_END]) {
             let (key, value) = pair?;
-            holdings.import(&key, &value)?;
+            ownership.import(&key, &value)?;
         }
-        holdings.drain_changed();
+
+        ownership.drain_changed();
         tree.publish(meta.applied);
-        let (changes, key) = (Vec::new(), Vec::new());
+        let writer =
+            Writer { sessions, sealed: meta.applied, changes: Vec::new(), key: Vec::new() };
         let shared = Arc::new(Shared {
             path: path.to_owned(),
             options,
             tree,
-            writer: Mutex::new(Writer { sessions: outcomes, sealed: meta.applied, changes, key }),
-            ownership: holdings,
+            writer: Mutex::new(writer),
+            ownership,
             checkpointed: AtomicU64::new(meta.applied.0),
             durable: Mutex::new(()),
             failed: OnceLock::new(),
         });
+
         let compactor = Arc::new(Compactor::start(Arc::clone(&shared))?);
         let flusher = Flusher::start(Arc::clone(&shared), Arc::clone(&compactor))?;
         Ok(Self { flusher, _compactor: compactor, shared })
@@ -187,7 +192,10 @@ impl Shared {
     }
 
     fn check_not_failed(&self) -> Result<(), StoreError> {
-        self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
+        match self.failed.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Stores the first error permanently, and returns it.
@@ -202,36 +210,43 @@ impl Shared {
         let mut applied = self.tree.visible();
         let mut batches = run::batches(run, applied)?;
         let result = loop {
-            let (mut decided, mut failed, mut taken) = (None, None, 0);
+            let mut decided_end = None;
+            let mut failed = None;
+            let mut taken_bytes = 0;
+
             // One batch is always inserted, however small the memtable is.
-            let most = self.options.memtable_bytes / INSERT_BATCH_DIVISOR;
-            while (decided.is_none()
-                || (writer.changes.len() < INSERT_BATCH_CHANGES && taken < most))
-                && let Some(batch) = batches.next()
-            {
+            let max_bytes = self.options.memtable_bytes / INSERT_BATCH_DIVISOR;
+            for batch in batches.by_ref() {
                 let Writer { sessions, changes, .. } = writer;
                 if let Err(error) = store::decide(sessions, &self.ownership, batch, changes) {
                     failed = Some(error);
                     break;
                 }
-                decided = batch.last().map(|last| last.end);
-                taken = batch.iter().fold(taken, |sum, record| sum + record.body.len() as u64);
+
+                decided_end = batch.last().map(|last| last.end);
+                taken_bytes += batch.iter().map(|record| record.body.len() as u64).sum::<u64>();
+                if changes.len() >= INSERT_BATCH_CHANGES || taken_bytes >= max_bytes {
+                    break;
+                }
             }
+
             let bytes = match writer.insert_changes(&self.tree) {
                 Ok(bytes) => bytes,
                 Err(error) => break Err(self.set_failed(error)),
             };
-            applied = decided.unwrap_or(applied);
+            applied = decided_end.unwrap_or(applied);
+
             if let Some(error) = failed {
                 break Err(self.set_failed(error));
             }
-            if decided.is_none() {
+            if decided_end.is_none() {
                 break Ok(ApplyProgress::Complete);
             }
             if bytes >= self.options.memtable_bytes {
                 break Ok(ApplyProgress::MemtableFull);
             }
         };
+
         // ORDER: whole batches are in the tree before readers see any of them.
         self.tree.publish(applied);
         result
@@ -241,7 +256,7 @@ impl Shared {
 impl Writer {
     /// Moves the decided changes into the tree, and returns the size of the memtable in bytes.
     fn insert_changes(&mut self, tree: &Tree) -> Result<u64, StoreError> {
-        self.changes.sort_unstable_by(|one, other| one.key.cmp(&other.key));
+        self.changes.sort_unstable_by(|left, right| left.key.cmp(&right.key));
         let mut bytes = 0;
         for change in self.changes.drain(..) {
             self.key.clear();
@@ -253,16 +268,23 @@ impl Writer {
     }
 
     /// Adds to the memtable what makes it a checkpoint, and seals it.
-    fn seal(&mut self, tree: &Tree, holdings: &BucketOwnership, at: Lsn) -> Result<(), StoreError> {
+    fn seal(
+        &mut self,
+        tree: &Tree,
+        ownership: &BucketOwnership,
+        at: Lsn,
+    ) -> Result<(), StoreError> {
         // The number of the last record before `at`, or a lower one, so that readers at `at` see
         // these entries.
         let number = seqno(at).saturating_sub(1);
         for (key, value) in self.sessions.drain_changed() {
             tree.insert(&key, value.as_deref(), number)?;
         }
-        for (key, value) in holdings.drain_changed() {
+
+        for (key, value) in ownership.drain_changed() {
             tree.insert(&key, Some(&value), number)?;
         }
+
         let meta = Meta { applied: at, restoring: false };
         tree.insert(META_KEY, Some(&meta.encode()), number)?;
         tree.seal()?;
@@ -281,26 +303,29 @@ impl Writer {
         let mut order = store::PairOrder::default();
         let mark = Meta { applied: Lsn::ZERO, restoring: true };
         tree.insert(META_KEY, Some(&mark.encode()), FIRST_SEQNO)?;
+
         // ORDER: the marker is durable before any row. It is then compacted into the last level, so
         // that the rows can follow it there unchanged. Two runs in the first level would be merged,
         // which writes all rows again.
         tree.seal()?;
         tree.flush()?;
         tree.compact()?;
-        let outcomes = &mut self.sessions;
-        let mut sort = |pair: Result<Pair, StoreError>| {
+
+        let sessions = &mut self.sessions;
+        let mut import_or_pass = |pair: Result<Pair, StoreError>| {
             let (key, value) = pair?;
             match order.check_next(&key)? {
                 PairKind::Row => {}
-                PairKind::Session => outcomes.import(&key, &value)?,
+                PairKind::Session => sessions.import(&key, &value)?,
                 // These keys sort before the marker, so they are left to `seal`.
                 PairKind::Ownership => {
-                    return Ok(shared.ownership.import(&key, &value).map(|()| None)?);
+                    shared.ownership.import(&key, &value)?;
+                    return Ok(None);
                 }
             }
             Ok(Some((key, value)))
         };
-        tree.ingest(&mut pairs.filter_map(|pair| sort(pair).transpose()))?;
+        tree.ingest(&mut pairs.filter_map(|pair| import_or_pass(pair).transpose()))?;
         tree.compact()?;
         self.seal(tree, &shared.ownership, at)?;
         tree.flush()
@@ -341,16 +366,17 @@ impl StateStore for LsmStore {
         // Under this lock, the client sessions are those of the visible LSN.
         let writer = self.shared.writer.lock();
         let at = self.shared.tree.visible();
-        let holdings = self.shared.ownership.export().into_iter();
-        let outcomes: Vec<_> = holdings
+        let ownership = self.shared.ownership.export().into_iter();
+        let other_pairs: Vec<_> = ownership
             .chain(writer.sessions.export(range))
             .filter(|(key, _)| range.contains(key))
             .map(Ok)
             .collect();
+
         let from = range.from.as_ref().max(&[ROW_PREFIX]);
         let to = range.to.as_deref().unwrap_or(&[ROWS_END]).min(&[ROWS_END]);
         let rows = self.shared.tree.range(from, to);
-        Ok(Snapshot::new(at, outcomes.into_iter().chain(rows)))
+        Ok(Snapshot::new(at, other_pairs.into_iter().chain(rows)))
     }
 
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
@@ -360,10 +386,10 @@ impl StateStore for LsmStore {
     fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
         // Otherwise the data that is only in memory would have to be sent as log.
         self.checkpoint()?;
-        let _still = self.shared.durable.lock();
+        let _unchanged = self.shared.durable.lock();
         let at = self.shared.checkpointed();
-        let (files, kept) = self.shared.tree.files()?;
-        Ok(Some(StoreFiles::new(at, files, kept)))
+        let (files, guard) = self.shared.tree.files()?;
+        Ok(Some(StoreFiles::new(at, files, guard)))
     }
 
     fn approximate_bytes(&self) -> Option<u64> {
@@ -379,6 +405,7 @@ impl StateStore for LsmStore {
         shared.check_not_failed()?;
         let mut writer = shared.writer.lock();
         store::check_empty(shared.tree.visible(), shared.tree.is_empty())?;
+
         if at > run::MAX_LSN {
             let fault = outrigger_replica::store::RunError::LsnTooLarge;
             return Err(StoreError::InvalidRun { lsn: at, fault });
@@ -390,6 +417,7 @@ impl StateStore for LsmStore {
             shared.tree.clear().map_err(|error| shared.set_failed(error))?;
             return Err(error);
         }
+
         shared.tree.publish(at);
         shared.checkpointed.store(at.0, Ordering::Release);
         Ok(())
@@ -446,11 +474,12 @@ mod tests {
 
     /// Rows of 8 KiB.
     fn rows(count: u64) -> Vec<Record> {
-        let rows = (0..count).map(|n| {
-            let key = Bytes::copy_from_slice(&n.to_be_bytes());
+        let rows = (0..count).map(|number| {
+            let key = Bytes::copy_from_slice(&number.to_be_bytes());
             let op = Op::Put { key, value: vec![7; 8 << 10].into() };
             let body = Write { client: ClientId::NONE, sequence: 0, op }.encode().unwrap();
-            let (lsn, end) = (Lsn(4096 * (n + 1)), Lsn(4096 * (n + 2)));
+            let lsn = Lsn(4096 * (number + 1));
+            let end = Lsn(4096 * (number + 2));
             Record { lsn, end, flag: RecordFlag::Record, body }
         });
         rows.collect()
@@ -469,7 +498,8 @@ mod tests {
     #[test]
     fn applying_stops_when_the_memtable_is_full() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, run) = (store(dir.path(), 64 << 10), rows(100));
+        let store = store(dir.path(), 64 << 10);
+        let run = rows(100);
         for _ in 0..2 {
             let before = store.count().unwrap();
             let applied = store.shared.apply_until_full(&run).unwrap();

@@ -94,12 +94,14 @@ impl Tree {
             cause: fault.to_string(),
         })?;
         manifest::check(path)?;
+
         let versions = SequenceNumberCounter::default();
         let config = Config::new(path, versions.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes)))
             .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_FILES))));
         let tree = call_tree(path, "opening", || config.open())?;
-        let (visible, gate) = (AtomicU64::new(0), RwLock::new(()));
+        let visible = AtomicU64::new(0);
+        let gate = RwLock::new(());
         Ok(Self { path: path.to_owned(), tree, versions, visible, gate })
     }
 
@@ -152,7 +154,8 @@ impl Tree {
         self.versions.set(0);
         self.call("flushing", || {
             let lock = self.tree.get_flush_lock();
-            self.tree.flush(&lock, threshold).map(drop)
+            self.tree.flush(&lock, threshold)?;
+            Ok(())
         })
     }
 
@@ -167,6 +170,7 @@ impl Tree {
             let (key, value) = entry?;
             self.call("loading", || tables.write(key.as_ref(), value.as_ref()))?;
         }
+
         // The new version and the sequence number of its entries are below any reader's.
         self.versions.set(0);
         self.call("loading", || tables.finish())
@@ -193,12 +197,16 @@ impl Tree {
         let tables = || {
             self.call("listing tables", || {
                 let version = self.tree.current_version();
-                Ok(version.iter_tables().map(|at| (at.id(), at.checksum())).collect::<Vec<_>>())
+                Ok(version
+                    .iter_tables()
+                    .map(|table| (table.id(), table.checksum()))
+                    .collect::<Vec<_>>())
             })
         };
+
         // Opening the store depends on the manifest, so it is verified as well.
         drop(self.files()?);
-        let mut piece = vec![0; VERIFY_READ_BYTES];
+        let mut buffer = vec![0; VERIFY_READ_BYTES];
         for (id, checksum) in tables()? {
             let path = self.path.join(TABLES).join(id.to_string());
             let failed = |cause: std::io::Error| match cause.raw_os_error() {
@@ -210,6 +218,7 @@ impl Tree {
                     cause: cause.to_string(),
                 },
             };
+
             let mut file = match File::open(&path) {
                 Ok(file) => file,
                 Err(cause) if cause.kind() == ErrorKind::NotFound => {
@@ -221,24 +230,29 @@ impl Tree {
                 }
                 Err(cause) => return Err(failed(cause)),
             };
+
             // The page cache proves nothing about the device. If the system refuses to drop the
             // pages, the cache is read.
             fadvise(&file, 0, None, Advice::DontNeed).ok();
+
             let mut hash = Xxh3Default::new();
             loop {
-                let read = file.read(&mut piece).map_err(failed)?;
-                let Some(bytes) = piece.get(..read).filter(|bytes| !bytes.is_empty()) else {
+                let read = file.read(&mut buffer).map_err(failed)?;
+                if read == 0 {
                     break;
-                };
-                hash.update(bytes);
+                }
+
+                hash.update(&buffer[..read]);
                 if !keep_going(read as u64) {
                     return Ok(());
                 }
             }
+
             if hash.digest128() != checksum.into_u128() {
                 return Err(corrupt(&path, "its checksum is wrong".to_owned()));
             }
         }
+
         Ok(())
     }
 
@@ -247,8 +261,10 @@ impl Tree {
         loop {
             let version = self.call("listing tables", || Ok(self.tree.current_version()))?;
             let found = manifest::read_manifest(&self.path);
-            let (current, list) = match found {
-                Ok(Some((current, list))) if current.version == version.id() => (current, list),
+            let (current, manifest) = match found {
+                Ok(Some((current, manifest))) if current.version == version.id() => {
+                    (current, manifest)
+                }
                 // A compaction has replaced this version meanwhile.
                 _ if self.tree.current_version().id() != version.id() => continue,
                 Err(error) => return Err(error),
@@ -257,20 +273,22 @@ impl Tree {
                     return Err(corrupt(&self.path, what));
                 }
             };
-            let mut found = vec![
+
+            let mut files = vec![
                 StoreFile {
                     name: CURRENT.to_owned(),
                     source: FileSource::Inline(current.encode()),
                 },
-                StoreFile { name: current.manifest_name(), source: FileSource::Inline(list) },
+                StoreFile { name: current.manifest_name(), source: FileSource::Inline(manifest) },
             ];
-            found.extend(version.iter_tables().map(|table| {
+
+            files.extend(version.iter_tables().map(|table| {
                 let name = format!("{TABLES}/{}", table.id());
                 let path = self.path.join(&name);
                 let hash = Some(table.checksum().into_u128());
                 StoreFile { name, source: FileSource::OnDisk { path, hash } }
             }));
-            return Ok((found, version));
+            return Ok((files, version));
         }
     }
 
@@ -323,14 +341,18 @@ impl Tree {
         at: SeqNo,
     ) -> impl Iterator<Item = Result<Pair, StoreError>> + Send + 'static {
         let path = self.path.clone();
+
         // No key is longer, so the shortened bounds select the same keys. The crate asserts a limit
         // of 64 KiB.
         let from = from.get(..MAX_BOUND_BYTES).unwrap_or(from);
         let to = to.get(..MAX_BOUND_BYTES).unwrap_or(to);
-        let empty = from >= to;
         let opened = self.call("reading", || {
-            Ok((!empty).then(|| self.tree.range::<&[u8], _>(from..to, at, None)))
+            if from >= to {
+                return Ok(None);
+            }
+            Ok(Some(self.tree.range::<&[u8], _>(from..to, at, None)))
         });
+
         let (mut entries, mut failed) = match opened {
             Ok(entries) => (entries, None),
             Err(error) => (None, Some(error)),
@@ -339,6 +361,7 @@ impl Tree {
             if let Some(error) = failed.take() {
                 return Some(Err(error));
             }
+
             let next = call_tree(&path, "reading", || {
                 entries.as_mut().and_then(Iterator::next).map(Guard::into_inner).transpose()
             });

@@ -20,11 +20,10 @@ use crate::buckets::Bucket;
 use crate::protocol::{BucketSet, PAGE_BYTES, next_key};
 use crate::store::{BucketOwnership, MoveToken, Op, Ownership, OwnershipChange, Rows, Write};
 
-/// Rows of one scan.
+/// The number of rows that one scan reads.
 const SCAN_BATCH_ROWS: usize = 256;
-/// Scans for one answer.
+/// An answer is sent after this many scans, even if they found no row of the wanted buckets.
 const MAX_SCANS: usize = 16;
-/// Rows of one answer.
 const MAX_PAGE_ROWS: usize = 1024;
 /// Changed keys that are fetched at once.
 const MAX_CHANGED_KEYS: usize = 256;
@@ -46,28 +45,20 @@ pub(crate) fn handle(
     let request = match MigrationRequest::decode(body) {
         Ok(request) => request,
         Err(error) => {
-            return respond(caller, op, &MigrationReply::Failed { text: error.to_string() });
+            caller.respond(op, MigrationReply::Failed { text: error.to_string() }.encode());
+            return;
         }
     };
-    let (handler, caller) =
-        (MigrationHandler { replica: replica.clone(), rows: Arc::clone(rows) }, caller.clone());
-    replica.spawn(async move {
-        let reply = handler.execute(request).await;
-        respond(
-            &caller,
-            op,
-            &reply.unwrap_or_else(|MigrationError(text)| MigrationReply::Failed { text }),
-        );
-    });
-}
 
-fn respond(caller: &ClientHandle, op: u64, reply: &MigrationReply) {
-    let too_long = |error: outrigger_net::codec::CodecError| {
-        MigrationReply::Failed { text: error.to_string() }.encode()
-    };
-    if let Ok(body) = reply.encode().or_else(too_long) {
-        caller.respond(op, body);
-    }
+    let handler = MigrationHandler { replica: replica.clone(), rows: Arc::clone(rows) };
+    let caller = caller.clone();
+    replica.spawn(async move {
+        let reply = match handler.execute(request).await {
+            Ok(reply) => reply,
+            Err(MigrationError(text)) => MigrationReply::Failed { text },
+        };
+        caller.respond(op, reply.encode());
+    });
 }
 
 struct MigrationHandler {
@@ -88,6 +79,7 @@ impl MigrationHandler {
         if self.replica.status().serving_epoch.is_none() {
             return Err(MigrationError("this replica is not serving".to_owned()));
         }
+
         match request {
             MigrationRequest::SetOwnership { buckets, change } => {
                 self.change_ownership(&buckets, change).await
@@ -119,13 +111,15 @@ impl MigrationHandler {
     /// Waits until all these records are committed and applied.
     async fn wait_committed(&self, appended: Vec<PendingCommit>) -> Result<(), MigrationError> {
         let mut end = Lsn::ZERO;
-        // Each by itself: an epoch that ended may have lost one, and a later one may be committed.
+        // Waiting for the last record is not enough: it may be committed in a new epoch that has
+        // lost an earlier one.
         for pending in appended {
             end = end.max(pending.end());
             if !pending.committed().await.is_committed() {
                 return Err(MigrationError("the epoch has ended".to_owned()));
             }
         }
+
         self.replica.applied(end).await.map_err(migration_error)?;
         Ok(())
     }
@@ -140,17 +134,18 @@ impl MigrationHandler {
                 .encode()
                 .map_err(migration_error)
         });
+
         let records = records.collect::<Result<Vec<_>, _>>()?;
+
         // ORDER: freeze the buckets before the record is appended and until it is applied. A write
         // after the record has no effect, but a client that does not wait for a commit would be
         // told that it was accepted.
         let _frozen = self.ownership().freeze(buckets.iter().map(|bucket| bucket.number()), change);
         if !records.is_empty() {
-            self.wait_committed(vec![
-                self.replica.append_batch(&records).map_err(migration_error)?,
-            ])
-            .await?;
+            let appended = self.replica.append_batch(&records).map_err(migration_error)?;
+            self.wait_committed(vec![appended]).await?;
         }
+
         // Only the result counts. An earlier request, or a later attempt, may have caused it.
         let is_applied = |bucket: &Bucket| match (self.ownership().get(bucket.number()), change) {
             (
@@ -160,6 +155,7 @@ impl MigrationHandler {
             (Some(Ownership::OwnedSince(_)), OwnershipChange::Acquire { .. }) => true,
             _ => false,
         };
+
         match buckets.iter().find(|bucket| !is_applied(bucket)) {
             None => Ok(MigrationReply::Done),
             Some(bucket) => Err(MigrationError(format!(
@@ -177,24 +173,28 @@ impl MigrationHandler {
     ) -> Result<MigrationReply, MigrationError> {
         self.ownership()
             .track_changes(token, buckets.iter().map(|bucket| bucket.number()).collect());
+
         // ORDER: a record that was being applied when tracking began is not tracked. It must be
         // visible before any row is read, so wait until a record after it is applied. This shard
         // receives no rows under this token, so that record has no effect.
         let marker = Op::MoveRow { token, key: Bytes::new(), value: None };
         let record = Write::unnamed(marker).encode().map_err(migration_error)?;
-        self.wait_committed(vec![self.replica.append(&record).map_err(migration_error)?]).await?;
+        let appended = self.replica.append(&record).map_err(migration_error)?;
+        self.wait_committed(vec![appended]).await?;
         Ok(MigrationReply::Done)
     }
 
     /// Returns some rows of these buckets, and the key from which to continue.
     fn scan_page(&self, buckets: &BucketSet, from: &[u8]) -> Result<Page, MigrationError> {
-        let (mut page, mut bytes) = (Vec::new(), 0_usize);
+        let mut page = Vec::new();
+        let mut bytes = 0_usize;
         let mut from = Bytes::copy_from_slice(from);
         for _ in 0..MAX_SCANS {
             let rows = self.rows.scan(&from, SCAN_BATCH_ROWS).map_err(migration_error)?;
             if rows.is_empty() {
                 return Ok((page, None));
             }
+
             for (key, value) in rows {
                 let next = next_key(&key);
                 if buckets.contains_key(&key) {
@@ -207,6 +207,7 @@ impl MigrationHandler {
                 from = next;
             }
         }
+
         Ok((page, Some(from)))
     }
 
@@ -217,22 +218,27 @@ impl MigrationHandler {
             .take_changed(token, applied, MAX_CHANGED_KEYS)
             .map_err(migration_error)?;
         let mut rows: Changes = Vec::new();
-        let (mut bytes, mut postponed) = (0_usize, Vec::new());
+        let mut bytes = 0_usize;
+        let mut postponed = Vec::new();
+
         for key in keys {
-            if !rows.is_empty() && bytes > PAGE_BYTES {
+            let is_page_full = !postponed.is_empty() || bytes > PAGE_BYTES;
+            if is_page_full {
                 postponed.push(key);
                 continue;
             }
+
             let value = self.rows.get(&key).map_err(migration_error)?;
             let size = key.len().saturating_add(value.as_ref().map_or(0, Bytes::len));
             if !rows.is_empty() && bytes.saturating_add(size) > PAGE_BYTES {
-                bytes = usize::MAX;
                 postponed.push(key);
                 continue;
             }
+
             bytes = bytes.saturating_add(size);
             rows.push((key, value));
         }
+
         let remaining = remaining.saturating_add(postponed.len());
         self.ownership().put_back(token, postponed);
         Ok(MigrationReply::Changes { rows, left: u32::try_from(remaining).unwrap_or(u32::MAX) })
@@ -259,19 +265,22 @@ impl MigrationHandler {
                 .map_err(migration_error)?;
             appended.push(self.replica.append(&record).map_err(migration_error)?);
         }
+
         self.wait_committed(appended).await?;
+
         // If the token is valid now, it was valid all the time.
-        match keys.iter().find(|key| !self.ownership().accepts_moved_row(key, token)) {
-            None => Ok(()),
-            Some(_) => Err(MigrationError(
-                "another attempt has begun, or this shard owns the rows".to_owned(),
-            )),
+        if !keys.iter().all(|key| self.ownership().accepts_moved_row(key, token)) {
+            let reason = "another attempt has begun, or this shard owns the rows";
+            return Err(MigrationError(reason.to_owned()));
         }
+        Ok(())
     }
 }
 
 fn bucket_set(buckets: &[Bucket]) -> BucketSet {
     let mut set = BucketSet::EMPTY;
-    buckets.iter().for_each(|bucket| set.insert(*bucket));
+    for bucket in buckets {
+        set.insert(*bucket);
+    }
     set
 }

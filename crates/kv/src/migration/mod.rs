@@ -34,16 +34,18 @@
 //! 8. Once the whole group has moved, the source deletes its rows.
 //! 9. The end is recorded.
 
-mod codec;
 mod handler;
 mod mover;
 #[cfg(test)]
 mod tests;
 
 use bytes::Bytes;
+use outrigger_net::codec::CodecError;
 use outrigger_wal::{Micros, ShardId};
+use serde::{Deserialize, Serialize};
 
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
+use crate::encoding::{self, bounded_list, truncated};
 use crate::store::{MoveToken, OwnershipChange};
 
 pub(crate) use handler::handle;
@@ -52,7 +54,7 @@ pub(crate) use mover::Mover;
 /// Maximum number of buckets in one handoff.
 const HANDOFF_BATCH: usize = 8;
 /// Maximum number of buckets that one pass over the source's rows copies.
-const REPLICA_GROUP: usize = 128;
+const COPY_GROUP: usize = 128;
 /// A handoff starts when at most this many changed rows remain.
 const HANDOFF_THRESHOLD: u32 = 64;
 /// A handoff starts after this many rounds of changes in any case.
@@ -66,12 +68,17 @@ const READY_POLL_MICROS: u64 = 100_000;
 pub(crate) type Changes = Vec<(Bytes, Option<Bytes>)>;
 
 /// Request to the acting primary of a shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum MigrationRequest {
     /// Record a change of bucket ownership in the shard's log.
-    SetOwnership { buckets: Vec<Bucket>, change: OwnershipChange },
+    SetOwnership {
+        #[serde(deserialize_with = "bounded_list")]
+        buckets: Vec<Bucket>,
+        change: OwnershipChange,
+    },
     /// Delete some rows of buckets that the shard does not own.
     DeleteRows {
+        #[serde(deserialize_with = "bounded_list")]
         buckets: Vec<Bucket>,
         /// Token of this attempt.
         token: MoveToken,
@@ -80,12 +87,14 @@ pub(crate) enum MigrationRequest {
     },
     /// Start tracking changed rows.
     TrackChanges {
+        #[serde(deserialize_with = "bounded_list")]
         buckets: Vec<Bucket>,
         /// Token of this attempt.
         token: MoveToken,
     },
     /// Read some rows, in key order.
     ReadRows {
+        #[serde(deserialize_with = "bounded_list")]
         buckets: Vec<Bucket>,
         /// First key of the range.
         from: Bytes,
@@ -99,12 +108,23 @@ pub(crate) enum MigrationRequest {
     WriteRows {
         /// Token of this attempt.
         token: MoveToken,
+        #[serde(deserialize_with = "bounded_list")]
         rows: Changes,
     },
 }
 
+impl MigrationRequest {
+    pub(crate) fn encode(&self) -> Bytes {
+        encoding::encode(self)
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
+        encoding::decode(body)
+    }
+}
+
 /// Reply to a [`MigrationRequest`].
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum MigrationReply {
     /// The request is committed and applied.
     Done,
@@ -115,18 +135,33 @@ pub(crate) enum MigrationReply {
     },
     /// Some rows.
     Rows {
+        #[serde(deserialize_with = "bounded_list")]
         rows: Vec<(Bytes, Bytes)>,
         /// Key at which to continue; `None` after the last row.
         next: Option<Bytes>,
     },
     /// Some of the changed rows.
     Changes {
+        #[serde(deserialize_with = "bounded_list")]
         rows: Changes,
         /// Number of changed rows that remain.
         left: u32,
     },
     /// The request failed, or no reply arrived.
-    Failed { text: String },
+    Failed {
+        #[serde(serialize_with = "truncated")]
+        text: String,
+    },
+}
+
+impl MigrationReply {
+    pub(crate) fn encode(&self) -> Bytes {
+        encoding::encode(self)
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
+        encoding::decode(body)
+    }
 }
 
 /// Next action of a [`BucketMigration`].
@@ -224,6 +259,7 @@ impl BucketMigration {
         if self.in_flight || self.now < self.not_before {
             return None;
         }
+
         if self.task.is_none() {
             self.task = self.next_group(map, ready);
             if self.task.is_none() && map.moves().next().is_some() {
@@ -231,6 +267,7 @@ impl BucketMigration {
                 self.not_before = self.now.plus(READY_POLL_MICROS);
             }
         }
+
         let action = self.current_action(map);
         self.in_flight = action.is_some();
         action
@@ -258,17 +295,19 @@ impl BucketMigration {
         ready: impl Fn(ShardId) -> bool,
     ) -> Option<BucketGroup> {
         // Buckets without an owner come first, then those that their targets have not acquired.
-        for (state, most) in [
+        for (state, max_buckets) in [
             (MoveState::Handoff, HANDOFF_BATCH),
-            (MoveState::Moved, REPLICA_GROUP),
-            (MoveState::Copying, REPLICA_GROUP),
+            (MoveState::Moved, COPY_GROUP),
+            (MoveState::Copying, COPY_GROUP),
         ] {
-            let mut of_state = map.moves().filter(|(_, at)| *at == state).map(|(one, _)| one);
-            let first = of_state.find(|one| state != MoveState::Copying || ready(one.to));
+            let moves =
+                || map.moves().filter(|(_, current)| *current == state).map(|(moving, _)| moving);
+            let first = moves().find(|moving| state != MoveState::Copying || ready(moving.to));
             let Some(BucketMove { from, to, .. }) = first else { continue };
-            let same =
-                map.moves().filter(|(one, at)| *at == state && (one.from, one.to) == (from, to));
-            let buckets: Vec<_> = same.map(|(one, _)| one.bucket).take(most).collect();
+
+            let same_route = moves().filter(|moving| moving.from == from && moving.to == to);
+            let buckets: Vec<_> =
+                same_route.map(|moving| moving.bucket).take(max_buckets).collect();
             let copying = state == MoveState::Copying;
             return Some(BucketGroup {
                 from,
@@ -289,6 +328,7 @@ impl BucketMigration {
                 rounds: 0,
             });
         }
+
         None
     }
 
@@ -302,12 +342,14 @@ impl BucketMigration {
                 MigrationRequest::WriteRows { token, rows: task.pending_rows.clone() },
             ));
         }
+
         let batch = || task.batch.clone();
         let set_ownership =
             |change| MigrationRequest::SetOwnership { buckets: task.batch.clone(), change };
+
         // ORDER: use the newest version of the map. It overrides everything that an older map told
         // the shard.
-        let at = map.version().0;
+        let map_version = map.version().0;
         Some(match &task.stage {
             Stage::Receive => {
                 let buckets = task.group.clone();
@@ -320,7 +362,8 @@ impl BucketMigration {
                 )
             }
             Stage::ClearTarget(start) => {
-                let (buckets, from) = (task.group.clone(), start.clone());
+                let buckets = task.group.clone();
+                let from = start.clone();
                 MigrationAction::Send(to, MigrationRequest::DeleteRows { buckets, token, from })
             }
             Stage::Track => MigrationAction::Send(
@@ -331,7 +374,8 @@ impl BucketMigration {
                 MigrationAction::Send(from, MigrationRequest::ReadChanges { token })
             }
             Stage::ReadRows(start) => {
-                let (buckets, start) = (task.group.clone(), start.clone());
+                let buckets = task.group.clone();
+                let start = start.clone();
                 MigrationAction::Send(from, MigrationRequest::ReadRows { buckets, from: start })
             }
             Stage::CatchUp | Stage::DrainChanges => {
@@ -340,7 +384,7 @@ impl BucketMigration {
             Stage::BeginHandoff => MigrationAction::Record(MoveStep::BeginHandoff, task.moves()),
             Stage::ReleaseSource => MigrationAction::Send(
                 from,
-                set_ownership(OwnershipChange::Release { map_version: at, token }),
+                set_ownership(OwnershipChange::Release { map_version, token }),
             ),
             Stage::ReadAllRows(start) => MigrationAction::Send(
                 from,
@@ -364,7 +408,8 @@ impl BucketMigration {
                 )
             }
             Stage::DeleteFromSource(start) => {
-                let (token, start) = (task.delete_token, start.clone());
+                let token = task.delete_token;
+                let start = start.clone();
                 MigrationAction::Send(
                     from,
                     MigrationRequest::DeleteRows { buckets: batch(), token, from: start },
@@ -382,11 +427,13 @@ impl BucketMigration {
             return self.fail(text);
         }
         let Some(task) = &mut self.task else { return };
+
         let written_bytes = rows_bytes(&task.pending_rows);
         match task.advance(reply) {
             Ok(()) => self.last_error.clear(),
             Err(text) => return self.fail(text.to_owned()),
         }
+
         if written_bytes > 0 && self.max_rate_bytes > 0 && self.may_throttle() {
             let micros = written_bytes.saturating_mul(1_000_000) / self.max_rate_bytes;
             self.not_before = self.now.plus(micros);
@@ -401,13 +448,14 @@ impl BucketMigration {
     }
 
     /// Handles the outcome of the last recorded step.
-    pub(crate) fn on_recorded(&mut self, now: Micros, done: Result<(), String>) {
+    pub(crate) fn on_recorded(&mut self, now: Micros, outcome: Result<(), String>) {
         self.now = self.now.max(now);
         self.in_flight = false;
-        if let Err(text) = done {
+        if let Err(text) = outcome {
             return self.fail(text);
         }
         let Some(task) = &mut self.task else { return };
+
         task.stage = match task.stage {
             Stage::BeginHandoff => Stage::ReleaseSource,
             Stage::FinishHandoff => Stage::AcquireTarget,
@@ -433,23 +481,26 @@ impl BucketMigration {
 
 impl BucketGroup {
     fn moves(&self) -> Vec<BucketMove> {
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         self.batch.iter().map(|bucket| BucketMove { bucket: *bucket, from, to }).collect()
     }
 
     /// Returns the version since which the target owns the batch; all its buckets were recorded
     /// together.
     fn since(&self, map: &Buckets) -> MapVersion {
-        let held = self.batch.iter().map(|bucket| map.assignment(*bucket).since);
-        held.max().unwrap_or_default()
+        let versions = self.batch.iter().map(|bucket| map.assignment(*bucket).since);
+        versions.max().unwrap_or_default()
     }
 
     fn advance(&mut self, reply: MigrationReply) -> Result<(), &'static str> {
-        const WRONG: &str = "a content sent an unexpected reply";
+        const UNEXPECTED_REPLY: &str = "a content sent an unexpected reply";
+
         if !self.pending_rows.is_empty() {
             self.pending_rows.clear();
-            return if reply == MigrationReply::Done { Ok(()) } else { Err(WRONG) };
+            return if reply == MigrationReply::Done { Ok(()) } else { Err(UNEXPECTED_REPLY) };
         }
+
         let stage = std::mem::replace(&mut self.stage, Stage::Receive);
         self.stage = match (stage, reply) {
             (Stage::Receive, MigrationReply::Done) => Stage::ClearTarget(Bytes::new()),
@@ -475,12 +526,13 @@ impl BucketGroup {
             }
             (Stage::CatchUp, MigrationReply::Changes { rows, left }) => {
                 self.rounds = self.rounds.saturating_add(1);
-                let few = u64::from(left).saturating_add(rows.len() as u64)
-                    <= u64::from(HANDOFF_THRESHOLD);
+                let changed_rows = u64::from(left).saturating_add(rows.len() as u64);
+                let has_caught_up = changed_rows <= u64::from(HANDOFF_THRESHOLD);
                 self.pending_rows = rows;
-                if few || self.rounds >= MAX_CATCH_UP_ROUNDS {
-                    self.batch =
-                        self.remaining.drain(..HANDOFF_BATCH.min(self.remaining.len())).collect();
+
+                if has_caught_up || self.rounds >= MAX_CATCH_UP_ROUNDS {
+                    let batch_len = HANDOFF_BATCH.min(self.remaining.len());
+                    self.batch = self.remaining.drain(..batch_len).collect();
                     Stage::BeginHandoff
                 } else {
                     Stage::CatchUp
@@ -513,7 +565,7 @@ impl BucketGroup {
                 Stage::DeleteFromSource(next)
             }
             (Stage::DeleteFromSource(_), MigrationReply::Deleted { next: None }) => Stage::End,
-            _ => return Err(WRONG),
+            _ => return Err(UNEXPECTED_REPLY),
         };
         Ok(())
     }

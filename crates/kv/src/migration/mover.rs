@@ -29,7 +29,7 @@ pub(crate) struct Mover {
     writer: PartitionMapWriter,
     pool: ConnectionPool,
     started: Instant,
-    /// The steps of this epoch.
+    /// The coordinator's epoch to which `steps` belong.
     epoch: u64,
     steps: BucketMigration,
     last_reason: String,
@@ -59,10 +59,12 @@ impl Mover {
                 }
                 return;
             };
+
             if self.epoch != conditions.epoch {
                 self.epoch = conditions.epoch;
                 self.steps = BucketMigration::new(conditions.epoch, conditions.max_rate_bytes);
             }
+
             self.steps.max_rate_bytes = conditions.max_rate_bytes;
             let mut newer = self.routes.clone();
             let ended = newer.wait_for(|table| {
@@ -101,6 +103,7 @@ impl Mover {
             None => None,
             Some(map) => self.next_action(map, &shards, conditions),
         };
+
         match action {
             Some(MigrationAction::Send(shard, request)) => {
                 let reply = self.call(routes, shard, &request).await;
@@ -114,12 +117,14 @@ impl Mover {
                 true
             }
             None => {
-                let due = self.steps.deadline();
-                let due =
-                    self.started + Duration::from_micros(due.map_or(u64::MAX >> 16, |at| at.0));
+                let Some(deadline) = self.steps.deadline() else {
+                    return self.routes.changed().await;
+                };
+
+                let deadline = self.started + Duration::from_micros(deadline.0);
                 tokio::select! {
-                    more = self.routes.changed() => more,
-                    () = sleep_until(due) => true,
+                    is_open = self.routes.changed() => is_open,
+                    () = sleep_until(deadline) => true,
                 }
             }
         }
@@ -135,18 +140,23 @@ impl Mover {
             let is_ready = |shard| conditions.ready_shards.contains(&shard);
             return self.steps.next_action(self.now(), map, is_ready);
         }
+
         let counts = map.counts();
         if !conditions.is_layout_complete || shards.iter().all(|shard| counts.contains_key(shard)) {
             return None;
         }
+
         let moves = map.plan_expansion(shards).unwrap_or_default();
-        (!moves.is_empty()).then_some(MigrationAction::Record(MoveStep::Begin, moves))
+        if moves.is_empty() {
+            return None;
+        }
+        Some(MigrationAction::Record(MoveStep::Begin, moves))
     }
 
     /// Distributes the rows evenly over the shards of a new cluster.
     async fn create_map(&self, shards: &[ShardId]) -> Result<(), String> {
         let map = Buckets::even(shards).map_err(|error| error.to_string())?;
-        let map = map.to_partition_map(0).map_err(|error| error.to_string())?;
+        let map = map.to_partition_map(0);
         self.writer.replace(0, map).await
     }
 
@@ -158,12 +168,14 @@ impl Mover {
         moves: &[BucketMove],
     ) -> Result<(), String> {
         let Some(mut map) = routes.buckets.as_deref().cloned() else { return Ok(()) };
-        let (known, first) = (map.version().0, PartitionMap::first_version(self.epoch));
+        let known = map.version().0;
+        let first = PartitionMap::first_version(self.epoch);
         map.take_step(step, moves, MapVersion(first)).map_err(|error| error.to_string())?;
+
         let progress = routes.partition_map.as_ref().and_then(|map| map.moves);
         let planned = progress.map_or(moves.len(), |progress| progress.planned as usize);
         let planned = u32::try_from(planned).unwrap_or(u32::MAX);
-        let map = map.to_partition_map(planned).map_err(|error| error.to_string())?;
+        let map = map.to_partition_map(planned);
         self.writer.replace(known, map).await
     }
 
@@ -177,12 +189,14 @@ impl Mover {
         let Some(route) = routes.shards.get(&shard) else {
             return Err(RpcError(format!("content {shard} has no primary")));
         };
-        let body = request.encode().map_err(|error| RpcError(error.to_string()))?;
+
+        let body = request.encode();
         let exchange = async {
             let connection =
                 self.pool.connection(routes.cluster, shard, route, Purpose::Migration).await?;
             connection.request(Service::MoveRows, body)?.wait().await
         };
+
         let answer = timeout(REQUEST_TIMEOUT, exchange)
             .await
             .unwrap_or_else(|_| Err(RpcError(format!("content {shard} did not answer in time"))))?;

@@ -13,9 +13,9 @@ use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::super::protocol::Answer;
 use super::Router;
 use super::write_queue::RoutedRequest;
+use crate::protocol::Answer;
 
 /// A client with more unread answer bytes than this is told to retry.
 const MAX_UNREAD_BYTES: u64 = 256 << 10;
@@ -56,6 +56,7 @@ impl ClientConnection {
         if self.busy_answers.fetch_add(1, Ordering::Relaxed) < MAX_BUSY_ANSWERS {
             return true;
         }
+
         self.hang_up();
         false
     }
@@ -70,14 +71,16 @@ impl ClientConnection {
         if self.is_behind() || self.requests.load(Ordering::SeqCst) >= options.requests_per_client {
             return None;
         }
+
         let own_bytes = self.bytes.load(Ordering::SeqCst);
         let is_small = own_bytes.saturating_add(bytes) <= SMALL_BYTES;
-        let total_limit =
-            options.total_bytes.saturating_add(if is_small { options.total_bytes / 4 } else { 0 });
+        let allowance = if is_small { options.total_bytes / 4 } else { 0 };
+        let total_limit = options.total_bytes.saturating_add(allowance);
         let total = router.pending_bytes.load(Ordering::SeqCst);
         if own_bytes >= options.bytes_per_client || total.saturating_add(bytes) > total_limit {
             return None;
         }
+
         self.requests.fetch_add(1, Ordering::SeqCst);
         self.bytes.fetch_add(bytes, Ordering::SeqCst);
         router.pending_bytes.fetch_add(bytes, Ordering::SeqCst);

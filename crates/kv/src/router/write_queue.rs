@@ -7,7 +7,6 @@
 //! doubt, and its client settles it. A write that cannot be sent before its deadline is reported
 //! so, and writes of a disconnected client are not sent.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,12 +16,12 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::super::connection_pool::Purpose;
-use super::super::protocol::{Answer, CommitPosition};
 use super::Router;
 use super::client_connection::{ClientConnection, Reservation};
 use super::forward::{MAX_PENDING_REQUESTS, RouteWait};
 use super::merge::{self, Destination};
+use crate::connection_pool::Purpose;
+use crate::protocol::{Answer, CommitPosition};
 
 /// Client request that the router is handling.
 pub(super) struct RoutedRequest {
@@ -44,24 +43,27 @@ pub(super) fn enqueue(
     client: &Arc<ClientConnection>,
     request: RoutedRequest,
 ) {
-    let table = router.routes.current();
-    let first =
-        request.keys.first().and_then(|key| merge::all_owners(&table, key).first().copied());
-    let shard = match merge::destination(&table, &request.keys, request.map_version) {
+    let routes = router.routes.current();
+    let current_owner =
+        request.keys.first().and_then(|key| merge::all_owners(&routes, key).first().copied());
+    let shard = match merge::destination(&routes, &request.keys, request.map_version) {
         Destination::Respond(answer) => return client.answer(request.op, &answer),
         Destination::Shard(shard) => shard,
         // No shard accepts the write yet, so it waits in the queue of the current owner.
-        Destination::Wait => first.unwrap_or_default(),
+        Destination::Wait => current_owner.unwrap_or_default(),
     };
+
     let mut queues = client.write_queues.lock();
     if client.is_closed() {
         return;
     }
+
     let queue_sender = queues.entry(shard).or_insert_with(|| {
         let (queue_sender, queue) = unbounded_channel();
         tokio::spawn(run(Arc::clone(router), Arc::clone(client), queue));
         queue_sender
     });
+
     // The queue's task ends only with the runtime.
     drop(queue_sender.send(request));
 }
@@ -83,14 +85,14 @@ async fn run(
     loop {
         if !rejected.is_empty() && in_flight.is_empty() {
             rejected.sort_unstable_by_key(|(number, _)| *number);
-            let mut resend: VecDeque<_> = std::mem::take(&mut rejected).into();
             // Do not ask the shard that has just rejected them at once.
             let mut delay_first = true;
-            while let Some((number, request)) = resend.pop_front() {
+            for (number, request) in std::mem::take(&mut rejected) {
                 send(&router, &client, number, request, delay_first, &mut in_flight).await;
                 delay_first = false;
             }
         }
+
         tokio::select! {
             biased;
             Some(result) = in_flight.join_next() => {
@@ -123,22 +125,25 @@ async fn send(
     if delay_first && !wait.wait().await {
         return client.answer(request.op, &wait.timed_out());
     }
+
     loop {
         if client.is_closed() {
             return;
         }
-        let table = wait.current_routes();
-        match merge::destination(&table, &request.keys, request.map_version) {
+
+        let routes = wait.current_routes();
+        match merge::destination(&routes, &request.keys, request.map_version) {
             Destination::Respond(answer) => return client.answer(request.op, &answer),
             Destination::Wait => wait.reason = "the row's bucket is being moved".to_owned(),
             Destination::Shard(shard) => {
-                let connection = router.connect(&mut wait, &table, shard, Purpose::Writes).await;
+                let connection = router.connect(&mut wait, &routes, shard, Purpose::Writes).await;
                 if connection
                     .as_ref()
                     .is_some_and(|connection| connection.pending_requests() >= MAX_PENDING_REQUESTS)
                 {
                     return client.answer(request.op, &Answer::Busy);
                 }
+
                 // If the connection has closed meanwhile, nothing was sent.
                 if let Some(connection) = connection
                     && let Ok(response) = connection.request(Service::Rows, request.body.clone())
@@ -149,6 +154,7 @@ async fn send(
                 }
             }
         }
+
         if !wait.wait().await {
             return client.answer(request.op, &wait.timed_out());
         }
@@ -167,6 +173,7 @@ async fn wait_response(
         Ok(Ok(body)) => Answer::decode(body),
         _ => Ok(Answer::InDoubt(CommitPosition { shard: shard.0, ..CommitPosition::default() })),
     };
+
     match answer {
         Ok(Answer::NotPrimary { .. } | Answer::Moved { .. }) => {
             SendResult::Rejected(number, request)

@@ -22,9 +22,10 @@ use self::checks::Checker;
 use self::object_store::{Bucket, Client};
 use self::replicas::{CLUSTER, REPLICAS, Shard};
 use self::scheduler::{SECOND, Scheduler};
+use crate::panics::catch_panic;
 
 /// The rules that can be disabled.
-pub const RULES: [Rule; 5] = [
+pub const ARCHIVE_RULES: [Rule; 5] = [
     Rule::WriteIfAbsent,
     Rule::CompareAndSwap,
     Rule::FloorBeforeDeletion,
@@ -32,7 +33,7 @@ pub const RULES: [Rule; 5] = [
     Rule::SameHistory,
 ];
 /// The events that each suite must exercise.
-pub const EVENTS: [&str; 16] = [
+pub const ARCHIVE_EVENTS: [&str; 16] = [
     "accepted losses",
     "commits of an old primary",
     "deleted objects",
@@ -57,10 +58,12 @@ const KEEP: Duration = Duration::from_secs(60);
 
 /// The result of a run.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Outcome {
+pub struct ArchiveOutcome {
     /// The property that was violated.
     pub violation: Option<String>,
-    /// How often each of [`EVENTS`] has happened.
+    /// Whether the violation is a panic, and not a verdict of the checker.
+    pub panicked: bool,
+    /// How often each of [`ARCHIVE_EVENTS`] has happened.
     pub counts: BTreeMap<&'static str, u64>,
     /// A line for each event and each write.
     pub trace: String,
@@ -68,47 +71,60 @@ pub struct Outcome {
 
 /// Runs one seed, without one rule if it is given.
 #[must_use]
-pub fn run(seed: u64, disabled: Option<Rule>) -> Outcome {
+pub fn run_archive(seed: u64, disabled: Option<Rule>) -> ArchiveOutcome {
     let sim = Arc::new(Scheduler::new(seed, 3 + 2 * REPLICAS));
-    let bucket = Arc::new(Mutex::new(Bucket::new(&sim)));
+    let result = catch_panic(|| simulate(&sim, disabled));
+
+    let (counts, trace) = sim.take_records();
+    ArchiveOutcome { panicked: result.is_err(), violation: result.flatten().err(), counts, trace }
+}
+
+fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> {
+    let bucket = Arc::new(Mutex::new(Bucket::new(sim)));
     let open = |is_faulty| {
-        let client = Client { sim: Arc::clone(&sim), bucket: Arc::clone(&bucket), is_faulty };
+        let client = Client { sim: Arc::clone(sim), bucket: Arc::clone(&bucket), is_faulty };
         Archive::new(Arc::new(client), None).without(disabled)
     };
-    let (archive, shard) = (open(true), Mutex::new(Shard::new(&sim)));
+    let archive = open(true);
+    let shard = Mutex::new(Shard::new(sim));
     let mut options = ArchiveOptions::default();
-    (options.keep, options.object_bytes, options.snapshot_bytes, options.index_entries) =
-        (KEEP, 1000, 4000, 4);
+    options.keep = KEEP;
+    options.object_bytes = 1000;
+    options.snapshot_bytes = 4000;
+    options.index_entries = 4;
+
     let mut checker = Checker::new(open(false));
     let mut result = open(false).claim(CLUSTER, 0).map_err(|error| error.to_string());
     let points = Mutex::new(Vec::new());
+
     let mut tasks: Vec<Box<dyn FnMut() -> u64 + Send>> = vec![
         Box::new(|| {
-            bucket.lock().step(&sim);
-            shard.lock().step(&sim);
+            bucket.lock().step(sim);
+            shard.lock().step(sim);
             sim.below(2 * SECOND)
         }),
         Box::new(|| {
-            result =
-                result.clone().and_then(|()| checker.check(&sim, &shard.lock(), &points.lock()));
+            if result.is_ok() {
+                result = checker.check(sim, &shard.lock(), &points.lock());
+            }
             sim.below(12 * SECOND)
         }),
-        Box::new(|| administer(&sim, &archive, &shard, &points)),
+        Box::new(|| administer(sim, &archive, &shard, &points)),
     ];
+
     for slot in 0..REPLICAS {
-        let (sim, shard) = (&sim, &shard);
-        let start = || {
-            (
-                Uploader::new(archive.clone(), options.clone()),
-                Maintenance::new(archive.clone(), options.clone()),
-            )
-        };
-        let (mut uploader, mut maintenance) = start();
+        let shard = &shard;
+        let new_uploader = || Uploader::new(archive.clone(), options.clone());
+        let new_maintenance = || Maintenance::new(archive.clone(), options.clone());
+        let mut uploader = new_uploader();
+        let mut maintenance = new_maintenance();
+
         // Errors need no handling: the checks see whatever they have left.
         tasks.push(Box::new(move || {
             if sim.chance(20) {
-                uploader = start().0;
+                uploader = new_uploader();
             }
+
             let replica = shard.lock().replica(slot);
             if matches!(uploader.round(&*replica, sim.chance(150)), Ok(true)) {
                 0
@@ -116,19 +132,20 @@ pub fn run(seed: u64, disabled: Option<Rule>) -> Outcome {
                 5 * SECOND
             }
         }));
+
         tasks.push(Box::new(move || {
             if sim.chance(20) {
-                maintenance = start().1;
+                maintenance = new_maintenance();
             }
             let replica = shard.lock().replica(slot);
             drop(maintenance.round(&*replica));
             sim.below(12 * SECOND)
         }));
     }
+
     sim.run(tasks, RUN_END);
-    let result = result.and_then(|()| checker.check_complete(&shard.lock()));
-    let (counts, trace) = sim.take_records();
-    Outcome { violation: result.err(), counts, trace }
+    result?;
+    checker.check_complete(&shard.lock())
 }
 
 /// Creates or deletes a restore point, or asks for a snapshot. Returns the next pause.
@@ -143,7 +160,9 @@ fn administer(
         drop(archive.request_snapshot(0));
     } else if sim.chance(200) {
         let point = points.lock().pop();
-        drop(point.map(|point| archive.delete_point(&point.name)));
+        if let Some(point) = point {
+            drop(archive.delete_point(&point.name));
+        }
     } else if let Some(position) = position {
         let cut = Cut { began: sim.now(), ended: sim.now(), positions: [(0, position)].into() };
         let point =
@@ -153,5 +172,6 @@ fn administer(
             points.lock().push(point);
         }
     }
+
     sim.below(20 * SECOND)
 }

@@ -20,8 +20,8 @@ enum Change {
 pub(super) struct Bucket {
     objects: BTreeMap<String, (Bytes, Version)>,
     writes: u64,
-    /// The names as listings show them.
-    listed: Vec<String>,
+    /// The names and sizes as listings show them.
+    listed: BTreeMap<String, u64>,
     late: Vec<(u64, Change)>,
     fails_until: u64,
     full_until: u64,
@@ -44,9 +44,14 @@ impl Bucket {
             sim.count("late requests");
             self.apply(sim, change);
         }
+
         if sim.chance(150) {
-            self.listed = self.objects.keys().cloned().collect();
+            self.listed.clear();
+            for (name, (bytes, _)) in &self.objects {
+                self.listed.insert(name.clone(), bytes.len() as u64);
+            }
         }
+
         let until = FAULTS_END.min(now + sim.below(180 * SECOND));
         if now < until && sim.chance(2) {
             sim.count("outages");
@@ -70,21 +75,19 @@ impl Bucket {
                         sim.count("swaps that lost")
                     }
                     _ => {
-                        // The name of the first probe has the real time.
+                        // A probe stays out of the trace, because its name contains the real time.
                         if name.contains('/') {
                             sim.trace(&format!("wrote {name}"));
                         }
+
                         self.writes += 1;
-                        self.objects.insert(
-                            name,
-                            (
-                                bytes,
-                                Version { tag: Some(self.writes.to_string()), generation: None },
-                            ),
-                        );
+                        let version =
+                            Version { tag: Some(self.writes.to_string()), generation: None };
+                        self.objects.insert(name, (bytes, version));
                         return true;
                     }
                 }
+
                 false
             }
         }
@@ -114,30 +117,37 @@ impl Client {
         if !self.is_faulty {
             return Ok(());
         }
-        self.sim.wait(self.sim.below(if self.draws_fault() { 40 * SECOND } else { SECOND / 10 }));
+        let longest = if self.draws_fault() { 40 * SECOND } else { SECOND / 10 };
+        self.sim.wait(self.sim.below(longest));
         let is_down = self.sim.now().0 < self.bucket.lock().fails_until;
         if is_down || self.draws_fault() { unavailable("503") } else { Ok(()) }
     }
 
     fn change(&self, change: Change) -> Result<bool, ArchiveError> {
-        let (sim, now) = (&*self.sim, self.sim.now().0);
-        let [is_late, is_doubled, is_unanswered] = [(); 3].map(|()| self.draws_fault());
+        let sim = &*self.sim;
+        let now = self.sim.now().0;
+        let is_late = self.draws_fault();
+        let is_doubled = self.draws_fault();
+        let is_unanswered = self.draws_fault();
         let mut bucket = self.bucket.lock();
         if matches!(change, Change::Write(..)) && now < bucket.full_until {
             sim.count("writes to a full bucket");
             return unavailable("the quota is exceeded");
         }
+
         if is_late {
             bucket.late.push((now + sim.below(60 * SECOND), change.clone()));
-            // Otherwise the client's retry has overtaken it.
+            // Either the client gives up, or its retry overtakes the late request.
             if sim.chance(500) {
                 return unavailable("timeout");
             }
         }
+
         if is_doubled {
             sim.count("doubled requests");
             bucket.apply(sim, change.clone());
         }
+
         if !bucket.apply(sim, change) {
             return Ok(false);
         }
@@ -160,13 +170,17 @@ impl Objects for Client {
         Ok(self.bucket.lock().objects.get(name).cloned())
     }
 
-    fn list(&self, prefix: &str, found: &mut dyn FnMut(String)) -> Result<(), ArchiveError> {
+    fn list(&self, prefix: &str, found: &mut dyn FnMut(String, u64)) -> Result<(), ArchiveError> {
         self.send()?;
         let bucket = self.bucket.lock();
-        if !bucket.objects.keys().eq(&bucket.listed) {
+        if !bucket.objects.keys().eq(bucket.listed.keys()) {
             self.sim.count("listings that lag");
         }
-        bucket.listed.iter().filter(|name| name.starts_with(prefix)).cloned().for_each(found);
+        for (name, bytes) in &bucket.listed {
+            if name.starts_with(prefix) {
+                found(name.clone(), *bytes);
+            }
+        }
         Ok(())
     }
 
@@ -176,6 +190,10 @@ impl Objects for Client {
             self.bucket.lock().objects.retain(|name, _| !names.contains(name));
             return Ok(());
         }
-        names.into_iter().try_for_each(|name| self.change(Change::Delete(name)).map(drop))
+
+        for name in names {
+            self.change(Change::Delete(name))?;
+        }
+        Ok(())
     }
 }

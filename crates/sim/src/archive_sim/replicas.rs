@@ -25,7 +25,7 @@ const SLOT_BYTES: u64 = 50 * PAGE_BYTES;
 
 #[derive(Default)]
 struct Log {
-    /// From LSN 0, also those that count as recycled.
+    /// All blocks from LSN 0 on, including those that count as recycled.
     blocks: Vec<(Epoch, Block)>,
     start: Lsn,
     retained: Lsn,
@@ -65,7 +65,9 @@ impl Replica {
     fn catch_up(&self, primary: &Self) {
         let known = self.log.lock().blocks.len();
         let missing = primary.log.lock().blocks[known..].to_vec();
-        missing.into_iter().for_each(|(epoch, block)| self.push(epoch, block));
+        for (epoch, block) in missing {
+            self.push(epoch, block);
+        }
     }
 
     fn recycle(&self) {
@@ -107,7 +109,10 @@ impl Source for Replica {
     }
 
     fn confirm(&self) -> Option<Position> {
-        self.position(self.view().commit).filter(|_| self.log.lock().is_primary)
+        if !self.log.lock().is_primary {
+            return None;
+        }
+        self.position(self.view().commit)
     }
 
     fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>, ArchiveError> {
@@ -115,14 +120,9 @@ impl Source for Replica {
         if from < log.start {
             return Err(ArchiveError::Local("the log is recycled".to_owned()));
         }
-        Ok(log
-            .blocks
-            .iter()
-            .map(|it| &it.1)
-            .filter(|it| it.lsn() >= from && it.end() <= to)
-            .take(3)
-            .cloned()
-            .collect())
+        let blocks = log.blocks.iter().map(|(_, block)| block);
+        let wanted = blocks.filter(|block| block.lsn() >= from && block.end() <= to);
+        Ok(wanted.take(3).cloned().collect())
     }
 
     fn retain(&self, from: Lsn) {
@@ -173,7 +173,8 @@ impl Shard {
     }
 
     pub(super) fn step(&mut self, sim: &Arc<Scheduler>) {
-        let (other, is_calm) = (1 - self.primary, sim.now().0 >= FAULTS_END);
+        let other = 1 - self.primary;
+        let is_calm = sim.now().0 >= FAULTS_END;
         match self.deposed {
             Some(_) if is_calm || sim.chance(60) => {
                 if std::mem::take(&mut self.is_forked) {
@@ -195,6 +196,7 @@ impl Shard {
                 } else {
                     self.replicas[other].catch_up(&self.primary());
                 }
+
                 self.replicas[self.primary].log.lock().is_preferred = true;
                 self.deposed = Some(self.epoch);
                 self.promote(sim, other);
@@ -206,30 +208,36 @@ impl Shard {
             }
             None => {}
         }
+
         if !is_calm && sim.chance(700) {
             self.commit(sim, self.primary, self.epoch);
         }
-        self.replicas.iter().for_each(|replica| replica.recycle());
+
+        for replica in &self.replicas {
+            replica.recycle();
+        }
     }
 
     fn promote(&mut self, sim: &Scheduler, slot: usize) {
         self.replicas[self.primary].log.lock().is_primary = false;
         self.replicas[slot].log.lock().is_primary = true;
         self.replicas[slot].log.lock().is_preferred = true;
-        (self.primary, self.epoch) =
-            (slot, Epoch { number: self.epoch.number + 1, nonce: sim.below(u64::MAX).into() });
+        self.primary = slot;
+        self.epoch = Epoch { number: self.epoch.number + 1, nonce: sim.below(u64::MAX).into() };
         self.commit(sim, slot, self.epoch);
     }
 
     /// Commits a row, or the first block of an epoch.
     fn commit(&mut self, sim: &Scheduler, slot: usize, epoch: Epoch) {
-        let (replica, now) = (&self.replicas[slot], sim.now());
+        let replica = &self.replicas[slot];
+        let now = sim.now();
         let last = replica
             .log
             .lock()
             .blocks
             .last()
             .map(|(epoch, block)| (*epoch, block.end(), block.hash_after()));
+
         let (previous, lsn, hash_before) = last.unwrap_or_default();
         let seal = Seal {
             log: LOG,
@@ -240,6 +248,7 @@ impl Shard {
             commit: lsn,
             sealed_micros: now.0,
         };
+
         let block = if previous == epoch {
             let op =
                 Op::Put { key: sim.below(40).to_string().into(), value: now.0.to_string().into() };
@@ -252,9 +261,10 @@ impl Shard {
                 &seal,
             )
         };
+
         let position = Position::new(epoch, block.end());
         replica.push(epoch, block);
-        self.history
-            .insert(position, (now, replica.store.hash(&KeyRange::all()).ok().map(|it| it.hash)));
+        let hash = replica.store.hash(&KeyRange::all()).ok().map(|state| state.hash);
+        self.history.insert(position, (now, hash));
     }
 }

@@ -16,6 +16,7 @@ mod operations;
 mod operator;
 mod outage;
 mod plan;
+mod rows;
 mod snapshots;
 mod votes;
 
@@ -51,6 +52,7 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
         let micros = world.rng.range(0..50_000);
         world.after(micros, move |world| world.start_agent(host));
     }
+
     world.after(300_000, ClusterSim::run_operator);
     world.run_with_faults(2_000_000);
     world.survive_dead_host();
@@ -59,6 +61,7 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
     if world.control.plan.has_restored_standby && Cluster::must_converge(&world) {
         world.survive_restored_standby();
     }
+
     if !Cluster::must_converge(&world) {
         // The safety properties still hold, and a forced activation may finish only now.
         world.run_millis(8_000);
@@ -71,7 +74,7 @@ type ClusterSim = World<Cluster>;
 struct Cluster {
     plan: ClusterPlan,
     hosts: Vec<Host>,
-    /// By node.
+    /// The instance of each node, by the node's number.
     instances: Vec<Instance>,
     operator: Operator,
     /// The highest applied LSN of any catalog replica.
@@ -124,8 +127,9 @@ impl ControlPlane for Cluster {
 
     fn may_lag(world: &ClusterSim, node: usize) -> bool {
         let catalog = world.primary(0).and_then(|node| world.nodes[node].store.catalog());
-        let row = catalog
-            .and_then(|it| it.read(|state| state.instances.get(&instances::dbid(node)).cloned()));
+        let row = catalog.and_then(|catalog| {
+            catalog.read(|state| state.instances.get(&instances::dbid(node)).cloned())
+        });
         row.is_some_and(|row| row.desired_state == DesiredState::Removed)
             || world.shard_of(node).config.replica(instance(node)).is_none()
     }
@@ -191,11 +195,12 @@ impl ControlPlane for Cluster {
             CoreEvent::SteppedDown { .. } | CoreEvent::SwitchedOver { .. } => {
                 world.set_coordinator_serving(node, None);
             }
-            CoreEvent::LogTruncated(_) => world.stats.diverged_logs += u64::from(holds_rows),
+            CoreEvent::LogTruncated(_) if holds_rows => world.stats.diverged_logs += 1,
             // The process of a mirror exits, so that the coordinator learns why it needs recovery.
             // A primary reports the same event about its mirrors.
             CoreEvent::NeedsBaseBackup { .. }
-                if holds_rows && world.core(node).is_some_and(|it| it.role() == Role::Mirror) =>
+                if holds_rows
+                    && world.core(node).is_some_and(|core| core.role() == Role::Mirror) =>
             {
                 world.exit(node, Exit::Failed("it must be rebuilt from its primary"));
             }

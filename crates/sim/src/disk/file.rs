@@ -18,6 +18,8 @@ use crate::rng::Rng;
 /// The largest unit that the disk writes atomically.
 pub(super) const SECTOR_BYTES: u64 = 512;
 const SECTOR_USIZE: usize = 512;
+/// A set of the sectors of a page has one bit for each.
+pub(super) const ALL_SECTORS: u8 = 0xFF;
 
 /// The cached and the durable contents of a file.
 #[derive(Clone, Default)]
@@ -41,9 +43,9 @@ pub(super) struct Snapshot {
 
 impl SimFile {
     /// Returns a file with durable contents.
-    pub(super) fn durable(shard: &[u8]) -> Self {
+    pub(super) fn durable(contents: &[u8]) -> Self {
         let mut file = Self::default();
-        file.cache.write(0, shard);
+        file.cache.write(0, contents);
         file.platter = file.cache.clone();
         file
     }
@@ -73,6 +75,7 @@ impl SimFile {
         let shown = self.read(at, len)?;
         let mut found = SparseBytes::default();
         found.write(0, &shown);
+
         for page in pages(at, shown.len() as u64) {
             if !self.dirty.contains_key(&page) {
                 let start = (page * PAGE_BYTES).max(at);
@@ -100,6 +103,7 @@ impl SimFile {
         for page in pages(at, len) {
             self.dirty.insert(page, stamp);
         }
+
         for sector in at / SECTOR_BYTES..at.saturating_add(len).div_ceil(SECTOR_BYTES) {
             if self.unreadable.is_empty() {
                 break;
@@ -115,12 +119,14 @@ impl SimFile {
             .filter(|page| self.dirty.contains_key(page) && !covers(at, end, *page))
             .collect();
         self.write(at, bytes, stamp);
+
         for page in pages(at, bytes.len() as u64) {
             self.write_sectors(page, sectors_within(at, end, page));
             if !before.contains(&page) {
                 self.dirty.remove(&page);
             }
         }
+
         self.before_empty = None;
         if self.platter.len() < end {
             self.platter.set_len(end);
@@ -141,15 +147,16 @@ impl SimFile {
     /// version.
     pub(super) fn synced(&mut self, snapshot: Snapshot) {
         self.before_empty = None;
-        for (page, stamp, shard) in snapshot.pages {
+        for (page, stamp, contents) in snapshot.pages {
             let Some(now) = self.dirty.get(&page) else {
                 continue;
             };
             if *now == stamp {
                 self.dirty.remove(&page);
             }
-            self.platter.set_page(page, shard);
+            self.platter.set_page(page, contents);
         }
+
         if self.platter.len() < snapshot.len {
             self.platter.set_len(snapshot.len);
         }
@@ -162,7 +169,7 @@ impl SimFile {
         let lost = rng.pick(&failing).copied();
         for page in failing {
             if Some(page) != lost && rng.chance(500) {
-                self.write_sectors(page, 0xFF);
+                self.write_sectors(page, ALL_SECTORS);
             }
             self.dirty.remove(&page);
         }
@@ -173,7 +180,7 @@ impl SimFile {
         let dirty: Vec<u64> = self.dirty.range(range).map(|(page, _)| *page).collect();
         for page in dirty {
             if rng.chance(per_mille) {
-                let sectors = if rng.chance(700) { 0xFF } else { random_sectors(rng) };
+                let sectors = if rng.chance(700) { ALL_SECTORS } else { random_sectors(rng) };
                 self.write_sectors(page, sectors);
             }
         }
@@ -195,8 +202,9 @@ impl SimFile {
         let len = self.cache.len();
         self.cache = self.platter.clone();
         self.cache.set_len(len);
-        for (page, shard) in dirty {
-            self.cache.set_page(page, shard);
+
+        for (page, contents) in dirty {
+            self.cache.set_page(page, contents);
         }
     }
 
@@ -209,6 +217,7 @@ impl SimFile {
             }
             _ => self.keep_some_dirty_pages(rng, report),
         }
+
         self.dirty.clear();
         self.cache = self.platter.clone();
     }
@@ -221,10 +230,16 @@ impl SimFile {
         pages: &dyn Fn(u64) -> u8,
         report: &mut CrashReport,
     ) {
-        let is_loose = self.before_empty.is_some() || self.platter.len() != self.cache.len();
-        let keeps_size = !is_loose || names(report.names_kept + report.names_lost);
-        report.names_kept += u64::from(is_loose && keeps_size);
-        report.names_lost += u64::from(is_loose && !keeps_size);
+        let has_unsynced_size =
+            self.before_empty.is_some() || self.platter.len() != self.cache.len();
+        let keeps_size = !has_unsynced_size || names(report.names_kept + report.names_lost);
+        if has_unsynced_size && keeps_size {
+            report.names_kept += 1;
+        }
+        if has_unsynced_size && !keeps_size {
+            report.names_lost += 1;
+        }
+
         let old = self.before_empty.take();
         let dirty = std::mem::take(&mut self.dirty);
         if keeps_size {
@@ -234,19 +249,22 @@ impl SimFile {
             self.cache = old.clone();
             self.platter = old;
         }
+
         let end = self.platter.len();
         for page in dirty.into_keys().filter(|page| page.saturating_mul(PAGE_BYTES) < end) {
             if is_same_page(self.cache.page(page), self.platter.page(page)) {
                 continue;
             }
+
             let sectors = pages(report.pages_kept + report.pages_lost + report.pages_torn);
             match sectors {
                 0 => report.pages_lost += 1,
-                0xFF => report.pages_kept += 1,
+                ALL_SECTORS => report.pages_kept += 1,
                 _ => report.pages_torn += 1,
             }
             self.write_sectors(page, sectors);
         }
+
         self.cache = self.platter.clone();
     }
 
@@ -257,12 +275,14 @@ impl SimFile {
             let sectors = survival.sectors(page, rng);
             match sectors {
                 0 => report.pages_lost += 1,
-                0xFF => report.pages_kept += 1,
+                ALL_SECTORS => report.pages_kept += 1,
                 _ => report.pages_torn += 1,
             }
             self.write_sectors(page, sectors);
         }
-        let (durable, seen) = (self.platter.len(), self.cache.len());
+
+        let durable = self.platter.len();
+        let seen = self.cache.len();
         let len = match rng.below(4) {
             0 => durable,
             1 => rng.range(durable..seen) / SECTOR_BYTES * SECTOR_BYTES,
@@ -276,10 +296,11 @@ impl SimFile {
         if at >= self.cache.len() {
             return false;
         }
+
         for side in [&mut self.cache, &mut self.platter] {
             let there = side.read(at, 1).first().copied();
             if let Some(byte) = there {
-                side.write(at, &[byte ^ 1 << (bit % 8)]);
+                side.write(at, &[byte ^ (1 << (bit % 8))]);
             }
         }
         true
@@ -292,6 +313,7 @@ impl SimFile {
         if at >= self.cache.len() {
             return false;
         }
+
         self.dirty.remove(&page);
         self.cache.set_page(page, None);
         self.platter.set_page(page, None);
@@ -305,6 +327,7 @@ impl SimFile {
         if to >= self.cache.len() || !self.lose_page(at) {
             return false;
         }
+
         self.dirty.remove(&(to / PAGE_BYTES));
         self.cache.set_page(to / PAGE_BYTES, written.clone());
         self.platter.set_page(to / PAGE_BYTES, written);
@@ -321,13 +344,13 @@ impl SimFile {
         let from = self.cache.page(page);
         match sectors {
             0 => {}
-            0xFF => self.platter.set_page(page, from.cloned()),
+            ALL_SECTORS => self.platter.set_page(page, from.cloned()),
             _ => {
                 let mut merged =
                     self.platter.page(page).cloned().unwrap_or_else(|| Arc::new([0; 4096]));
                 let whole = Arc::make_mut(&mut merged);
                 for (index, into) in whole.chunks_exact_mut(SECTOR_USIZE).enumerate() {
-                    if sectors & 1 << index == 0 {
+                    if sectors & (1 << index) == 0 {
                         continue;
                     }
                     match from.and_then(|page| page.chunks_exact(SECTOR_USIZE).nth(index)) {
@@ -342,9 +365,9 @@ impl SimFile {
 }
 
 /// Returns whether two pages are equal. A missing page consists of zeros.
-fn is_same_page(one: Option<&Page>, other: Option<&Page>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => one == other,
+fn is_same_page(left: Option<&Page>, right: Option<&Page>) -> bool {
+    match (left, right) {
+        (Some(left), Some(right)) => left == right,
         (Some(page), None) | (None, Some(page)) => page.iter().all(|byte| *byte == 0),
         (None, None) => true,
     }
@@ -364,7 +387,7 @@ pub(super) fn pages(at: u64, len: u64) -> Range<u64> {
 }
 
 fn covers(at: u64, end: u64, page: u64) -> bool {
-    sectors_within(at, end, page) == 0xFF
+    sectors_within(at, end, page) == ALL_SECTORS
         && at <= page * PAGE_BYTES
         && end >= (page + 1).saturating_mul(PAGE_BYTES)
 }
@@ -372,9 +395,12 @@ fn covers(at: u64, end: u64, page: u64) -> bool {
 /// Returns the sectors of a page that a range of bytes touches.
 fn sectors_within(at: u64, end: u64, page: u64) -> u8 {
     let start = page * PAGE_BYTES;
-    (0..8_u64).fold(0, |mask, sector| {
+    let mut sectors = 0;
+    for sector in 0..8_u64 {
         let from = start + sector * SECTOR_BYTES;
-        let touched = at < from + SECTOR_BYTES && from < end;
-        mask | u8::from(touched) << sector
-    })
+        if at < from + SECTOR_BYTES && from < end {
+            sectors |= 1 << sector;
+        }
+    }
+    sectors
 }

@@ -82,13 +82,16 @@ impl Names {
         let first = rng.below(total + 1);
         let per_mille = u32::try_from(rng.range(100..1000)).unwrap_or(500);
         let by_order = ordered || rng.chance(500);
+
         let mut kept = 0;
         for (index, change) in (0_u64..).zip(&changes) {
-            if if by_order { index < first } else { rng.chance(per_mille) } {
+            let survives = if by_order { index < first } else { rng.chance(per_mille) };
+            if survives {
                 apply(&mut self.durable, &change.op);
                 kept += 1;
             }
         }
+
         self.seen = self.durable.clone();
         (kept, total - kept)
     }
@@ -103,6 +106,7 @@ impl Names {
             apply(&mut self.durable, &change.op);
             kept += 1;
         }
+
         self.seen = self.durable.clone();
         (kept, total - kept)
     }
@@ -112,11 +116,12 @@ impl Names {
         self.pending.retain(|change| match change.op {
             NameOp::Set(other, _) | NameOp::Remove(other) => other != name,
         });
+
         for map in [&mut self.seen, &mut self.durable] {
             match inode {
-                Some(inode) => drop(map.insert(name, inode)),
-                None => drop(map.remove(&name)),
-            }
+                Some(inode) => map.insert(name, inode),
+                None => map.remove(&name),
+            };
         }
     }
 
@@ -145,7 +150,9 @@ fn apply(names: &mut BTreeMap<FileId, Inode>, op: &NameOp) {
             names.retain(|_, other| *other != inode);
             names.insert(name, inode);
         }
-        NameOp::Remove(name) => drop(names.remove(&name)),
+        NameOp::Remove(name) => {
+            names.remove(&name);
+        }
     }
 }
 
@@ -184,6 +191,7 @@ mod tests {
                     _ => names.set(name, rng.below(3), stamp),
                 }
             }
+
             names.power_cut(false, &mut rng);
             let inodes: Vec<Inode> = names.seen().map(|(_, inode)| inode).collect();
             assert_eq!(inodes.len(), inodes.iter().collect::<BTreeSet<_>>().len());
@@ -203,6 +211,7 @@ mod tests {
             assert_eq!(names.find(OLD), Some(1));
             lost |= names.find(NEW).is_none() && names.find(FileId::Control(0)).is_none();
         }
+
         assert!(lost);
     }
 

@@ -91,11 +91,13 @@ impl DiskState {
         if self.crashed {
             return false;
         }
+
         self.trace.add_submitted(self.now, op, &io);
         let crashes = self.crash_at.is_some_and(|at| self.operations >= at);
         if !crashes {
             self.operations += 1;
         }
+
         let pending = PendingOp {
             due: self.now.plus(self.latency(&io)),
             stamp: self.next_stamp(),
@@ -114,7 +116,8 @@ impl DiskState {
     pub(super) fn answer_closed(&mut self, into: &mut Vec<Completion>) {
         into.extend(self.completed.drain(..).map(|(op, _)| (op, Err(DiskError::Closed))));
         for pending in &mut self.in_flight {
-            if !std::mem::replace(&mut pending.is_answered, true) {
+            if !pending.is_answered {
+                pending.is_answered = true;
                 into.push((pending.op, Err(DiskError::Closed)));
             }
         }
@@ -126,6 +129,7 @@ impl DiskState {
         if self.crashed {
             return;
         }
+
         let now = self.now;
         let mut due: Vec<PendingOp> =
             self.in_flight.extract_if(.., |pending| pending.due <= now).collect();
@@ -202,20 +206,21 @@ impl DiskState {
     }
 
     fn latency(&mut self, io: &DiskOp) -> u64 {
-        let pace = &self.options.latency;
+        let latency = &self.options.latency;
         let range = match io {
             DiskOp::Write { dsync: true, .. } | DiskOp::Sync(_) | DiskOp::SyncDir(_) => {
-                &pace.sync_micros
+                &latency.sync_micros
             }
-            DiskOp::Write { .. } | DiskOp::Zero { .. } => &pace.write_micros,
+            DiskOp::Write { .. } | DiskOp::Zero { .. } => &latency.write_micros,
             DiskOp::Read { .. } | DiskOp::ReadDevice { .. } | DiskOp::Len(_) | DiskOp::List(_) => {
-                &pace.read_micros
+                &latency.read_micros
             }
-            DiskOp::Create(_) | DiskOp::Rename(..) | DiskOp::Remove(_) => &pace.name_micros,
+            DiskOp::Create(_) | DiskOp::Rename(..) | DiskOp::Remove(_) => &latency.name_micros,
         };
+
         let micros = self.rng.range(range.clone());
-        if self.rng.chance(pace.slow_per_mille) {
-            return micros.saturating_add(self.rng.range(pace.slow_micros.clone()));
+        if self.rng.chance(latency.slow_per_mille) {
+            return micros.saturating_add(self.rng.range(latency.slow_micros.clone()));
         }
         micros
     }
@@ -237,7 +242,7 @@ impl DiskState {
     }
 
     pub(super) fn execute(&mut self, pending: PendingOp) -> Result<DiskOutput, DiskError> {
-        let PendingOp { io, stamp, snapshot: covers, .. } = pending;
+        let PendingOp { io, stamp, snapshot, .. } = pending;
         match io {
             DiskOp::Write { file, at, parts, dsync } => {
                 let bytes = join(&parts);
@@ -245,6 +250,7 @@ impl DiskState {
                 let per_mille = self.options.writeback_per_mille;
                 let mut rng = self.rng.clone();
                 let target = self.find_mut(file)?;
+
                 if dsync {
                     target.write_durably(at, &bytes, stamp);
                 } else {
@@ -258,7 +264,7 @@ impl DiskState {
                 self.find_mut(file)?.zero(at, len, stamp);
             }
             DiskOp::Sync(file) => {
-                let (inode, snapshot) = covers.ok_or_else(|| not_found(file))?;
+                let (inode, snapshot) = snapshot.ok_or_else(|| not_found(file))?;
                 if let Some(file) = self.files.get_mut(&inode) {
                     file.synced(snapshot);
                 }
@@ -285,6 +291,7 @@ impl DiskState {
             }
             DiskOp::List(dir) => return Ok(self.list(dir)),
         }
+
         Ok(DiskOutput::Done)
     }
 
@@ -297,12 +304,14 @@ impl DiskState {
                 let part = self.rng.below(bytes.len() as u64 + 1);
                 let begun = bytes.slice(..usize::try_from(part).unwrap_or(0));
                 self.check_space(file, "write", at, part)?;
+
                 let mut rng = self.rng.clone();
                 let target = self.find_mut(file)?;
                 target.write(at, &begun, stamp);
                 if dsync {
                     target.fail_sync(pages(at, part), &mut rng);
                 }
+
                 self.rng = rng;
                 Err(io_error(file.name(), "write"))
             }
@@ -374,6 +383,7 @@ impl DiskState {
         if self.options.capacity_bytes.is_some_and(|capacity| self.used_bytes() >= capacity) {
             return Err(DiskError::NoSpace { file: name.name(), operation: "create" });
         }
+
         let inode = self.add_file(SimFile::default());
         self.names.set(name, inode, stamp);
         Ok(())
@@ -384,6 +394,7 @@ impl DiskState {
             let cause = format!("{to} is in another directory");
             return Err(DiskError::Failed { file: from.name(), operation: "rename", cause });
         }
+
         let inode = self.names.find(from).ok_or_else(|| not_found(from))?;
         if from != to {
             self.names.set(to, inode, stamp);
@@ -393,11 +404,16 @@ impl DiskState {
 
     fn list(&self, dir: Dir) -> DiskOutput {
         DiskOutput::Files {
-            ours: self.names.seen().map(|(name, _)| name).filter(|n| n.dir() == dir).collect(),
+            ours: self
+                .names
+                .seen()
+                .map(|(name, _)| name)
+                .filter(|name| name.dir() == dir)
+                .collect(),
             foreign: self
                 .foreign
                 .iter()
-                .filter(|(of, _)| *of == dir)
+                .filter(|(parent, _)| *parent == dir)
                 .map(|(_, name)| name.clone())
                 .collect(),
         }
@@ -423,6 +439,7 @@ impl DiskState {
         let Some(capacity) = self.options.capacity_bytes else {
             return Ok(());
         };
+
         let growth = page_up(end).saturating_sub(page_up(file.cache().len()));
         if growth > 0 && growth > capacity.saturating_sub(self.used_bytes()) {
             return Err(DiskError::NoSpace { file: name.name(), operation });
@@ -433,7 +450,7 @@ impl DiskState {
 
 fn join(parts: &[Bytes]) -> Bytes {
     match parts {
-        [one] => one.clone(),
+        [part] => part.clone(),
         parts => parts.concat().into(),
     }
 }

@@ -7,7 +7,7 @@
 
 mod connections;
 mod node;
-pub mod plans;
+mod plans;
 mod steps;
 mod world;
 
@@ -17,8 +17,11 @@ use std::time::Instant;
 use outrigger_replica::rules::Rules;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-pub use steps::{Bounds, Step};
-pub use world::{Coverage, World};
+pub use plans::{MODEL_PLANS, ModelPlan, with_links_down, without_rule};
+pub use steps::Bounds;
+use steps::Step;
+pub use world::Coverage;
+use world::World;
 
 const PROPERTY: &str = "nothing acknowledged is lost, and at most one replica serves";
 
@@ -84,24 +87,28 @@ pub struct Exploration {
 /// violation.
 #[must_use]
 pub fn explore(
-    begin: StartState,
-    down: u8,
+    start: StartState,
+    links_down: u8,
     bounds: Bounds,
     rules: Rules,
     steps: usize,
 ) -> Exploration {
     let coverage = Arc::new(Coverage::default());
-    let nodes = if matches!(begin, StartState::Cold | StartState::Serving) { 2 } else { 3 };
+    let nodes = if matches!(start, StartState::Cold | StartState::Serving) { 2 } else { 3 };
     let mut world = World::cold(rules, nodes, Arc::clone(&coverage));
-    if begin != StartState::Cold {
-        (0..nodes).for_each(|node| world.start(node));
+    if start != StartState::Cold {
+        for node in 0..nodes {
+            world.start(node);
+        }
         world.settle();
     }
-    if begin == StartState::AtFloor {
+
+    if start == StartState::AtFloor {
         world.crash(2, true, true);
         world.settle();
     }
-    world.begin_exploration(down, &bounds);
+
+    world.begin_exploration(links_down, &bounds);
     let began = Instant::now();
     let checker = FailoverModel { bounds, initial: world }
         .checker()
@@ -110,18 +117,20 @@ pub fn explore(
         .target_state_count(steps)
         .spawn_bfs()
         .join();
-    let broken = checker.discovery(PROPERTY).map(|path| {
+
+    let violation = checker.discovery(PROPERTY).map(|path| {
         let text = path.last_state().violation.clone().unwrap_or_default();
         let steps = path.into_vec().into_iter();
         (text, steps.map(|(world, step)| format!("{step:?} <- {world:?}")).collect())
     });
+
     Exploration {
         unique_states: checker.unique_state_count(),
         steps: checker.state_count(),
         depth: checker.max_depth(),
-        exhaustive: checker.state_count() < steps && broken.is_none(),
+        exhaustive: checker.state_count() < steps && violation.is_none(),
         seconds: began.elapsed().as_secs_f64(),
-        violation: broken,
+        violation,
         coverage,
     }
 }

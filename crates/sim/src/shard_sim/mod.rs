@@ -1,9 +1,11 @@
-//! The scripted control plane: one shard whose configuration the production catalog and register
-//! record, while a test or the seed decides when a replica is promoted.
+//! The scripted control plane: one shard whose configuration the production register records, while
+//! a test or the seed decides when a replica is promoted.
 //!
 //! No failure detector and no agent stand between a fault and the replicas, so this control plane
 //! reaches orders of events that a real coordinator would take thousands of runs to produce.
 
+#[cfg(feature = "simulators")]
+mod catalog;
 mod config_store;
 mod coordinator;
 mod operator;
@@ -16,7 +18,7 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::{Action, SwitchoverRequest};
 use outrigger_wal::{Lsn, Micros};
 
-use self::config_store::ConfigStore;
+use self::config_store::{ConfigStore, DurableRegister};
 pub use self::script::StaleAck;
 use crate::world::{
     ControlPlane, DiskSnapshot, Exit, NodeState, Outcome, Plan, SHARD, World, first_config,
@@ -58,6 +60,7 @@ impl ControlPlane for ScriptedCoordinator {
         if world.plan.faults.coordinator > 0 {
             world.inject_coordinator_faults();
         }
+
         if world.happens(world.plan.faults.rollback) {
             let node = world.random_node();
             world.snapshot_disk(node);
@@ -69,14 +72,16 @@ impl ControlPlane for ScriptedCoordinator {
         let retained_end = world.shards[0].checker.retained_end();
         let has_lost_commits =
             shadow.holds_lost_commits && retained_end.is_some_and(|end| shadow.commit > end);
+
         // The replica may lack blocks that are corrupt on the primary.
-        let is_primary_corrupt =
-            world.primary(0).is_some_and(|it| world.nodes[it].shadow.corrupt_block.is_some());
+        let is_primary_corrupt = world
+            .primary(0)
+            .is_some_and(|primary| world.nodes[primary].shadow.corrupt_block.is_some());
         let may_need_base_backup =
             shadow.rolled_back_from > Lsn::ZERO || has_lost_commits || is_primary_corrupt;
         shadow.corrupt_block.is_some()
             || world.nodes[node].state == NodeState::Corrupt
-            || may_need_base_backup && !world.is_in_sync(node)
+            || (may_need_base_backup && !world.is_in_sync(node))
     }
 
     fn on_exit(world: &mut ShardSim, node: usize, exit: Exit) {
@@ -86,16 +91,16 @@ impl ControlPlane for ScriptedCoordinator {
 }
 
 impl ShardSim {
-    /// Creates a new shard: empty logs, all replicas in sync, no process running.
-    #[must_use]
-    pub fn new(plan: Plan) -> Self {
-        let (replicas, networks) = (plan.replicas, 0..plan.networks);
+    /// Creates a new shard, and records its first configuration in this empty register.
+    pub(crate) fn with_register(plan: Plan, register: impl DurableRegister + 'static) -> Self {
+        let replicas = plan.replicas;
+        let networks = 0..plan.networks;
         let config = first_config(replicas, |node| {
             networks.clone().map(|network| format!("node-{node}.{network}:1")).collect()
         });
         let config = ShardConfig { min_in_sync: plan.min_in_sync, ..config };
         let control = ScriptedCoordinator {
-            store: ConfigStore::new(config.clone(), plan.rules),
+            store: ConfigStore::new(Box::new(register), config.clone(), plan.rules),
             is_down: false,
             is_deciding: false,
             pending_switchover: None,
@@ -103,6 +108,7 @@ impl ShardSim {
             last_served: Micros(0),
             snapshots: BTreeMap::new(),
         };
+
         let mut world = Self::empty(plan, replicas + 1, control);
         let created = world.control.store.create_shard();
         world.record_verdict(created);
@@ -145,13 +151,16 @@ impl ShardSim {
     /// replica has reported as durable since. Without that knowledge no rule can prevent a loss.
     fn maybe_roll_back(&mut self, node: usize) {
         let Some(snapshot) = self.control.snapshots.get(&node) else { return };
+
         // Reports that no record contains are lost when the coordinator restarts.
         let register = match self.plan.faults.coordinator {
             0 => self.control.store.register_with_reports(),
             _ => self.control.store.recorded_register(),
         };
-        let (floor, shadow) = (register.durable_floor(instance(node)), &self.nodes[node].shadow);
+        let floor = register.durable_floor(instance(node));
+        let shadow = &self.nodes[node].shadow;
         let is_known = floor.epoch >= shadow.epoch && floor.lsn >= shadow.durable;
+
         if is_known
             && snapshot.shadow.durable < shadow.durable
             && !self.healed

@@ -18,7 +18,10 @@ impl<C: ControlPlane> World<C> {
             Action::Dial { link, peer, addresses, .. } => {
                 let Some(to) = self.node_of(peer) else { return };
                 let resolves = self.control.resolves(&addresses, to);
-                self.stats.unresolved_dials += u64::from(!resolves);
+                if !resolves {
+                    self.stats.unresolved_dials += 1;
+                }
+
                 let round_trip = self.network.delay() + self.network.delay();
                 self.after_if_alive(round_trip, self.process_id(node), move |world| {
                     let is_open = resolves && world.accept(node, link, to);
@@ -53,16 +56,19 @@ impl<C: ControlPlane> World<C> {
     }
 
     fn submit(&mut self, node: usize, op: OpId, io: DiskOp) {
-        let (activity, submitter) = (disk_activity(&io), &mut self.nodes[node]);
+        let activity = disk_activity(&io);
+        let submitter = &mut self.nodes[node];
         if let DiskOp::Write { file: FileId::Segment(_), parts, .. } = &io {
             let log = submitter.identity.log;
             for header in parts.iter().filter_map(|part| BlockHeader::decode(part, log).ok()) {
                 submitter.shadow.add_boundary(header.lsn, header.hash_before);
             }
         }
+
         if let (Some(activity), Some(process)) = (activity, &mut submitter.process) {
             process.disk_activity.insert(op, activity);
         }
+
         submitter.disk.submit(op, io);
         let per_mille = self.plan.faults.kill_segment_change;
         if per_mille > 0 && activity == Some(DiskActivity::SegmentFiles) && self.happens(per_mille)
@@ -74,30 +80,43 @@ impl<C: ControlPlane> World<C> {
 
     /// Opens a dialled connection if the peer runs and can be reached.
     fn accept(&mut self, from: usize, link: LinkId, to: usize) -> bool {
-        let passes = self.can_connect(from, to);
-        let Some(peer) = self.nodes[to].process.as_mut().filter(|_| passes) else { return false };
+        if !self.can_connect(from, to) {
+            return false;
+        }
+        let Some(peer) = &mut self.nodes[to].process else { return false };
         let incoming = peer.incoming_link();
         self.connect(from, link, to, incoming);
         true
     }
 
     fn apply_blocks(&mut self, node: usize, blocks: &[Block]) {
-        let (Some(core), Some(last)) = (self.core(node), blocks.last()) else { return };
-        let (id, commit, end) = (self.process_id(node), core.commit(), last.end());
+        let Some(core) = self.core(node) else { return };
+        let Some(last) = blocks.last() else { return };
+        let id = self.process_id(node);
+        let commit = core.commit();
+        let end = last.end();
         let is_checked = !self.nodes[node].shadow.holds_lost_commits;
-        for block in blocks.iter().filter(|_| is_checked) {
-            let (end, hash) = (block.end(), block.hash_after());
-            self.check(node, |checker, _| checker.check_apply(node, end, hash, commit));
+
+        if is_checked {
+            for block in blocks {
+                let end = block.end();
+                let hash = block.hash_after();
+                self.check(node, |checker, _| checker.check_apply(node, end, hash, commit));
+            }
         }
+
         match self.nodes[node].store.receive(blocks) {
             Ok(_) if !is_checked => {}
             Ok(records) => self.check(node, |checker, _| checker.record_applied(node, &records)),
             Err(error) => self.record_violation(format!("node {node}: {error}")),
         }
+
         let micros = self.rng.range(50..2_000);
         self.after_if_alive(micros, id, move |world| world.finish_applying(node, end));
         let Some(process) = &mut self.nodes[node].process else { return };
-        if !std::mem::replace(&mut process.is_checkpointing, true) {
+
+        if !process.is_checkpointing {
+            process.is_checkpointing = true;
             let micros = self.rng.range(10_000..1_500_000);
             self.after_if_alive(micros, id, move |world| {
                 let micros = world.rng.range(1_000..20_000);
@@ -114,6 +133,7 @@ impl<C: ControlPlane> World<C> {
             Ok(effects) => self.check(node, |checker, _| checker.record_effects(node, &effects)),
             Err(error) => return self.record_violation(format!("node {node}: {error}")),
         }
+
         C::on_applied(self, node);
         self.deliver(node, Input::Applied(to));
         if is_checked
@@ -138,8 +158,11 @@ impl<C: ControlPlane> World<C> {
 
     fn truncate_log(&mut self, node: usize, at: Lsn, hash: Option<RunningHash>) {
         let applied = self.nodes[node].store.applied();
-        self.check(node, |it, shadow| it.check_truncation(node, at, shadow.commit, applied));
+        self.check(node, |checker, shadow| {
+            checker.check_truncation(node, at, shadow.commit, applied)
+        });
         self.plan_disk_crash(node, self.plan.faults.crash_truncate);
+
         let Some(truncated) = self.nodes[node].truncate_log(at, hash) else { return };
         self.record_verdict(truncated.verdict.map_err(|error| format!("node {node}: {error}")));
         if self.has_disk_crashed(node) {
@@ -149,9 +172,11 @@ impl<C: ControlPlane> World<C> {
             self.nodes[node].shadow.truncate(at);
             return self.exit(node, Exit::Killed);
         }
+
         let input = Input::LogTruncated(Box::new(truncated.log));
         let micros = self.rng.range(100..30_000);
         self.after_if_alive(micros, self.process_id(node), move |world| world.deliver(node, input));
+
         for (op, result) in truncated.completions {
             self.deliver(node, Input::Io(op, result));
         }
@@ -164,7 +189,8 @@ impl<C: ControlPlane> World<C> {
                 self.stats.step_downs += 1;
                 self.note_step_down(node, epoch);
                 let Some(to) = self.node_of(to) else { return };
-                let (old, new) = (&self.nodes[node].shadow, &self.nodes[to].shadow);
+                let old = &self.nodes[node].shadow;
+                let new = &self.nodes[to].shadow;
                 let verdict = self.shard_of(node).checker.check_switchover(epoch, at, old, new);
                 self.record_verdict(verdict);
             }

@@ -9,14 +9,14 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use outrigger_kv::store::{ClientId, Op, Write, WriteStatus};
 use outrigger_replica::core::{Input, Role};
 use outrigger_wal::{Epoch, Lsn};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::node::Process;
+use super::rows::Write;
 use super::{ControlPlane, World};
-use crate::effects::WriteId;
+use crate::effects::{WriteId, WriteStatus};
 use crate::rng::Rng;
 
 /// The number of rows that clients write.
@@ -46,15 +46,14 @@ impl Request {
 
     fn bodies(&self) -> Vec<Bytes> {
         let body = |record: &ClientRecord| {
-            if self.is_settle { encode(record.write_id, Op::Settle) } else { record.body.clone() }
+            if self.is_settle {
+                Write { id: record.write_id, row: None }.encode()
+            } else {
+                record.body.clone()
+            }
         };
         self.records.iter().map(body).collect()
     }
-}
-
-fn encode(write: WriteId, op: Op) -> Bytes {
-    let (client, sequence) = (ClientId(u128::from(write.client)), write.sequence);
-    Write { client, sequence, op }.encode().unwrap_or_default()
 }
 
 /// An appended request without an answer.
@@ -99,10 +98,13 @@ impl Client {
         self.last_write.sequence += 1;
         let write_id = self.last_write;
         let key = Bytes::copy_from_slice(&self.rng.below(ROWS).to_be_bytes());
+
         // Each value is unique to one write.
         let mut value = [write_id.client.to_le_bytes(), write_id.sequence.to_le_bytes()].concat();
-        value.extend(&self.rng.next_u64().to_le_bytes().repeat(bytes.div_ceil(8))[..bytes]);
-        ClientRecord { write_id, body: encode(write_id, Op::Put { key, value: value.into() }) }
+        let filler = self.rng.next_u64().to_le_bytes().repeat(bytes.div_ceil(8));
+        value.extend_from_slice(&filler[..bytes]);
+        let write = Write { id: write_id, row: Some((key, value.into())) };
+        ClientRecord { write_id, body: write.encode() }
     }
 }
 
@@ -141,22 +143,29 @@ impl<C: ControlPlane> World<C> {
         if self.are_clients_stopped {
             return;
         }
+
         let micros = self.clients[number].rng.range(self.plan.think_micros.clone());
         self.after(micros, move |world| world.run_client(number));
         let client = &mut self.clients[number];
+
         // Now and then a client does not wait for its writes, so that a primary that was cut off
         // and replaced still gets some. The store remembers only 64 records of a client.
-        if client.in_flight >= 24 || client.in_flight >= 7 && !client.rng.chance(50) {
+        if client.in_flight >= 24 || (client.in_flight >= 7 && !client.rng.chance(50)) {
             return;
         }
+
         let target = client.target;
         let in_doubt = if client.rng.chance(400) { client.in_doubt.pop_front() } else { None };
         let request = match in_doubt {
             None => Some(client.next_request()),
             Some(in_doubt) => self.resolve_in_doubt(number, in_doubt),
         };
-        if let Some(Err(request)) = request.map(|it| self.append_request(number, target, it)) {
-            let (nodes, client) = (self.shard_of(target).nodes.clone(), &mut self.clients[number]);
+
+        if let Some(request) = request
+            && let Err(request) = self.append_request(number, target, request)
+        {
+            let nodes = self.shard_of(target).nodes.clone();
+            let client = &mut self.clients[number];
             if request.is_resend {
                 client.in_doubt.push_back(request);
             }
@@ -173,6 +182,7 @@ impl<C: ControlPlane> World<C> {
                 return None;
             }
         }
+
         let is_settle = self.clients[client].rng.chance(200);
         Some(Request { is_resend: true, is_settle, ..in_doubt })
     }
@@ -184,19 +194,34 @@ impl<C: ControlPlane> World<C> {
         node: usize,
         request: Request,
     ) -> Result<(), Request> {
-        let (runs, recorded) = (!self.is_paused(node), self.shard_of(node).config.epoch);
-        let Some(process) = self.nodes[node].process.as_mut().filter(|_| runs) else {
+        if self.is_paused(node) {
+            return Err(request);
+        }
+
+        let recorded = self.shard_of(node).config.epoch;
+        let Some(process) = &mut self.nodes[node].process else {
             return Err(request);
         };
+
         let bodies = request.bodies();
         let batch: Vec<&[u8]> = bodies.iter().map(Bytes::as_ref).collect();
         let Ok(appended) = process.core.appender().append_batch(&batch) else {
             return Err(request);
         };
-        let (start, end, epoch) = (appended.start, appended.end, process.core.epoch());
-        self.stats.settled += u64::from(request.is_settle);
-        self.stats.resent += u64::from(request.is_resend && !request.is_settle);
-        self.stats.stale_appends += u64::from(recorded.number > epoch.number);
+
+        let start = appended.start;
+        let end = appended.end;
+        let epoch = process.core.epoch();
+        if request.is_settle {
+            self.stats.settled += 1;
+        } else if request.is_resend {
+            self.stats.resent += 1;
+        }
+
+        if recorded.number > epoch.number {
+            self.stats.stale_appends += 1;
+        }
+
         let digest = bodies.first().map_or(0, |body| xxh3_64(body));
         process.writes.push_back(PendingWrite { client, start, end, epoch, digest, request });
         self.clients[client].in_flight += 1;
@@ -215,7 +240,9 @@ impl<C: ControlPlane> World<C> {
             committed.extend(writes.pop_front());
             self.stats.commits += 1;
             self.shards[self.nodes[node].shard].commits += 1;
-            self.check(node, |it, shadow| it.record_acknowledged(node, shadow, start, end, digest));
+            self.check(node, |checker, shadow| {
+                checker.record_acknowledged(node, shadow, start, end, digest)
+            });
         }
     }
 
@@ -228,15 +255,18 @@ impl<C: ControlPlane> World<C> {
             && let Some(PendingWrite { client, end, epoch, request, .. }) = committed.pop_front()
         {
             self.clients[client].in_flight -= 1;
+
             // The write was committed before its primary stepped down, and then accepted as lost.
             if loss.is_some_and(|loss| epoch.number < loss.epoch && end > loss.end) {
                 continue;
             }
+
             let status = self.check_write_status(node, &request);
-            let took_effect = matches!(status, WriteStatus::Applied { .. });
+            let took_effect = status == WriteStatus::Applied;
+
             // A write that was sent only once must have taken effect. For every other one the
             // status must be known by now.
-            if status == WriteStatus::Unknown || !request.is_resend && !took_effect {
+            if status == WriteStatus::Unknown || (!request.is_resend && !took_effect) {
                 self.record_violation(format!(
                     "node {node} reports {status:?} for write {:?}, which it committed (sent \
                      before: {}, settles: {})",
@@ -245,6 +275,7 @@ impl<C: ControlPlane> World<C> {
                     request.is_settle
                 ));
             }
+
             if request.is_resend && self.clients[client].rng.chance(100) {
                 self.clients[client].in_doubt.push_back(request);
             }
@@ -256,7 +287,9 @@ impl<C: ControlPlane> World<C> {
         let mut status = WriteStatus::Unknown;
         for &ClientRecord { write_id, .. } in &request.records {
             status = self.nodes[node].store.write_status(write_id);
-            self.check(node, |it, shadow| it.check_write_status(node, shadow, write_id, status));
+            self.check(node, |checker, shadow| {
+                checker.check_write_status(node, shadow, write_id, status)
+            });
         }
         status
     }
@@ -265,8 +298,11 @@ impl<C: ControlPlane> World<C> {
     pub(super) fn fail_pending_writes(&mut self, node: usize, sealed: Lsn) {
         let Some(process) = &mut self.nodes[node].process else { return };
         for write in std::mem::take(&mut process.writes) {
-            self.stats.refused += u64::from(write.start >= sealed);
-            self.stats.in_doubt += u64::from(write.start < sealed);
+            if write.start >= sealed {
+                self.stats.refused += 1;
+            } else {
+                self.stats.in_doubt += 1;
+            }
             self.retry_later(write);
         }
     }

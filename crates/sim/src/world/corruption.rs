@@ -21,12 +21,14 @@ impl<C: ControlPlane> World<C> {
         if self.stats.corrupted_blocks > 0 {
             return;
         }
+
         let blocks = durable_blocks(&self.nodes[node]);
         let Some((mut corrupt, stored)) = self.faults.pick(&blocks).copied() else { return };
         if self.plan.repairs && self.faults.chance(600) {
             let next = blocks.iter().map(|(next, _)| *next).find(|next| next.start == corrupt.end);
             return self.lose_or_misplace_write(node, &mut corrupt, next);
         }
+
         let at = corrupt.start.0 + self.faults.below(stored);
         let bit = u8::try_from(self.faults.below(8)).unwrap_or(0);
         let file = FileId::Segment(at / SEGMENT_BYTES);
@@ -44,7 +46,8 @@ impl<C: ControlPlane> World<C> {
         corrupt: &mut CorruptBlock,
         next: Option<CorruptBlock>,
     ) {
-        let (at, disk) = (corrupt.start.0, &self.nodes[node].disk);
+        let at = corrupt.start.0;
+        let disk = &self.nodes[node].disk;
         let file = FileId::Segment(at / SEGMENT_BYTES);
         let next = next.filter(|next| next.start.0 / SEGMENT_BYTES == at / SEGMENT_BYTES);
         let done = match next {
@@ -55,6 +58,7 @@ impl<C: ControlPlane> World<C> {
             }
             _ => disk.lose_write(file, at % SEGMENT_BYTES),
         };
+
         self.trace(|| format!("the device of n{node} lost or misdirected a write: {corrupt:?}"));
         if done {
             self.on_corrupted(node, *corrupt);
@@ -73,17 +77,14 @@ impl<C: ControlPlane> World<C> {
     /// other slot alone would not suffice, because it is torn or not durable.
     pub fn flip_control_bit(&mut self, node: usize, slot: u8) -> bool {
         let disk = &self.nodes[node].disk;
-        let other = FileId::Control(1 - slot.min(1));
-        let (other, seen) = (disk.durable_bytes(other), disk.file_bytes(other));
-        let whole =
-            |bytes: Option<&Bytes>| bytes.is_some_and(|bytes| ControlFile::decode(bytes).is_ok());
         let file = FileId::Control(slot);
-        let (Some(bytes), true) =
-            (disk.file_bytes(file), whole(other.as_ref()) && whole(seen.as_ref()))
-        else {
-            return false;
-        };
-        if self.nodes[node].process.is_some() || !whole(Some(&bytes)) {
+        let other = FileId::Control(1 - slot.min(1));
+        let Some(bytes) = disk.file_bytes(file) else { return false };
+
+        let is_intact = |bytes: &Bytes| ControlFile::decode(bytes).is_ok();
+        let other_suffices = disk.durable_bytes(other).as_ref().is_some_and(is_intact)
+            && disk.file_bytes(other).as_ref().is_some_and(is_intact);
+        if self.nodes[node].process.is_some() || !is_intact(&bytes) || !other_suffices {
             return false;
         }
         let at = self.faults.below(bytes.len() as u64);
@@ -104,8 +105,9 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
         let durable_floor = control.durable.valid_up_to(&control.epochs);
         Some(control.truncation.map_or(durable_floor, |pending| pending.to.min(durable_floor)))
     };
-    let (Some(one), Some(other)) = (slot(0), slot(1)) else { return Vec::new() };
-    let durable_floor = one.min(other);
+    let (Some(first), Some(second)) = (slot(0), slot(1)) else { return Vec::new() };
+
+    let durable_floor = first.min(second);
     let mut blocks = Vec::new();
     for file in node.disk.files() {
         let FileId::Segment(number) = file else { continue };
@@ -113,6 +115,7 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
         if start >= durable_floor.0 {
             continue;
         }
+
         let bytes = node.disk.file_bytes(file).unwrap_or_default();
         let mut at = start;
         while let Some(page) = usize::try_from(at - start).ok().and_then(|from| bytes.get(from..)) {
@@ -120,6 +123,7 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
             if header.lsn != Lsn(at) || header.end() > durable_floor {
                 break;
             }
+
             blocks.push((
                 CorruptBlock { start: header.lsn, end: header.end() },
                 u64::from(header.stored_len),
@@ -127,5 +131,6 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
             at = header.end().0;
         }
     }
+
     blocks
 }

@@ -6,7 +6,7 @@
 //! builds. The replica cores are the production code, driven as the server drives them, and the
 //! checker examines every step. An event is a closure that runs at a simulated time, so that a
 //! delay and what follows it are written in one place.
-#![expect(private_bounds, reason = "tests drive a world, but only this crate has control planes")]
+#![allow(private_bounds, reason = "tests drive a world, but only this crate has control planes")]
 
 mod actions;
 mod clients;
@@ -19,6 +19,7 @@ mod outage;
 mod plan;
 mod process;
 mod repair;
+mod rows;
 mod run;
 mod shard;
 mod stale_frames;
@@ -43,12 +44,11 @@ pub(crate) use self::node::{
 };
 pub use self::plan::{Faults, Plan};
 pub(crate) use self::process::Exit;
+pub(crate) use self::rows::RowStore;
 pub use self::run::Outcome;
 use self::shard::Shard;
 pub(crate) use self::shard::{RecordedConfig, config_order, first_config};
-pub(crate) use self::store::Store;
-#[cfg(feature = "state-machine")]
-pub(crate) use self::store::UserState;
+pub(crate) use self::store::{Store, UserState};
 use self::voting::VoteDisk;
 pub(crate) use self::voting::{Availability, Voters, quorum_input};
 use crate::checker::Verdict;

@@ -14,6 +14,7 @@ use outrigger_wal::{
 
 use super::clients::PendingWrite;
 use super::plan::Plan;
+use super::rows::LibraryRows;
 use super::store::Store;
 use crate::checker::{Shadow, Verdict};
 use crate::clock::NodeClock;
@@ -150,7 +151,7 @@ impl Node {
             host,
             disk: SimDisk::new(SimDiskOptions::new(disk_seed)),
             clock: NodeClock::default(),
-            store: Store::for_rows(),
+            store: Store::for_rows(LibraryRows::default()),
             shadow: Shadow::default(),
             life: 0,
             state: NodeState::Down,
@@ -165,6 +166,7 @@ impl Node {
         let Identity { shard, log, segment_bytes, .. } = self.identity;
         create(disk, &CreateOptions { log, shard, segment_bytes })
             .map_err(|error| error.to_string())?;
+
         let control = ControlFile { identity: self.identity, in_sync, ..ControlFile::default() };
         control.create(&mut disk.blocking()).map_err(|error| error.to_string())?;
         self.disk.set_immediate(false);
@@ -182,11 +184,15 @@ impl Node {
         self.disk.set_immediate(true);
         let opened = self.read_and_recover(plan.rules);
         self.disk.set_immediate(false);
-        let (control, recovered) = opened?;
-        self.check_recovered(&control.1, &recovered).map_err(OpenError::Violation)?;
-        let (applied, persisted) = (self.store.checkpoint(), control.1.commit.lsn);
-        let (now, has_torn_tail) = (self.clock.node_now(now), recovered.torn_tail.is_some());
+
+        let ((generation, control), recovered) = opened?;
+        self.check_recovered(&control, &recovered).map_err(OpenError::Violation)?;
+        let applied = self.store.checkpoint();
+        let persisted = control.commit.lsn;
+        let now = self.clock.node_now(now);
+        let has_torn_tail = recovered.torn_tail.is_some();
         let options = plan.core.clone();
+        let control = (generation, control);
         let core = ReplicaCore::new(recovered, control, applied, seed, plan.rules, options, now);
         if core.commit() < persisted.min(core.log().end()) {
             return Err(OpenError::Violation(format!(
@@ -202,14 +208,15 @@ impl Node {
         rules: Rules,
     ) -> Result<((u64, ControlFile), RecoveredLog), OpenError> {
         let may_refuse = self.shadow.corrupt_block.is_some() || self.shadow.had_disk_errors;
-        let mut control =
+        let (generation, mut control) =
             ControlFile::open(&mut self.disk.blocking()).map_err(|error| match error {
                 ControlError::Io(fault) => OpenError::Disk(fault),
                 other if may_refuse => OpenError::Corrupt(other.to_string()),
                 other => OpenError::Violation(other.to_string()),
             })?;
-        match recover_log(&mut self.disk, &mut control.1, self.store.checkpoint(), rules, None) {
-            Ok(Some(recovered)) => Ok((control, recovered)),
+
+        match recover_log(&mut self.disk, &mut control, self.store.checkpoint(), rules, None) {
+            Ok(Some(recovered)) => Ok(((generation, control), recovered)),
             Ok(None) => Err(OpenError::Violation("the directory contains no log".to_owned())),
             Err(Error::Io(fault)) => Err(OpenError::Disk(fault)),
             Err(error) if may_refuse => Err(OpenError::Corrupt(error.to_string())),
@@ -227,12 +234,14 @@ impl Node {
                 control.accepted_epoch()
             ));
         }
+
         if control.stepped_down_epoch.number < shadow.stepped_down_epoch {
             return Err(format!(
                 "the replica stepped down in epoch {}, but its control file has {} after a restart",
                 shadow.stepped_down_epoch, control.stepped_down_epoch
             ));
         }
+
         let durable = control.durable;
         let durable_floor =
             durable.valid_up_to(&control.epochs).min(durable.valid_up_to(&recovered.epochs));
@@ -251,17 +260,22 @@ impl Node {
             truncate_hash: hash,
             ..core.control().recover_options(core.checkpointed())
         };
+
         self.disk.set_immediate(true);
         let mut exclusive = ExclusiveDisk { disk: &mut self.disk, other_completions: Vec::new() };
         let log = recover(&mut exclusive, &options).and_then(|found| {
             found.ok_or_else(|| Error::NoLog { directory: "the simulated disk".to_owned() })
         });
         let completions = exclusive.other_completions;
+
         self.disk.set_immediate(false);
-        let verdict = log.as_ref().map_or(Ok(()), |recovered| {
-            let durable_floor = core.control().durable.valid_up_to(&recovered.epochs);
-            self.shadow.check_recovered(recovered, Some(at), durable_floor)
-        });
+        let verdict = match &log {
+            Ok(recovered) => {
+                let durable_floor = core.control().durable.valid_up_to(&recovered.epochs);
+                self.shadow.check_recovered(recovered, Some(at), durable_floor)
+            }
+            Err(_) => Ok(()),
+        };
         Some(Truncated { log, completions, verdict })
     }
 }

@@ -73,14 +73,26 @@ impl<C: ControlPlane> World<C> {
             self.exit(node, Exit::Killed);
             return Ok(());
         }
+
         let (core, has_torn_tail) =
             opened.inspect_err(|error| self.trace(|| format!("n{node} cannot start: {error}")))?;
-        let (end, commit) = (core.log().end(), core.commit());
+        let end = core.log().end();
+        let commit = core.commit();
         self.trace(|| format!("n{node} starts: end {end}, commit {commit}"));
         self.mix_into_hash(node, end.0);
-        let is_alone = self.shard_of(node).nodes.clone().all(|it| it == node || !self.is_up(it));
-        self.stats.lone_starts += u64::from(is_alone && commit > Lsn::ZERO);
-        self.stats.torn_tails += u64::from(has_torn_tail);
+
+        let is_alone = self
+            .shard_of(node)
+            .nodes
+            .clone()
+            .all(|replica| replica == node || !self.is_up(replica));
+        if is_alone && commit > Lsn::ZERO {
+            self.stats.lone_starts += 1;
+        }
+        if has_torn_tail {
+            self.stats.torn_tails += 1;
+        }
+
         let started = &mut self.nodes[node];
         started.shadow.commit = commit;
         started.process = Some(Process::new(core));
@@ -115,18 +127,24 @@ impl<C: ControlPlane> World<C> {
     /// Steps a replica core, checks its claims, and executes its actions.
     fn step(&mut self, node: usize, input: Input) {
         self.trace(|| format!("n{node} <- {}", format_input(&input)));
-        let (id, now) = (self.process_id(node), self.nodes[node].clock.node_now(self.now));
+        let id = self.process_id(node);
+        let now = self.nodes[node].clock.node_now(self.now);
         let Some(Process { core, .. }) = &mut self.nodes[node].process else { return };
-        let (known_epoch, version) = (core.control().coordinator_epoch, core.control().version);
+
+        let known_epoch = core.control().coordinator_epoch;
+        let version = core.control().version;
         let is_from_deposed = matches!(
             input, Input::Config { coordinator_epoch, .. } if coordinator_epoch < known_epoch
         );
         let mut actions = Vec::new();
         core.step(now, input, &mut actions);
         core.check_invariants();
-        let (accepted, durable) = (core.control().version, core.log().durable());
+
+        let accepted = core.control().version;
+        let durable = core.log().durable();
         let state = core.commit().0 ^ durable.0.rotate_left(20);
         self.mix_into_hash(node, state ^ (actions.len() as u64).rotate_left(50));
+
         if is_from_deposed && accepted != version {
             self.record_violation(format!(
                 "node {node} knows coordinator epoch {known_epoch}, but accepts configuration {} \
@@ -134,13 +152,16 @@ impl<C: ControlPlane> World<C> {
                 accepted.0
             ));
         }
+
         self.update_shadow(node);
+
         // The checker must know a new primary before it examines the commits of the same step.
         for action in &actions {
             if let Action::Event(CoreEvent::BecamePrimary { epoch, from }) = action {
                 self.check_new_primary(node, *epoch, *from);
             }
         }
+
         self.check_commit(node);
         for action in actions {
             if !self.is_alive(id) {
@@ -148,6 +169,7 @@ impl<C: ControlPlane> World<C> {
             }
             self.perform(node, action);
         }
+
         self.acknowledge_committed(node);
         self.schedule_wakeups(node);
     }
@@ -168,15 +190,20 @@ impl<C: ControlPlane> World<C> {
             // A primary that was promoted after the loss holds only retained commits.
             self.nodes[node].shadow.holds_lost_commits = false;
         }
-        self.stats.longer_logs += u64::from(has_longer_log);
+
+        if has_longer_log {
+            self.stats.longer_logs += 1;
+        }
         self.check(node, |checker, shadow| checker.check_new_primary(node, epoch, from, shadow));
     }
 
     fn check_commit(&mut self, node: usize) {
         let Some(core) = self.core(node) else { return };
-        let (commit, serving) = (core.commit(), core.serving_epoch());
+        let commit = core.commit();
+        let serving = core.serving_epoch();
         let primary_epoch = (core.role() == Role::Primary).then(|| core.epoch());
         let floor = core.config().map_or(1, |config| config.required_copies());
+
         self.check(node, |checker, _| checker.check_serving_epoch(node, serving));
         let shadow = &mut self.nodes[node].shadow;
         let before = std::mem::replace(&mut shadow.commit, commit);
@@ -186,8 +213,13 @@ impl<C: ControlPlane> World<C> {
             ));
         } else if commit > before && (primary_epoch.is_some() || !shadow.holds_lost_commits) {
             self.trace(|| format!("n{node} commits {commit}"));
-            let in_sync: Vec<usize> =
-                self.shard_of(node).nodes.clone().filter(|it| self.is_in_sync(*it)).collect();
+            let in_sync: Vec<usize> = self
+                .shard_of(node)
+                .nodes
+                .clone()
+                .filter(|replica| self.is_in_sync(*replica))
+                .collect();
+
             let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();
             let checker = &mut self.shards[self.nodes[node].shard].checker;
             let verdict = checker.check_copies(node, commit, &shadows, floor);
@@ -199,21 +231,34 @@ impl<C: ControlPlane> World<C> {
 
     /// Schedules the next deadline of a replica core and of its disk.
     fn schedule_wakeups(&mut self, node: usize) {
-        let (id, now, waking) = (self.process_id(node), self.now, &mut self.nodes[node]);
+        let id = self.process_id(node);
+        let now = self.now;
+        let waking = &mut self.nodes[node];
         let Some(process) = &mut waking.process else { return };
         let deadline = process.core.deadline().and_then(|at| waking.clock.global_at(at, now));
-        let deadline = deadline.map(|at| at.max(now.plus(200)));
-        let deadline =
-            deadline.filter(|at| process.deadline_at.is_none_or(|old| *at < old || old < now));
-        let disk_due = waking.disk.next_due().map(|at| at.max(now));
-        let disk_due = disk_due.filter(|at| process.disk_at.is_none_or(|old| *at < old));
-        process.deadline_at = deadline.or(process.deadline_at);
-        process.disk_at = disk_due.or(process.disk_at);
-        if let Some(at) = deadline {
-            self.after_if_alive(at.since(now), id, move |world| world.on_deadline(node));
+
+        // An event is needed only if it comes before the one that is scheduled already.
+        let mut new_deadline = None;
+        if let Some(due) = deadline.map(|due| due.max(now.plus(200)))
+            && process.deadline_at.is_none_or(|scheduled| due < scheduled || scheduled < now)
+        {
+            process.deadline_at = Some(due);
+            new_deadline = Some(due);
         }
-        if let Some(at) = disk_due {
-            self.after_if_alive(at.since(now), id, move |world| world.complete_disk_ops(node));
+
+        let mut new_completion = None;
+        if let Some(due) = waking.disk.next_due().map(|due| due.max(now))
+            && process.disk_at.is_none_or(|scheduled| due < scheduled)
+        {
+            process.disk_at = Some(due);
+            new_completion = Some(due);
+        }
+
+        if let Some(due) = new_deadline {
+            self.after_if_alive(due.since(now), id, move |world| world.on_deadline(node));
+        }
+        if let Some(due) = new_completion {
+            self.after_if_alive(due.since(now), id, move |world| world.complete_disk_ops(node));
         }
     }
 
@@ -234,6 +279,7 @@ impl<C: ControlPlane> World<C> {
             process.disk_at = None;
             process.disk_activity.retain(|op, _| completions.iter().all(|(done, _)| done != op));
         }
+
         for (op, result) in completions {
             self.deliver(node, Input::Io(op, result));
         }
@@ -245,6 +291,7 @@ impl<C: ControlPlane> World<C> {
         if self.is_paused(node) || self.core(node).is_none() {
             return false;
         }
+
         self.trace(|| format!("n{node} is paused for {micros} us"));
         self.stats.pauses += 1;
         self.nodes[node].clock.pause(self.now, kind);
@@ -257,14 +304,17 @@ impl<C: ControlPlane> World<C> {
         if !self.is_paused(node) {
             return;
         }
+
         self.trace(|| format!("n{node} resumes"));
         self.nodes[node].clock.resume(self.now);
         if let Some(process) = &mut self.nodes[node].process {
             process.deadline_at = None;
         }
+
         for event in self.deferred.remove(&node).unwrap_or_default() {
             self.run_in(node, event);
         }
+
         self.deliver(node, Input::Tick);
         C::on_resumed(self, node);
     }
@@ -315,13 +365,19 @@ impl<C: ControlPlane> World<C> {
         self.fail_all_writes(node);
         self.collect_counters(node);
         self.deferred.remove(&node);
+
         let exited = &mut self.nodes[node];
         if let Some(process) = exited.process.take() {
-            let interrupts = |activity| process.disk_activity.values().any(|it| *it == activity);
-            self.stats.segment_crashes += u64::from(interrupts(DiskActivity::SegmentFiles));
-            self.stats.checkpoint_crashes +=
-                u64::from(interrupts(DiskActivity::ControlFile) || process.is_checkpointing);
+            let interrupts =
+                |activity| process.disk_activity.values().any(|pending| *pending == activity);
+            if interrupts(DiskActivity::SegmentFiles) {
+                self.stats.segment_crashes += 1;
+            }
+            if interrupts(DiskActivity::ControlFile) || process.is_checkpointing {
+                self.stats.checkpoint_crashes += 1;
+            }
         }
+
         exited.life += 1;
         if exited.clock.is_paused() {
             exited.clock.resume(self.now);
@@ -329,13 +385,16 @@ impl<C: ControlPlane> World<C> {
         if exited.state == NodeState::Up {
             exited.state = NodeState::Down;
         }
+
         match exited.store.after_crash() {
             Ok(store) => exited.store = store,
             Err(error) => self.record_violation(format!("node {node}: {error}")),
         }
+
         for connection in self.network.connections_of(node) {
             self.cut(connection, notice_micros.clone());
         }
+
         C::on_exit(self, node, exit);
         if self.happens(self.plan.faults.control_bit_flip) {
             let slot = u8::from(self.faults.chance(500));

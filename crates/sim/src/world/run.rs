@@ -8,6 +8,7 @@ use outrigger_wal::Micros;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{ControlPlane, World};
+use crate::panics::catch_panic;
 use crate::stats::Stats;
 
 const MAX_EVENTS: u64 = 8_000_000;
@@ -23,6 +24,22 @@ pub struct Outcome {
     pub trace_hash: u64,
     /// The first violated property.
     pub violation: Option<String>,
+    /// Whether the violation is a panic, and not a verdict of the checker. The counters and the
+    /// trace hash are then lost.
+    pub panicked: bool,
+}
+
+impl Outcome {
+    /// Returns the outcome of a run, even if it panics.
+    pub(crate) fn of(seed: u64, run: impl FnOnce() -> Self) -> Self {
+        catch_panic(run).unwrap_or_else(|panic| Self {
+            seed,
+            stats: Stats::default(),
+            trace_hash: 0,
+            violation: Some(panic),
+            panicked: true,
+        })
+    }
 }
 
 impl<C: ControlPlane> World<C> {
@@ -39,18 +56,31 @@ impl<C: ControlPlane> World<C> {
     }
 
     pub(crate) fn finish(mut self) -> Outcome {
-        (0..self.nodes.len()).for_each(|node| self.collect_counters(node));
+        for node in 0..self.nodes.len() {
+            self.collect_counters(node);
+        }
+
         let disks = self.nodes.iter().map(|node| node.disk.trace_hash().to_le_bytes());
         let trace_hash = disks.fold(self.hash, |hash, disk| xxh3_64_with_seed(&disk, hash));
-        Outcome { seed: self.plan.seed, stats: self.stats, trace_hash, violation: self.violation }
+        Outcome {
+            seed: self.plan.seed,
+            stats: self.stats,
+            trace_hash,
+            violation: self.violation,
+            panicked: false,
+        }
     }
 
     /// Runs the next event if it is due by `until` and no property is violated. Returns whether it
     /// did.
     fn run_next_event(&mut self, until: Micros) -> bool {
-        let next = self.queue.first_entry().filter(|next| next.key().0 <= until);
-        let Some(next) = next.filter(|_| self.violation.is_none()) else { return false };
-        let ((time, _), event) = next.remove_entry();
+        let Some(next) = self.queue.first_entry() else { return false };
+        let (time, _) = *next.key();
+        if time > until || self.violation.is_some() {
+            return false;
+        }
+
+        let event = next.remove();
         self.now = self.now.max(time);
         self.stats.events += 1;
         event(self);
@@ -92,28 +122,31 @@ impl<C: ControlPlane> World<C> {
             if !C::must_converge(self) {
                 return;
             }
+
             let has_written = |shard: usize| {
                 !self.holds_rows(shard) || self.shards[shard].commits > before[shard] + 2
             };
             if self.now.since(began) >= 1_000_000 && (0..self.shards.len()).all(has_written) {
                 self.are_clients_stopped = true;
             }
+
             let is_idle =
-                self.are_clients_stopped && self.clients.iter().all(|it| it.in_flight == 0);
+                self.are_clients_stopped && self.clients.iter().all(|client| client.in_flight == 0);
             let is_late = self.now.since(began) >= C::CONVERGE_MICROS;
             if !is_idle && !is_late {
                 continue;
             }
+
             let reason = (0..self.shards.len())
                 .find_map(|shard| self.unconverged_reason(shard))
-                .or_else(|| C::unconverged_reason(self))
-                .or_else(|| (!is_idle).then(|| "new writes are not committed".to_owned()));
-            match reason {
-                None => return,
-                Some(reason) if is_late => {
-                    self.record_violation(format!("no convergence: {reason}"))
-                }
-                Some(_) => {}
+                .or_else(|| C::unconverged_reason(self));
+            let reason = match reason {
+                Some(reason) => reason,
+                None if is_idle => return,
+                None => "new writes are not committed".to_owned(),
+            };
+            if is_late {
+                self.record_violation(format!("no convergence: {reason}"));
             }
         }
     }
@@ -124,8 +157,12 @@ impl<C: ControlPlane> World<C> {
         let Some(primary) = primary else {
             return Some(format!("the primary of shard {} is not serving", shard.id));
         };
-        let (log, store) = (self.core(primary)?.log(), &self.nodes[primary].store);
-        let (end, version) = (log.end(), shard.config.version);
+
+        let log = self.core(primary)?.log();
+        let store = &self.nodes[primary].store;
+        let end = log.end();
+        let version = shard.config.version;
+
         for node in shard.nodes.clone().filter(|node| !C::may_lag(self, *node)) {
             let Some(core) = self.core(node) else { return Some(format!("n{node} is down")) };
             if !self.is_in_sync(node) {
@@ -137,7 +174,9 @@ impl<C: ControlPlane> World<C> {
             if (core.log().end(), core.log().hash()) != (end, log.hash()) {
                 return Some(format!("the log of n{node} ends at {}, not {end}", core.log().end()));
             }
-            let (commit, applied) = (core.commit(), self.nodes[node].store.applied());
+
+            let commit = core.commit();
+            let applied = self.nodes[node].store.applied();
             if commit != end || applied != end {
                 return Some(format!("n{node} committed {commit}, applied {applied} of {end}"));
             }
@@ -145,6 +184,7 @@ impl<C: ControlPlane> World<C> {
                 return Some(format!("the store of n{node} differs"));
             }
         }
+
         let mut acked = shard.checker.acked().iter();
         if let Some((at, _)) = acked.find(|(at, digest)| store.records.get(at) != Some(digest)) {
             return Some(format!("n{primary} lacks the write acknowledged at {at}"));
@@ -152,7 +192,9 @@ impl<C: ControlPlane> World<C> {
         if shard.checker.committed_end() != end {
             return Some(format!("{end} of shard {} is not committed", shard.id));
         }
-        let differs = store.rows() != Ok(shard.checker.rows());
-        differs.then(|| format!("the rows of n{primary} differ from the writes that took effect"))
+        if store.rows() != Ok(shard.checker.rows()) {
+            return Some(format!("the rows of n{primary} differ from the writes that took effect"));
+        }
+        None
     }
 }

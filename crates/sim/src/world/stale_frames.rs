@@ -47,12 +47,13 @@ impl<C: ControlPlane> World<C> {
                 StaleDelivery::Never
             } else if rng.chance(700) {
                 self.network.awaiting_reconnect.push(direction);
-                StaleDelivery::AfterReconnects(1 + u64::from(rng.chance(300)))
+                StaleDelivery::AfterReconnects(if rng.chance(300) { 2 } else { 1 })
             } else {
                 let micros = rng.range(1_000..2_500_000);
                 self.schedule_stale(direction, micros)
             };
         }
+
         // A second `Hello` would start another connection.
         if stale.delivery != StaleDelivery::Never
             && !matches!(packet.message, Message::Hello { .. })
@@ -72,9 +73,9 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Schedules the frames that were waiting for these two nodes to reconnect.
-    pub(super) fn release_stale_frames(&mut self, one: usize, other: usize) {
+    pub(super) fn release_stale_frames(&mut self, node: usize, other: usize) {
         for direction in std::mem::take(&mut self.network.awaiting_reconnect) {
-            let is_theirs = [(one, other), (other, one)].contains(&self.network.nodes(direction));
+            let is_theirs = [(node, other), (other, node)].contains(&self.network.nodes(direction));
             let delivery = match self.network.directions[direction].stale.delivery {
                 StaleDelivery::AfterReconnects(1) if is_theirs => {
                     // The delay can fall into the handshake, the stream, or the time after the
@@ -85,7 +86,7 @@ impl<C: ControlPlane> World<C> {
                 }
                 StaleDelivery::AfterReconnects(times) => {
                     self.network.awaiting_reconnect.push(direction);
-                    StaleDelivery::AfterReconnects(times - u64::from(is_theirs))
+                    StaleDelivery::AfterReconnects(if is_theirs { times - 1 } else { times })
                 }
                 other => other,
             };
@@ -95,7 +96,8 @@ impl<C: ControlPlane> World<C> {
 
     fn deliver_stale(&mut self, direction: usize) {
         let stale = &mut self.network.directions[direction].stale;
-        let (packet, on_newest) = (stale.packets.pop_front(), stale.on_newest_connection);
+        let packet = stale.packets.pop_front();
+        let on_newest = stale.on_newest_connection;
         let delivery = if stale.packets.is_empty() {
             StaleDelivery::Drained
         } else {
@@ -103,7 +105,9 @@ impl<C: ControlPlane> World<C> {
             self.schedule_stale(direction, micros)
         };
         self.network.directions[direction].stale.delivery = delivery;
-        let (own, (from, to)) = (self.network.receiver(direction), self.network.nodes(direction));
+
+        let own = self.network.receiver(direction);
+        let (from, to) = self.network.nodes(direction);
         let end = if on_newest { self.network.newest_connection(from, to) } else { Some(own) };
         if let (Some(end), Some(packet)) = (end, packet)
             && self.is_alive(end.process)

@@ -13,9 +13,9 @@
 //! - There is one sync at a time, and writes continue meanwhile.
 //! - Nothing stays unsynced once the log is idle.
 
-use super::{CompletedWrite, Log, WriteInFlight, next_op_id};
+use super::{Log, WriteInFlight, next_op_id};
 use crate::disk::{DiskOp, FileId, OpId};
-use crate::lsn::{Lsn, Micros, RunningHash};
+use crate::lsn::{Lsn, RunningHash};
 
 /// Bytes that may be written without a sync. This is a fraction of what may wait to become durable.
 const UNSYNCED_BYTES: u64 = 8 << 20;
@@ -32,20 +32,6 @@ pub(super) struct UnsyncedWrites {
     /// Syncs in flight, one for each segment, and what they make durable.
     syncs: Vec<OpId>,
     covered: Option<(Lsn, RunningHash)>,
-    /// Totals of the writes since the last sync was started, and of those that it covers.
-    written_since_sync: WriteTotals,
-    covered_totals: WriteTotals,
-    /// Completion time of the last sync.
-    last_sync_at: Micros,
-}
-
-/// Totals of several writes.
-#[derive(Clone, Copy, Default, Debug)]
-struct WriteTotals {
-    /// Start time of the first write.
-    started_at: Option<Micros>,
-    plain: u64,
-    stored: u64,
 }
 
 impl UnsyncedWrites {
@@ -57,18 +43,18 @@ impl UnsyncedWrites {
         !self.syncs.is_empty()
     }
 
+    /// Returns the end of the writes that await a sync, if there are any.
+    pub(super) const fn end(&self) -> Option<Lsn> {
+        if self.is_empty() { None } else { Some(self.end) }
+    }
+
     /// Adds a completed write. All writes before it have completed too.
-    pub(super) fn add(&mut self, flight: &WriteInFlight) {
-        if self.segments.last() != Some(&flight.segment) {
-            self.segments.push(flight.segment);
+    pub(super) fn add(&mut self, write: &WriteInFlight) {
+        if self.segments.last() != Some(&write.segment) {
+            self.segments.push(write.segment);
         }
-        (self.end, self.hash) = (flight.end, flight.hash);
-        let WriteTotals { started_at: since, plain, stored } = self.written_since_sync;
-        self.written_since_sync = WriteTotals {
-            started_at: since.or(Some(flight.started_at)),
-            plain: plain.saturating_add(flight.plain_bytes),
-            stored: stored.saturating_add(flight.stored_bytes),
-        };
+        self.end = write.end;
+        self.hash = write.hash;
     }
 
     /// Processes the completion of a sync. Returns `false` if it was not started here.
@@ -88,18 +74,6 @@ impl UnsyncedWrites {
     pub(super) fn take_synced(&mut self) -> Option<(Lsn, RunningHash)> {
         if self.syncs.is_empty() { self.covered.take() } else { None }
     }
-
-    /// Returns how long the device took for the covered writes, converted to one write among
-    /// `slots` concurrent ones.
-    pub(super) fn take_timing(&mut self, now: Micros, slots: usize) -> CompletedWrite {
-        let WriteTotals { started_at: since, plain, stored } =
-            std::mem::take(&mut self.covered_totals);
-        // Writes made during the previous sync had to wait for that sync.
-        let began = since.unwrap_or(now).max(self.last_sync_at);
-        self.last_sync_at = now;
-        let took = Micros(now.since(began).saturating_mul(slots as u64));
-        CompletedWrite { plain_bytes: plain, stored_bytes: stored, took }
-    }
 }
 
 impl Log {
@@ -113,7 +87,7 @@ impl Log {
     /// than the write takes.
     pub(super) fn needs_own_sync(&self, start: Lsn, end: Lsn, is_full: bool) -> bool {
         let Some(awaited) = self.awaited else { return true };
-        if !self.unsynced.is_empty() || self.in_flight.iter().any(|flight| !flight.dsync) {
+        if !self.unsynced.is_empty() || self.in_flight.iter().any(|write| !write.dsync) {
             return false;
         }
         let is_near =
@@ -127,6 +101,7 @@ impl Log {
         if self.unsynced.segments.is_empty() || self.unsynced.is_busy() {
             return;
         }
+
         let end = self.unsynced.end;
         let is_awaited =
             self.awaited.is_some_and(|awaited| awaited > self.durable && awaited <= end);
@@ -134,8 +109,8 @@ impl Log {
         if !is_awaited && !is_large && !self.in_flight.is_empty() {
             return;
         }
+
         self.unsynced.covered = Some((end, self.unsynced.hash));
-        self.unsynced.covered_totals = std::mem::take(&mut self.unsynced.written_since_sync);
         for segment in std::mem::take(&mut self.unsynced.segments) {
             let op = next_op_id(&mut self.next_op);
             self.unsynced.syncs.push(op);

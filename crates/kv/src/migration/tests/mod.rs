@@ -22,17 +22,29 @@ fn an_undisturbed_migration_leaves_rows_only_on_the_new_owner() {
 }
 
 #[test]
+fn a_migration_survives_any_fault_at_every_sixth_step() {
+    inject_faults_at_steps(6);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_migration_survives_any_fault_at_any_step() {
+    inject_faults_at_steps(1);
+}
+
+fn inject_faults_at_steps(stride: usize) {
     let mut steps = 0;
     let mut world = World::new(2, 24);
     world.begin_moves(12);
+
     while !world.is_finished() {
         world.step_migration();
         world.settle_shards();
         steps += 1;
     }
+
     assert!(steps > 20, "{steps}");
-    for trouble in [
+    for fault in [
         Fault::NewCoordinator,
         Fault::SourceFailover,
         Fault::TargetFailover,
@@ -40,19 +52,22 @@ fn a_migration_survives_any_fault_at_any_step() {
         Fault::RequestDelayed,
         Fault::All,
     ] {
-        for at in 0..steps {
+        for at in (0..steps).step_by(stride) {
             let mut world = World::new(3 + at as u64, 24);
             world.begin_moves(12);
             for _ in 0..at {
                 world.step_migration();
                 world.settle_shards();
             }
-            world.inject(trouble);
+
+            world.inject(fault);
+
             // A second fault, early in the next attempt.
             for _ in 0..at % 7 {
                 world.step_migration();
             }
-            world.inject(trouble);
+
+            world.inject(fault);
             world.run_to_completion(STEPS);
             world.check();
         }
@@ -61,25 +76,44 @@ fn a_migration_survives_any_fault_at_any_step() {
 
 #[test]
 fn concurrent_writes_get_correct_outcomes_during_a_migration() {
-    let (mut committed, mut settled, mut moved_on, mut troubles) = (0, 0, 0, 0);
-    for seed in 0..400 {
+    write_during_migrations(40);
+}
+
+#[test]
+#[ignore = "slow"]
+fn concurrent_writes_get_correct_outcomes_during_a_migration_with_many_seeds() {
+    write_during_migrations(400);
+}
+
+fn write_during_migrations(seeds: u64) {
+    let mut committed = 0;
+    let mut settled = 0;
+    let mut redirected = 0;
+    let mut faults = 0;
+
+    for seed in 0..seeds {
         let mut world = World::new(1_000 + seed, 16);
         // Move back and forth, so that shards own buckets again that they owned before.
         for _ in 0..2 {
             world.begin_moves(10);
             world.run_random_steps(1_500);
         }
+
         world.run_to_completion(STEPS);
         world.check();
         committed += world.committed;
         settled += world.settled;
-        moved_on += world.redirected;
-        troubles += world.faults;
+        redirected += world.redirected;
+        faults += world.faults;
     }
+
     // Make sure that the races happened.
     assert!(
-        committed > 10_000 && settled > 500 && moved_on > 100 && troubles > 1_000,
-        "{committed} committed, {settled} settled, {moved_on} sent on, {troubles} troubles"
+        committed > 25 * seeds
+            && settled > 5 * seeds / 4
+            && redirected > seeds / 4
+            && faults > 5 * seeds / 2,
+        "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
     );
 }
 
@@ -90,6 +124,7 @@ fn a_migration_waits_until_its_target_is_in_sync() {
     world.ready = false;
     assert_eq!(world.next_action(), None);
     assert!(world.migration_deadline().is_some(), "it checks again by itself");
+
     world.ready = true;
     world.pass(1_000_000);
     assert!(matches!(world.next_action(), Some(MigrationAction::Send(..))));

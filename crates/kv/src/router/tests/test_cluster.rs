@@ -89,11 +89,13 @@ impl TestCluster {
                 service.set_replica(&replica);
                 TestReplica { replica, rows }
             });
+
             let replicas: Vec<_> = replicas.collect();
             assert!(replicas[0].replica.wait_serving(TEST_TIMEOUT));
             assert!(local.wait_in_sync(&replicas[0].replica, replicas.len()));
             TestShard { local, replicas }
         });
+
         let opened: Vec<_> = opened.collect();
         let port = open_router(&home, 0, options);
         let cluster =
@@ -111,7 +113,8 @@ impl TestCluster {
     /// Opens a primary that receives every request and answers none.
     pub(super) fn unresponsive_primary(&self, shard: i32) -> (Replica, PrimaryRoute) {
         let local = LocalCluster::for_shard(CLUSTER, ShardId(shard), MIN_SEGMENT_BYTES).unwrap();
-        let (dir, store) = (self.home.path().join("mute"), Arc::new(MemoryStore::default()));
+        let dir = self.home.path().join("mute");
+        let store = Arc::new(MemoryStore::default());
         let replica = local
             .open_with(
                 &dir,
@@ -136,12 +139,13 @@ impl TestCluster {
                 .unwrap();
             (number, primary_route(primary, config.epoch.number))
         });
+
         RoutingTable {
             cluster: CLUSTER,
             instance: self.router.replica.instance(),
             is_serving: true,
             shards: routes.collect(),
-            partition_map: Some(Arc::new(self.buckets.to_partition_map(0).unwrap())),
+            partition_map: Some(Arc::new(self.buckets.to_partition_map(0))),
             move_conditions: None,
         }
     }
@@ -176,6 +180,7 @@ impl TestCluster {
         let mut take = |state| self.buckets.take_step(state, &step, MapVersion::default()).unwrap();
         take(MoveStep::Begin);
         take(MoveStep::BeginHandoff);
+
         let at = self.buckets.version().0;
         self.change_ownership(
             from.0,
@@ -183,6 +188,7 @@ impl TestCluster {
             OwnershipChange::Release { map_version: at, token: MoveToken::default() },
         );
         self.buckets.take_step(MoveStep::FinishHandoff, &step, MapVersion::default()).unwrap();
+
         let since = self.buckets.assignment(bucket).since.0;
         self.change_ownership(to, bucket, OwnershipChange::Acquire { map_version: since });
         self.buckets.take_step(MoveStep::End, &step, MapVersion::default()).unwrap();
@@ -197,7 +203,7 @@ impl TestCluster {
     /// Sends a migration request to the first replica of a shard.
     pub(super) fn request_migration(&self, shard: i32, ask: &MigrationRequest) -> MigrationReply {
         let connection = self.connect_to_shard(shard);
-        let response = connection.request(ServiceNumber::MoveRows, ask.encode().unwrap()).unwrap();
+        let response = connection.request(ServiceNumber::MoveRows, ask.encode()).unwrap();
         MigrationReply::decode(&self.runtime.block_on(response.wait()).unwrap()).unwrap()
     }
 
