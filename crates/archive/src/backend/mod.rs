@@ -27,8 +27,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::archive::name_hash;
 use crate::error::{ArchiveError, Result};
 use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects, Version};
 use crate::redact;
@@ -313,7 +313,7 @@ impl Objects for Backend {
     }
 
     fn place(&self) -> Option<u64> {
-        let Some(root) = &self.directory else { return Some(name_hash(&self.url)) };
+        let Some(root) = &self.directory else { return Some(xxh3_64(self.url.as_bytes())) };
 
         // A copy on another host often has the same path, and a mount of the original another one.
         let found = self.run(Duration::ZERO, async |_| {
