@@ -12,11 +12,12 @@ import re
 import signal
 import subprocess
 import sys
-import time
-import urllib.request
 from pathlib import Path
 
-REPOSITORY = Path(__file__).resolve().parents[1]
+sys.dont_write_bytecode = True
+from harness import (REPOSITORY, Process, add_host, add_switch, blocks, browser, eventually, on_host,
+                     run, section)
+
 NAMES = ["desk", "sdw1", "sdw2", "sdw3"]
 USERS = {"root": 0, "ann": 1000, "outrigger": 7070}
 # The only addition to the printed file: a busy machine causes no failover, and logs are small.
@@ -27,27 +28,13 @@ host=${!#}; cp "${@:1:$#-1}" "/homes/${host%:}/"
 """
 
 
-def shell(line):
-    subprocess.run(["bash", "-ec", line], check=True)
-
-
-def eventually(attempt):
-    deadline = time.monotonic() + 60
-    while True:
-        try:
-            return attempt()
-        except (AssertionError, OSError):
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.2)
-
-
 class Machine:
     def __init__(self, name):
-        self.name, self.agent = name, None
-        shell(f"""n={name}
-            ip netns add $n; ip link add $n type veth peer name eth0 netns $n
-            ip link set $n master switch up; ip -n $n link set lo up; ip -n $n link set eth0 up
+        self.name = name
+        self.agent = None
+
+        add_host(name)
+        run(f"""n={name}
             ip -n $n addr add 10.77.0.{NAMES.index(name) + 1}/24 dev eth0
             install -d -o 1000 -g 1000 homes/$n
             mkdir -p $n/{{etc,home/ann,homes,var/lib}}; mkdir -m 1777 $n/tmp
@@ -58,54 +45,46 @@ class Machine:
             mount --bind homes $n/homes; mount --bind homes/$n $n/home/ann
             if [ $n != desk ]; then mkdir $n/backups; mount --bind backups $n/backups; fi""")
         for file, lines in {
-            "passwd": (f"{it}:x:{uid}:{uid}::/home/{it}:/bin/sh" for it, uid in USERS.items()),
-            "group": (f"{it}:x:{uid}:" for it, uid in USERS.items()),
-            "hosts": (f"10.77.0.{at + 1} {it}" for at, it in enumerate(NAMES)),
+            "passwd": (f"{entry}:x:{uid}:{uid}::/home/{entry}:/bin/sh" for entry, uid in USERS.items()),
+            "group": (f"{entry}:x:{uid}:" for entry, uid in USERS.items()),
+            "hosts": (f"10.77.0.{at + 1} {entry}" for at, entry in enumerate(NAMES)),
             "nsswitch.conf": ["hosts: files"],
         }.items():
             Path(name, "etc", file).write_text("\n".join(lines) + "\n")
 
-    def start(self, user, line):
-        enter = (f"nsenter --net=/run/netns/{self.name} chroot --userspec={user}:{user} "
-                 f"--groups= {self.name} /usr/bin/env -i -C /home/ann /bin/sh -ec")
-        return subprocess.Popen([*enter.split(), line], text=True, stdin=subprocess.DEVNULL,
-                                stdout=subprocess.PIPE)
+    def command(self, user, line):
+        enter = (f"chroot --userspec={user}:{user} --groups= {self.name} "
+                 "/usr/bin/env -i -C /home/ann /bin/sh -ec")
+        return on_host(self.name, [*enter.split(), line])
 
     def run(self, user, line):
-        process = self.start(user, line)
-        output = process.communicate(timeout=300)[0]
-        assert process.returncode == 0, f"{self.name}: {line}: {output}"
-        return output
+        return run(self.command(user, line), stdin=subprocess.DEVNULL, stderr=None)
 
     def start_agent(self):
         unit = (REPOSITORY / "deploy/outrigger-agent.service").read_text()
-        self.agent = self.start(re.search("User=(.*)", unit)[1],
-                                "exec " + re.search("ExecStart=/usr/bin/(.*)", unit)[1])
-        assert self.agent.stdout.readline(), f"the agent of {self.name} did not start"
+        user = re.search("User=(.*)", unit)[1]
+        line = re.search("ExecStart=/usr/bin/(.*)", unit)[1]
+        self.agent = Process.listening(self.command(user, f"exec {line}"))
 
     def type(self, line):
         print(f"{self.name}$ {line}", flush=True)
         if line == "sudo apt install ./outrigger_*.deb":
-            shell(f"install -Dm 644 -t {self.name}/etc/outrigger '{REPOSITORY}/deploy/agent.toml'")
+            run(f"install -Dm 644 -t {self.name}/etc/outrigger '{REPOSITORY}/deploy/agent.toml'")
             script = (REPOSITORY / "deploy/debian/postinst").read_text()
             return self.run("root", f"ls outrigger_*.deb; set configure\n{script}")
         if line == "sudo systemctl enable --now outrigger-agent":
             return self.start_agent()
         if line == "sudo systemctl reload outrigger-agent":
-            self.agent.send_signal(signal.SIGHUP)
-            self.agent.wait(60)
+            self.agent.stop(signal.SIGHUP)
             return self.start_agent()
         if line.startswith("sudo "):
             assert not re.search("[<>|;&]", re.sub("'.*'", "", line)), "sudo covers one command"
             return self.run("root", line.removeprefix("sudo "))
         if line == "outrigger state":
             # Nobody types so fast that the first heartbeats are still under way.
-            return eventually(lambda: self.run("ann", line))
+            return eventually("the cluster is healthy", lambda: self.run("ann", line),
+                              tolerate=AssertionError)
         return self.run("ann", line)
-
-
-def blocks(text, language):
-    return re.findall(f"```{language}\n(.*?)```", text, re.S)
 
 
 def follow(text, desk, hosts):
@@ -123,9 +102,8 @@ def follow(text, desk, hosts):
 
 def main():
     os.umask(0o022)
-    shell(f"""mount -t tmpfs none /run; ip link set lo up
-        ip link add switch address 02:00:00:00:00:01 up type bridge
-        ip addr add 10.77.0.254/24 dev switch
+    add_switch("10.77.0.254/24")
+    run(f"""mount -t tmpfs none /run
         install -d -o 7070 -g 7070 backups; install -D '{sys.argv[1]}' bin/outrigger""")
     Path("bin/scp").write_text(SCP)
     Path("bin/scp").chmod(0o755)
@@ -139,12 +117,12 @@ def main():
     settings = desk.type("outrigger config")
     assert re.search("auto_rejoin +immediate.*coordinator_failover +automatic", settings, re.S)
     host, port = re.search(r"<http://(\w+):(\d+)/>", tutorial).groups()
-    browser = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    eventually(lambda: browser.open(f"http://10.77.0.{NAMES.index(host) + 1}:{port}/", timeout=30))
+    status_page = f"http://10.77.0.{NAMES.index(host) + 1}:{port}/"
+    eventually("the status page answers", lambda: browser().open(status_page, timeout=30),
+               tolerate=OSError)
 
-    guide = (REPOSITORY / "docs/backup.md").read_text()
     for title in ["Start the archive", "Encrypt it"]:
-        assert follow(guide.split(f"### {title}\n")[1].split("\n##")[0], desk, hosts)
+        assert follow(section("docs/backup.md", f"### {title}"), desk, hosts)
     assert hosts[0].run("outrigger", "ls /backups") == "prod\nsecret\n"
 
 

@@ -105,7 +105,7 @@ def memory():
     show("bulk load of 4 GiB, s", [time.monotonic() - began])
     peaks = [Path(f"/proc/{it.process.pid}/status").read_text() for it in group.nodes]
     show("peak memory of a node, MiB", [int(re.search(r"VmHWM:\s*(\d+)", it)[1]) / 1024 for it in peaks])
-    until(lambda: all(len(it.segments()) <= 66 for it in group.nodes))
+    until(lambda: all(len(it.segments()) <= 66 for it in group.nodes), what="the log is trimmed")
     show("its disk space, with 1 GiB kept, MiB", [int(run(f"du -sm {it.name}").split()[0]) for it in group.nodes])
 
 

@@ -13,12 +13,14 @@ import sys
 import tempfile
 from pathlib import Path
 
-from programs import (HOSTS, ROOT, Phone, Prometheus, Terminal, cleanup, fetch, kill,
-                      renew_page_certificate, run, start, start_cluster, until, url)
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from harness import REPOSITORY
+from programs import (HOSTS, Phone, Prometheus, Terminal, cleanup, fetch, renew_page_certificate,
+                      run, start, start_cluster, until, url)
 
 OUTRIGGER, *SCREENSHOTS = (Path(path).resolve() for path in sys.argv[1:])
-RULES = (ROOT / "deploy/prometheus/alerts.yml").read_text()
-RULE_TESTS = ROOT / "tests/monitoring/alerts_test.yml"
+RULES = (REPOSITORY / "deploy/prometheus/alerts.yml").read_text()
+RULE_TESTS = REPOSITORY / "tests/monitoring/alerts_test.yml"
 PROCESSES = [(host, port) for host in HOSTS for port in (6000, 7070, 8000)]
 PROCESSES += [("sdw1", 7000), ("sdw2", 7000)]
 PRIMARY_OF_CONTENT_2 = '.host:has(.primary[data-content="2"]) h3'
@@ -47,16 +49,16 @@ def check_layout(name):
 
 
 def a_healthy_cluster_under_load():
-    load = start("load", OUTRIGGER, "kv", "load", ROOT / "crates/server/data/airports.csv",
+    load = start("load", OUTRIGGER, "kv", "load", REPOSITORY / "crates/server/data/airports.csv",
                  "--key", "faa", "--rate", "10")
     until("Prometheus finds every process, and each is healthy",
           lambda: prometheus.query("outrigger_healthy == 1"), lambda up: len(up) == len(PROCESSES))
     for host, port in PROCESSES:
         run("promtool", "check", "metrics", input=fetch(url(host, port, "/metrics"))[1])
-    described = (ROOT / "crates/server/src/cli/monitoring/metrics.txt").read_text()
+    described = (REPOSITORY / "crates/server/src/cli/monitoring/metrics.txt").read_text()
     queries = set(re.findall(r"\b(?:outrigger|process)_\w+", described + RULES))
     queries.add("rate(outrigger_replica_requests_total[1m]) > 0")
-    for panel in json.loads((ROOT / "deploy/grafana/outrigger.json").read_text())["panels"]:
+    for panel in json.loads((REPOSITORY / "deploy/grafana/outrigger.json").read_text())["panels"]:
         queries.update(target["expr"].replace("$job", "outrigger").replace("$__rate_interval", "1m")
                        for target in panel["targets"])
     until("every metric and every panel of the dashboard has data",
@@ -79,7 +81,7 @@ def a_healthy_cluster_under_load():
     errors = [it for it in phone.ask("/se/log", {"type": "browser"}) if it["level"] == "SEVERE"]
     assert not errors, errors
     check_layout("healthy")
-    kill(load)
+    load.kill_family()
 
 
 def names_are_hostile():
@@ -121,7 +123,7 @@ def a_primary_dies_and_cannot_start():
 
 
 def the_coordinators_host_is_lost():
-    kill(agents["sdw1"])
+    agents["sdw1"].kill_family()
     shows("the page says that it is outdated", lambda: phone.text("h1"), "does not answer")
     shows("top says so too", top.text, "No coordinator answers")
     shows("the standby is unhealthy", lambda: health("sdw2", 7000), "503 .*not hear")
@@ -138,7 +140,7 @@ def the_coordinators_host_is_lost():
 
 
 def a_second_host_is_lost():
-    kill(agents["sdw3"])
+    agents["sdw3"].kill_family()
     alerts("ContentUnavailable", "NoMajority")
     check_layout("unavailable")
 

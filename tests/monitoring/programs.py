@@ -5,60 +5,42 @@ import contextlib
 import json
 import os
 import shutil
-import signal
 import socket
 import ssl
-import subprocess
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+import harness
+from harness import REPOSITORY, Process, browser, eventually
+
 HOSTS = {f"sdw{n}": f"127.77.{os.getpid() % 250}.{n}" for n in (1, 2, 3)}
 AUTHORITY = "pages-authority.pem"
 cleanup = contextlib.ExitStack()
 
 
 def run(*command, **options):
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, **options)
-    assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
-    return done.stdout
+    return harness.run(command, **options)
 
 
 def start(name, *command):
-    with open(f"{name}.log", "a") as log:
-        process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
-    cleanup.callback(kill, process)
+    process = Process(command, f"{name}.log")
+    cleanup.callback(process.kill_family)
     return process
 
 
-def kill(process):
-    if process.poll() is None:
-        os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-
-
 def until(promise, look, is_right=bool):
-    """Looks until the result is right. The time limit only ends a run that has failed."""
-    limit = time.monotonic() + 90
-    while True:
-        try:
-            if is_right(seen := look()):
-                print(f"ok: {promise}", flush=True)
-                return seen
-        except (OSError, json.JSONDecodeError) as error:
-            seen = error
-        assert time.monotonic() < limit, f"{promise}: saw {seen}"
-        time.sleep(0.25)
+    """Waits for a promise of the check while servers may be starting, and reports it."""
+    seen = eventually(promise, look, is_right, tolerate=(OSError, json.JSONDecodeError))
+    print(f"ok: {promise}", flush=True)
+    return seen
 
 
 def fetch(url, body=None):
     tls = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=AUTHORITY))
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
     try:
-        response = opener.open(url, body and json.dumps(body).encode(), timeout=90)
+        response = browser(tls).open(url, body and json.dumps(body).encode(), timeout=90)
     except urllib.error.HTTPError as error:
         response = error
     with response:
@@ -127,11 +109,11 @@ class Prometheus:
     """Prometheus with the shipped files, at a faster pace."""
 
     def __init__(self):
-        config = (ROOT / "deploy/prometheus/prometheus.yml").read_text().replace("15s", "1s")
+        config = (REPOSITORY / "deploy/prometheus/prometheus.yml").read_text().replace("15s", "1s")
         for host, address in HOSTS.items():
             config = config.replace(host, address)
         Path("prometheus.yml").write_text(config)
-        shutil.copy(ROOT / "deploy/prometheus/alerts.yml", ".")
+        shutil.copy(REPOSITORY / "deploy/prometheus/alerts.yml", ".")
         self.address = f"127.0.0.1:{free_port()}"
         start("prometheus", "prometheus", "--config.file=prometheus.yml",
               "--storage.tsdb.path=series", f"--web.listen-address={self.address}")

@@ -11,17 +11,16 @@ import collections
 import os
 import random
 import signal
-import subprocess
 import sys
 import time
 
 from corners import ARCHIVE
 from failovers import protected
-from lab import Writers, laboratory, run
+from lab import Writers, laboratory, run, run_as_self
 
 
 def nft(rules):
-    subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
+    run_as_self("nft -f -", input=rules)
 
 
 def hurt(victim, kind, others):
@@ -91,7 +90,7 @@ def main(faults, seed):
 
 
 assert os.readlink("/proc/self/ns/net") != os.readlink(f"/proc/{os.getppid()}/ns/net"), __doc__
-subprocess.run("ip link set lo up".split(), check=True)
+run_as_self("ip link set lo up")
 nft("add table ip lab\nadd chain ip lab out { type filter hook output priority 0; }")
 given = [int(it) for it in sys.argv[1:]]
 with laboratory():

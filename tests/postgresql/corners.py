@@ -4,14 +4,13 @@ import contextlib
 import os
 import signal
 import socket
-import subprocess
 import threading
 import time
-import urllib.request
 from pathlib import Path
 
 from failovers import assert_complete, assert_refused, protected
-from lab import PGBIN, PORT, USER, Group, Node, Party, Server, Writers, main, run, until
+from lab import PGBIN, PORT, USER, Group, Node, Party, Server, Writers, main, run, run_as_self, until
+from harness import browser  # lab.py has put it on the path
 
 ARCHIVE = "cmp -s %p archive/%f || { test ! -e archive/%f && cp %p archive/new && mv archive/new archive/%f; }"
 
@@ -41,7 +40,8 @@ def the_group_follows_over_several_timelines_and_past_an_abandoned_one():
     group.restart()
     later = assert_complete(a, writers)
     for timeline in "2345":
-        until(lambda: not run(f"cmp {{a/pg_wal,node0/store/wal-0}}/0000000{timeline}.history"))
+        until(lambda: not run(f"cmp {{a/pg_wal,node0/store/wal-0}}/0000000{timeline}.history"),
+              what="the group has the history file")
     c.follow(group.ask("conninfo")).replays(a.position())
     a.kill()
     group.take_over(b.follow())
@@ -58,7 +58,7 @@ def a_timeline_can_begin_directly_after_a_switch():
         group.holds(a.position())
         a.kill()
         return group.state()["log"]["end"] % 2**20 == 0
-    until(crash_at_the_border)
+    until(crash_at_the_border, what="the server crashes at the border")
     group.take_over(b.follow())
     later = assert_complete(b, writers)
     group.take_over(c.follow())
@@ -68,9 +68,11 @@ def a_timeline_can_begin_directly_after_a_switch():
 def a_segment_that_was_acknowledged_to_its_end_may_be_removed():
     group, a = protected(1, size=1)
     name = a.configure(wal_keep_size="0").sql("select pg_walfile_name(pg_switch_wal())")
-    until(lambda: a.sql("select restart_lsn = pg_current_wal_flush_lsn() from pg_replication_slots"))
+    until(lambda: a.sql("select restart_lsn = pg_current_wal_flush_lsn() from pg_replication_slots"),
+          what="the slot has reached the end of the log")
     group.kill()
-    until(lambda: a.sql("checkpoint") or not Path(f"a/pg_wal/{name}").exists())
+    until(lambda: a.sql("checkpoint") or not Path(f"a/pg_wal/{name}").exists(),
+          what="the server has removed the segment")
     group.restart()
     Writers(a).commit()
 
@@ -93,22 +95,24 @@ def a_recovery_to_an_earlier_time_needs_a_reset():
     before = Writers(a).commit().stop()
     a.sql("select pg_create_restore_point('before')")
     after = Writers(a).commit().stop()
-    until(Path("archive", a.sql("select pg_walfile_name(pg_switch_wal())")).exists)
+    until(Path("archive", a.sql("select pg_walfile_name(pg_switch_wal())")).exists,
+          what="the segment is archived")
     a.kill()
     b.configure(restore_command="cp ../archive/%f %p", recovery_target_name="before",
                 recovery_target_action="promote").follow()
-    until(lambda: not b.sql("select pg_is_in_recovery()"))
+    until(lambda: not b.sql("select pg_is_in_recovery()"), what="b is promoted")
     assert after.lost(b)
     assert_refused(group, b, "promoted without all acknowledged commits")
     group.ask("reset --accept-data-loss")
     assert_complete(b, before)
-    until(Path("archive/00000002.history").exists)
+    until(Path("archive/00000002.history").exists, what="the history file is archived")
 
 
 def a_lost_slot_is_replaced_and_missing_log_is_named():
     group, a = protected(1, size=1)
     group.kill()
-    until(lambda: a.sql("select pg_drop_replication_slot('outrigger')") == "")
+    until(lambda: a.sql("select pg_drop_replication_slot('outrigger')") == "",
+          what="the slot is dropped")
     group.restart()
     Writers(a).commit().stop()
     group.kill()
@@ -200,17 +204,18 @@ def nodes_are_rebuilt_and_replaced_while_the_log_is_trimmed():
     writers, first = Writers(a), group.nodes[0].segments()[0]
     Path("bulk.sql").write_text("select pg_logical_emit_message(true, 'x', repeat('x', 300000))")
     bulk = Party("bulk").spawn(f"pgbench -h {a.host} -n -f bulk.sql -R 5 -T 600")
-    until(lambda: len(os.listdir("archive")) > 12 and not first.exists())
+    until(lambda: len(os.listdir("archive")) > 12 and not first.exists(),
+          what="the first segment is archived and trimmed")
     for node in group.nodes[1:]:
         node.kill()
         run(f"rm -r {node.name}")
         node.start()
-        until(node.segments)
+        until(node.segments, what="the node has segments again")
         group.protect(a)
     group.nodes.append(new := Node("new"))
     group.configure()
     new.start()
-    until(lambda: group.administer(f"add-node {new.address}"))
+    until(lambda: group.administer(f"add-node {new.address}"), what="the new node is added")
     group.protect(a).administer(f"remove-node {group.nodes[0].address}")
     group.nodes.pop(0).kill()
     group.configure()
@@ -232,7 +237,8 @@ def pgbackrest_takes_the_segments_even_twice():
     Group([a.start()], size=1, archive_command=f"{tool} archive-push %p").protect(a)
     Writers(a).commit().stop()
     name = a.sql("select pg_walfile_name(pg_switch_wal())")
-    until(lambda: not run(f"zcmp repo/archive/db/*/*/{name}*.gz a/pg_wal/{name}"))
+    until(lambda: not run(f"zcmp repo/archive/db/*/*/{name}*.gz a/pg_wal/{name}"),
+          what="pgBackRest has the segment")
     run(f"{tool} archive-push $HOME/node0/store/wal-0/{name}")
 
 
@@ -247,7 +253,8 @@ def a_mirror_with_a_corrupt_or_missing_segment_is_rebuilt():
         good = file.read_bytes()
         run(f"{damage} {file}")
         assert not file.exists() or file.read_bytes() != good
-        until(lambda: (node.is_running() or node.start()) and file.read_bytes() == good)
+        until(lambda: (node.is_running() or node.start()) and file.read_bytes() == good,
+              what="the node has the intact file again")
         group.shows("protected", 0)
 
 
@@ -264,16 +271,16 @@ def nodes_that_have_lost_their_segments_do_not_stop_a_take_over():
 def commits_go_on_while_the_disk_of_the_groups_primary_hangs():
     if not USER:
         return print("SKIPPED: only root can freeze a disk")
-    subprocess.run(f"""mkdir node0; mkfs.ext4 -q -E root_owner={USER}:0 disk 500M; mount disk node0
-        rmdir node0/lost+found; chmod 700 node0""", shell=True, check=True)
+    run_as_self(f"""mkdir node0; mkfs.ext4 -q -E root_owner={USER}:0 disk 500M; mount disk node0
+        rmdir node0/lost+found; chmod 700 node0""")
     try:
         group, a, b = protected()
         writers = Writers(a).commit()
         assert group.primary() == group.nodes[0]
-        subprocess.run(["fsfreeze", "-f", "node0"], check=True)
+        run_as_self(["fsfreeze", "-f", "node0"])
         writers.commit(200)
     finally:
-        subprocess.run("fsfreeze -u node0; umount -l node0", shell=True, check=True)
+        run_as_self("fsfreeze -u node0 || true; umount -l node0")
     group.nodes[0].kill()
     group.take_over(b.follow())
     assert_complete(b, writers)
@@ -291,28 +298,29 @@ def a_primary_that_waits_for_an_absent_standby_is_reported():
 def a_failing_archive_and_a_full_disk_are_reported_and_pass():
     if not USER:
         return print("SKIPPED: only root can mount a small disk")
-    subprocess.run(f"mkdir node0; mount -t tmpfs -o size=200M,uid={USER},mode=700 none node0", shell=True, check=True)
+    run_as_self(f"mkdir node0; mount -t tmpfs -o size=200M,uid={USER},mode=700 none node0")
     try:
         group, a, b = protected(size=1, archive_command=ARCHIVE, keep_bytes=0, min_free_bytes=90 << 20,
                                 checkpoint_bytes=4 << 20)
         writers = Writers(a)
         group.shows("archive_command fails")
         group.shows("MiB left")
-        until(lambda: a.write_alone(5_000_000) or "min_free_bytes" in group.ask("state", 1))
+        until(lambda: a.write_alone(5_000_000) or "min_free_bytes" in group.ask("state", 1),
+              what="`state` reports the lack of space")
         run("mkdir archive")
         writers.commit()
-        until(lambda: len(group.nodes[0].segments()) < 3)
+        until(lambda: len(group.nodes[0].segments()) < 3, what="the log is trimmed")
         group.restart(min_free_bytes=0)
         writers.commit()
         run("cat /dev/zero >node0/filler", 1)
         a.write_alone(5_000_000)
-        until(lambda: "full" in group.nodes[0].log())
+        until(lambda: "full" in group.nodes[0].log(), what="the node logs that its disk is full")
         run("rm node0/filler")
         writers.commit()
         group.take_over(b.configure(restore_command="cp ../archive/%f %p").follow())
         assert_complete(b, writers)
     finally:
-        subprocess.run(["umount", "-l", "node0"], check=True)
+        run_as_self(["umount", "-l", "node0"])
 
 
 def the_group_logs_in_as_libpq_does():
@@ -355,7 +363,7 @@ def a_client_needs_a_certificate_and_only_an_operator_may_fence():
     for verb in ["fence", "reset --accept-data-loss"]:
         assert "operator's certificate" in group.ask(f"{verb} --tls tls/reader-bob", 2)
     run("outrigger cert tls --revoke reader-bob")
-    until(lambda: identify("tls/reader-bob", "", 2))
+    until(lambda: identify("tls/reader-bob", "", 2), what="the reader is refused")
     Writers(a).commit()
 
 
@@ -390,16 +398,19 @@ def a_failover_can_be_given_up_after_the_fence():
     b.sql("select pg_reload_conf()")
     os.kill(b.sql("select pid from pg_stat_activity where backend_type = 'startup'"), signal.SIGSTOP)
     assert "do not promote" in group.take_over(b, "--promote --timeout 3", 1)
-    until(lambda: b.sql("show primary_conninfo") == "host='/no where'")
+    until(lambda: b.sql("show primary_conninfo") == "host='/no where'",
+          what="the setting is restored")
     assert b.sql("select pg_is_in_recovery()")
     assert_refused(group, a, "the server is fenced")
-    pages = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    pages = browser()
     for node in group.nodes:
         for line in [b"outrigger_pg_fenced 1", b"outrigger_pg_healthy 0"]:
-            until(lambda: line in pages.open(f"http://{node.host}:27402/metrics").read())
+            until(lambda: line in pages.open(f"http://{node.host}:27402/metrics").read(),
+                  what=f"the metrics have {line}")
     group.ask("unfence")
     writers.commit()
-    until(lambda: [pages.open(f"http://{node.host}:27402/health") for node in group.nodes])
+    until(lambda: [pages.open(f"http://{node.host}:27402/health") for node in group.nodes],
+          what="all nodes are healthy")
 
 
 def a_paused_and_delayed_standby_takes_over():

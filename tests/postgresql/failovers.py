@@ -3,14 +3,13 @@
 import contextlib
 import os
 import signal
-import subprocess
 import threading
 import time
 from pathlib import Path
 
 import psycopg2
 
-from lab import NAMES, Group, Party, Server, Writers, main, run, until
+from lab import NAMES, Group, Party, Server, Writers, main, run, run_as_self, until
 
 
 def protected(count=2, names=NAMES, initdb="--wal-segsize 1", **settings):
@@ -28,7 +27,8 @@ def assert_complete(server, *writers):
 
 def assert_refused(group, server, words):
     writers = Writers(server, 1)
-    until(lambda: server.sql("select count(*) from pg_stat_activity where wait_event = 'SyncRep'"))
+    until(lambda: server.sql("select count(*) from pg_stat_activity where wait_event = 'SyncRep'"),
+          what="a commit waits")
     group.shows(words)
     assert not writers.rows, "a commit was acknowledged"
     return writers
@@ -75,7 +75,7 @@ def a_fenced_primary_that_lives_on_commits_nothing():
     conninfo = group.ask(f"conninfo --peers {group.mirror().address} --tls tls/reader-bob")
     run("mkdir reader")
     Party("reader").spawn(f"pg_receivewal -D reader --no-loop --slot any -d '{conninfo}'")
-    until(lambda: run("ls reader"))
+    until(lambda: run("ls reader"), what="the reader has a file")
     writers = Writers(a).commit()
     group.take_over(b.follow())
     assert_refused(group, a, "make it a standby with pg_rewind")
@@ -83,7 +83,8 @@ def a_fenced_primary_that_lives_on_commits_nothing():
     name = b.sql("select pg_walfile_name(pg_switch_wal())")
     for file in [name, "00000002.history"]:
         for copy in ["reader", "node2/store/wal-0"]:
-            until(lambda: not run(f"cmp {copy}/{file} b/pg_wal/{file}"))
+            until(lambda: not run(f"cmp {copy}/{file} b/pg_wal/{file}"),
+                  what=f"{copy} has the same {file}")
     assert "COMMIT" in run(f"pg_waldump node2/store/wal-0/{name}")
     a.rewind(b)
     assert group.shows("every acknowledged commit is in the group", 0).startswith("protected")
@@ -110,14 +111,15 @@ def a_crash_inside_a_record_loses_nothing():
             os.kill(pid, signal.SIGCONT)
             time.sleep(0.001)
             os.kill(pid, signal.SIGSTOP)
-        until(lambda: any(it.name == later for it in group.nodes[0].segments()))
+        until(lambda: any(it.name == later for it in group.nodes[0].segments()),
+              what="the group has the later segment")
         a.kill()
         return "LogicalMessage" not in run(f"pg_waldump -p a/pg_wal -s {position} | cut -c -99")
 
     writers = [Writers(a).commit().stop()]
-    until(lambda: a.start() and crash())
+    until(lambda: a.start() and crash(), what="a crash cuts a record short")
     writers.append(assert_complete(a.start(), *writers))
-    until(lambda: a.start() and crash())
+    until(lambda: a.start() and crash(), what="another crash cuts a record short")
     group.primary().kill()
     group.take_over(b.follow())
     assert_complete(b, *writers)
@@ -163,7 +165,7 @@ def a_primary_that_does_not_wait_fails_state_and_take_over():
         group.shows("protected", 0)
         a.configure(**settings)
         group.shows(words)
-        until(lambda: words in group.nodes[0].log())
+        until(lambda: words in group.nodes[0].log(), what=f"the node logs {words!r}")
         assert words in group.take_over(b, code=1)
         a.configure(synchronous_commit="on", synchronous_standby_names=NAMES)
     a.sql("alter role postgres set synchronous_commit = off")
@@ -181,9 +183,11 @@ def an_observer_neither_delays_nor_releases_a_commit():
     b.stop()
     a.stop()
     waiting = Writers(a.configure(synchronous_standby_names="*").start(), 1)
-    until(lambda: a.sql("select count(*) from pg_stat_activity where wait_event = 'SyncRep'"))
+    until(lambda: a.sql("select count(*) from pg_stat_activity where wait_event = 'SyncRep'"),
+          what="a commit waits")
     position = a.position()
-    until(lambda: a.sql(f"select count(*) from pg_stat_replication where write_lsn >= '{position}'"))
+    until(lambda: a.sql(f"select count(*) from pg_stat_replication where write_lsn >= '{position}'"),
+          what="the observer has received it")
     a.configure(synchronous_standby_names=NAMES)
     group.shows("which only observes")
     assert not waiting.rows
@@ -212,7 +216,7 @@ def no_function_of_an_ordinary_role_is_called():
 
 
 def the_demo_loses_rows_only_without_the_group():
-    lines = subprocess.check_output(["outrigger-pg", "demo"], text=True).splitlines()
+    lines = run_as_self("outrigger-pg demo").splitlines()
     without, with_group = [int(line.split()[1]) for line in lines if "=>" in line]
     assert without > 0 and with_group == 0 and len(lines) <= 30, lines
 

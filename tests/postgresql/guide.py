@@ -6,16 +6,15 @@ root, so `sudo` only changes to other users.
 
 import os
 import re
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-from lab import BIN, REPOSITORY
-
-sys.path.append(str(REPOSITORY / "tests"))
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 import first_hour
-from first_hour import Machine, blocks, shell
+from first_hour import Machine
+from harness import REPOSITORY, Process, add_switch, blocks, is_isolated, isolated_command
+from lab import BIN, run_as_self
 
 VERSION = max(it.parents[1].name for it in Path("/usr/lib/postgresql").glob("*/bin/initdb"))
 STAND_INS = dict(
@@ -44,13 +43,14 @@ def follow_the_guide():
     os.umask(0o022)
     first_hour.NAMES[:] = ["desk", "db1", "db2", "db3", "db4"]
     first_hour.USERS["postgres"] = 5432
-    shell(f"""mount -t tmpfs none /run; ip link set lo up; ip link add switch up type bridge
+    add_switch("10.77.0.254/24")
+    run_as_self(f"""mount -t tmpfs none /run
         mkdir backups; install -D -t bin '{BIN}/outrigger' '{BIN}/outrigger-pg'""")
     for name, text in STAND_INS.items():
         Path("bin", name).write_text(text)
         Path("bin", name).chmod(0o755)
     hosts = {name: Machine(name) for name in first_hour.NAMES}
-    shell(f"""bash '{REPOSITORY}/deploy/debian/build.sh' bin/outrigger-pg homes/desk
+    run_as_self(f"""bash '{REPOSITORY}/deploy/debian/build.sh' bin/outrigger-pg homes/desk
         touch homes/desk/outrigger_0_all.deb; for it in db?; do echo $it >$it/etc/hostname; done""")
 
     def run(host, line):
@@ -78,11 +78,10 @@ def follow_the_guide():
     assert sql("db2", "select count(*) from t") == "1001"
 
 
-if os.getppid() == 1 and "inside" in sys.argv:
+if is_isolated():
     follow_the_guide()
 else:
     with tempfile.TemporaryDirectory() as home:
-        # With the shell, which also reaps orphans, all processes, mounts and networks vanish.
-        unshare = "unshare --mount --net --ipc --pid --kill-child --mount-proc bash -c".split()
-        script = '"$@" inside || { tail -n 8 db?/tmp/node.log db?/var/log/postgresql/*; false; }'
-        sys.exit(subprocess.call([*unshare, script, "-", sys.executable, "-B", __file__], cwd=home))
+        if Process(isolated_command(), cwd=home).wait() != 0:
+            logs = "tail -n 8 db?/tmp/node.log db?/var/log/postgresql/*"
+            sys.exit(run_as_self(logs, code=None, cwd=home))

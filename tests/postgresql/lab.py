@@ -20,7 +20,10 @@ from pathlib import Path
 
 import psycopg2
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+import harness
+from harness import PATIENCE, REPOSITORY, Process, eventually
+
 BIN = Path(os.environ.get("OUTRIGGER_BIN", REPOSITORY / "target/debug")).resolve()
 PGBIN = Path(os.environ.get("PGBIN") or max(Path("/usr/lib/postgresql").glob("*/bin")))
 USER = pwd.getpwnam("nobody").pw_uid if os.geteuid() == 0 else None
@@ -59,24 +62,19 @@ def laboratory():
 
 
 def run(line, code=0):
-    """Runs a shell command, checks its exit code unless that is None, and returns its output."""
-    done = subprocess.run(["bash", "-ec", line], user=USER, text=True, timeout=600,
-                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-    assert code in (None, done.returncode), f"{line}: exit code {done.returncode}: {done.stdout}"
-    return done.stdout
+    """Runs a shell command as PostgreSQL's user, and returns its output with its errors."""
+    return harness.run(line, code, user=USER, stderr=subprocess.STDOUT)
 
 
-def until(condition, seconds=int(os.environ.get("LAB_PATIENCE", 120))):
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            found = condition()
-            assert found
-            return found
-        except (AssertionError, OSError, psycopg2.OperationalError):
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.05)
+def run_as_self(line, **options):
+    """Runs a command as the user of the test, who has to be root for mounts and firewalls."""
+    return harness.run(line, **options)
+
+
+def until(condition, seconds=PATIENCE, what="the condition holds"):
+    """Waits for a condition, while commands may fail and servers may be down."""
+    not_yet = AssertionError, OSError, psycopg2.OperationalError
+    return eventually(what, condition, tolerate=not_yet, seconds=seconds)
 
 
 class Party:
@@ -84,37 +82,28 @@ class Party:
 
     def __init__(self, name):
         parties.append(self)
-        self.name, self.process, self.gid = name, None, USER and 40000 + len(parties)
+        self.name = name
+        self.process = None
+        self.gid = USER and 40000 + len(parties)
         self.host = f"127.{os.getpid() // 256 % 100 + 10}.{os.getpid() % 256}.{len(parties)}"
 
     def spawn(self, line):
-        with open(f"{self.name}.log", "a") as log:
-            self.process = subprocess.Popen(["bash", "-c", f"exec {line}"], user=USER,
-                                            group=self.gid, stdout=log, stderr=log)
+        self.process = Process(f"exec {line}", f"{self.name}.log", user=USER, group=self.gid)
         return self
 
     def is_running(self):
-        return self.process is not None and self.process.poll() is None
+        return self.process is not None and self.process.is_running()
 
     def signal(self, number):
-        pids = [self.process.pid] if self.is_running() else []
-        for pid in pids:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGSTOP)
-                for children in Path(f"/proc/{pid}/task").glob("*/children"):
-                    pids += map(int, children.read_text().split())
-        for pid in pids:
-            with contextlib.suppress(OSError):
-                os.kill(pid, number)
+        if self.process:
+            self.process.signal_family(number)
 
     def kill(self):
-        self.signal(signal.SIGKILL)
         if self.process:
-            self.process.wait()
+            self.process.kill_family()
 
     def stop(self):
-        self.process.send_signal(signal.SIGINT)
-        assert self.process.wait(120) == 0
+        assert self.process.stop(signal.SIGINT) == 0
 
     def log(self):
         return Path(f"{self.name}.log").read_text()
@@ -141,7 +130,8 @@ class Server(Party):
             file.writelines(f"{key} = '{value}'\n" for key, value in settings.items())
         if self.is_running():
             self.process.send_signal(signal.SIGHUP)
-            until(lambda: all(self.sql(f"show {key}") == it for key, it in settings.items()))
+            until(lambda: all(self.sql(f"show {key}") == it for key, it in settings.items()),
+                  what="the server has read its settings")
         return self
 
     def start(self):
@@ -150,7 +140,7 @@ class Server(Party):
             if not self.is_running():
                 self.spawn(f"postgres -D {self.name} -h {self.host}")
             return self.sql("select true")
-        until(attempt)
+        until(attempt, what="the server answers")
         return self
 
     def follow(self, source=None):
@@ -159,13 +149,15 @@ class Server(Party):
             source = f"host={source.host} application_name={self.name}"
         run(f"touch {self.name}/standby.signal")
         self.configure(primary_conninfo=source or "").start()
-        until(lambda: source or not self.sql("select count(*) from pg_stat_wal_receiver"))
+        until(lambda: source or not self.sql("select count(*) from pg_stat_wal_receiver"),
+              what="the standby has left its source")
         return self
 
     def rewind(self, source):
         self.kill()
         source.sql("checkpoint")
-        until(lambda: run(f"pg_rewind -N -D {self.name} --source-server host={source.host}"))
+        until(lambda: run(f"pg_rewind -N -D {self.name} --source-server host={source.host}"),
+              what="the rewind succeeds")
         return self.follow(source)
 
     def connect(self):
@@ -187,7 +179,8 @@ class Server(Party):
         return self.sql("select pg_current_wal_flush_lsn()")
 
     def replays(self, position):
-        until(lambda: self.sql(f"select pg_last_wal_replay_lsn() >= '{position}'"))
+        until(lambda: self.sql(f"select pg_last_wal_replay_lsn() >= '{position}'"),
+              what=f"the standby has replayed {position}")
 
     def promote(self):
         assert self.sql("select pg_promote(true, 120)")
@@ -258,19 +251,22 @@ class Group:
             output = self.ask("state", code)
             assert words in output, output
             return output
-        return until(attempt)
+        return until(attempt, what=f"`state` says {words!r}")
 
     def holds(self, position):
-        until(lambda: (log := self.state()["log"]) and log["end"] >= number(position))
+        until(lambda: (log := self.state()["log"]) and log["end"] >= number(position),
+              what=f"the group holds {position}")
 
     def protect(self, server, names=NAMES):
         server.configure(synchronous_standby_names=names)
         until(lambda: (it := self.state())["promise"] and all(
-            node["is_in_sync"] or node["role"] == "Witness" for node in it["nodes"]))
+            node["is_in_sync"] or node["role"] == "Witness" for node in it["nodes"]),
+              what="the promise is in force, and all nodes are in sync")
         return self
 
     def primary(self):
-        found = until(lambda: [it for it in self.state()["nodes"] if it["role"] == "Primary"])
+        found = until(lambda: [it for it in self.state()["nodes"] if it["role"] == "Primary"],
+                      what="the group has a primary")
         return next(node for node in self.nodes if node.address == found[0]["address"])
 
     def mirror(self):
@@ -307,12 +303,13 @@ class Writers:
 
     def commit(self, more=50):
         target = len(self.rows) + more
-        until(lambda: len(self.rows) >= target)
+        until(lambda: len(self.rows) >= target, what=f"{more} more rows are committed")
         return self
 
     def stop(self):
         self.is_writing = False
-        until(lambda: not any(thread.is_alive() for thread in self.threads))
+        until(lambda: not any(thread.is_alive() for thread in self.threads),
+              what="the writers have stopped")
         return self
 
     def lost(self, server):

@@ -35,7 +35,7 @@ def start_member(server, etcd, options):
     # PostgreSQL detaches from Patroni, and has to stay a descendant to be killed with it.
     adopt = "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1); os.spawnvp(1, 'patroni', sys.argv)"
     server.spawn(f'/usr/bin/python3 -c "{adopt}; list(iter(os.wait, 0))" {server.name}.yml')
-    until(lambda: server.sql("select true"))
+    until(lambda: server.sql("select true"), what="Patroni has started the server")
 
 
 def protected(size, names, options):
@@ -56,14 +56,15 @@ def protected(size, names, options):
 def fail_over_and_switch_back(size, names, options=""):
     group, a, b, etcd = protected(size, names, options)
     writers, node = Writers(a).commit(), group.primary()
-    sender = until(lambda: a.sql("select pid from pg_stat_replication where application_name = 'b'"))
+    sender = until(lambda: a.sql("select pid from pg_stat_replication where application_name = 'b'"),
+                   what="the standby streams")
     os.kill(sender, signal.SIGSTOP)
     a.write_alone(5_000_000)
     assert writers.commit(500).lost(b), "the standby does not lag"
     a.kill()
     if size > 1:
         node.kill()
-    until(lambda: not b.sql("select pg_is_in_recovery()"))
+    until(lambda: not b.sql("select pg_is_in_recovery()"), what="b is promoted")
     assert_complete(b, writers)
 
     if size > 1:
@@ -72,8 +73,9 @@ def fail_over_and_switch_back(size, names, options=""):
     a.replays(b.position())
     group.shows("protected", 0)
     later = Writers(b).commit()
-    until(lambda: "Success" in run("patronictl -c a.yml switchover --candidate a --force", None))
-    until(lambda: not a.sql("select pg_is_in_recovery()"))
+    until(lambda: "Success" in run("patronictl -c a.yml switchover --candidate a --force", None),
+          what="the switchover succeeds")
+    until(lambda: not a.sql("select pg_is_in_recovery()"), what="a is promoted")
     assert_complete(a, writers, later)
     group.shows("protected", 0)
 
@@ -98,9 +100,9 @@ def the_old_primary_can_return_after_a_promotion_has_failed():
     Path("fails").write_text(f"take-over host={b.host}")
     writers = Writers(a).commit()
     a.kill()
-    until(lambda: group.state()["log"]["is_fenced"])
+    until(lambda: group.state()["log"]["is_fenced"], what="the primary is fenced")
     start_member(a, etcd, "")
-    until(lambda: not a.sql("select pg_is_in_recovery()"))
+    until(lambda: not a.sql("select pg_is_in_recovery()"), what="a is the primary again")
     assert_complete(a, writers)
     b.replays(a.position())
 

@@ -3,12 +3,12 @@
 import json
 import os
 import re
-import subprocess
 from pathlib import Path
 
-from machines import Machine, shell, wait_until
+from harness import REPOSITORY, add_switch, eventually, execute, run
+from machines import Machine
 
-BOOK = Path(__file__).resolve().parents[2] / "docs"
+BOOK = REPOSITORY / "docs"
 
 
 def shape(line):
@@ -19,18 +19,20 @@ def shape(line):
 
 class Cluster:
     def __init__(self, program, random):
-        self.program, self.random = program, random
+        self.program = program
+        self.random = random
+
         pages = ("first-hour.md", "daily-work.md", "runbook.md")
         runbook = "".join((BOOK / page).read_text() for page in pages)
         self.known = {shape(line) for line in re.findall(r"^outrigger (.*)", runbook, re.M)}
-        shell("""mkdir -p bin /run/netns; mount -t tmpfs none /run/netns
-            touch hosts; mount --bind hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf
-            ip link set lo up; ip link add switch address 02:00:00:00:00:01 up type bridge
-            ip addr add 10.77.255.1/16 dev switch""")
+        run("""mkdir -p bin /run/netns; mount -t tmpfs none /run/netns
+            touch hosts; mount --bind hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf""")
+        add_switch("10.77.255.1/16")
+
         self.install()
         self.machines = [Machine(number) for number in range(1, 5)]
         self.publish()
-        shell("bin/outrigger cert tls --cluster cluster.toml --operator ann")
+        run("bin/outrigger cert tls --cluster cluster.toml --operator ann")
         os.environ["OUTRIGGER_TLS"] = "tls/operator-ann"
         os.environ["XDG_CONFIG_HOME"] = os.getcwd()
         for machine in self.machines:
@@ -38,7 +40,7 @@ class Cluster:
         self.type("init cluster.toml -a")
 
     def install(self):
-        shell(f"cp {self.program} bin/new; mv bin/new bin/outrigger")
+        run(f"cp {self.program} bin/new; mv bin/new bin/outrigger")
 
     def publish(self, field="name"):
         """Writes the names of all machines, and a cluster file with this field as addresses."""
@@ -60,10 +62,7 @@ class Cluster:
         verb, options = shape(line)
         is_known = any(verb == known and options <= named for known, named in self.known)
         assert is_known, f"the runbook does not name `outrigger {line}`"
-        done = subprocess.run(["bin/outrigger", *line.split()], capture_output=True, text=True,
-                              timeout=300)
-        assert may_fail or done.returncode == 0, f"outrigger {line}: {done.stdout}{done.stderr}"
-        return done
+        return execute(["bin/outrigger", *line.split()], None if may_fail else 0)
 
     def replicas(self, content):
         contents = json.loads(self.type("state --json", may_fail=True).stdout)["contents"]
@@ -81,4 +80,4 @@ class Cluster:
         def is_healthy():
             lines = "recover -a", "recover -r -a", "state -e"
             return all(self.type(line, may_fail=True).returncode == 0 for line in lines)
-        wait_until("the cluster is healthy again", is_healthy)
+        eventually("the cluster is healthy again", is_healthy)

@@ -2,13 +2,13 @@
 
 import contextlib
 import os
-import subprocess
 import sys
 import time
 from pathlib import Path
 from signal import SIGCONT, SIGHUP, SIGKILL, SIGSTOP, SIGTERM
 
-from machines import INODES, Machine, shell, wait_until
+from harness import Process, eventually, on_host, run
+from machines import INODES, Machine
 
 DAYS = []
 day = DAYS.append
@@ -35,7 +35,7 @@ def a_process_dies(cluster):
 @day
 def a_host_reboots(cluster):
     machine = cluster.any_machine()
-    machine.stop_agent(SIGTERM)
+    machine.agent.stop(SIGTERM)
     last_a_while(cluster)
     machine.boot()
 
@@ -53,8 +53,8 @@ def several_hosts_crash(cluster):
 @day
 def an_agent_restarts_without_its_small_files(cluster):
     machine = cluster.any_machine()
-    shell(f"find {machine.disk} -ignore_readdir_race -regex '.*\\(/lock\\|[.]pid\\)' -delete")
-    machine.stop_agent(SIGHUP)
+    run(f"find {machine.disk} -ignore_readdir_race -regex '.*\\(/lock\\|[.]pid\\)' -delete")
+    machine.agent.stop(SIGHUP)
     machine.boot()
 
 
@@ -78,7 +78,7 @@ def a_host_is_replaced_by_another(cluster):
     cluster.publish()
     cluster.type(f"cert tls --host {new.name}")
     new.boot()
-    wait_until("its replicas are out", lambda: not any(
+    eventually("its replicas are out", lambda: not any(
         it["in_sync"] for at in range(4) for it in cluster.replicas(at) if it["host"] == old.name))
     cluster.type(f"recover -p {new.name} --cluster cluster.toml -a")
     cluster.type(f"remove-host {old.name} -a")
@@ -99,13 +99,13 @@ def the_standby_is_activated(cluster):
 def a_machine_is_restored_from_a_disk_snapshot(cluster):
     machine = cluster.any_machine()
     machine.signal_all(SIGSTOP)
-    shell(f"sync -f {machine.disk}; cp -a {machine.disk} disk-snapshot")
+    run(f"sync -f {machine.disk}; cp -a {machine.disk} disk-snapshot")
     machine.signal_all(SIGCONT)
     last_a_while(cluster)
     cluster.recover()
     machine.power_off()
     machine.erase()
-    shell(f"cp -a disk-snapshot/. {machine.disk}; rm -r disk-snapshot")
+    run(f"cp -a disk-snapshot/. {machine.disk}; rm -r disk-snapshot")
     machine.boot()
 
 
@@ -158,7 +158,7 @@ def half_of_the_voters_are_lost_for_good(cluster):
 @day
 def names_do_not_resolve(cluster):
     saved = [it.disk / "agent/addresses.json" for it in cluster.machines]
-    wait_until("the agents know yesterday's addresses", lambda: all(
+    eventually("the agents know yesterday's addresses", lambda: all(
         file.exists() and it.address in file.read_text() for file in saved for it in cluster.machines))
     Path("hosts").write_text("")
     with dropped(cluster.any_machine()):
@@ -181,7 +181,7 @@ def a_firewall_closes_udp(cluster):
 def a_firewall_closes_tcp(cluster):
     machine = cluster.random.choice(cluster.machines[2:])
     with dropped(machine, "meta l4proto tcp"):
-        wait_until("its primaries are replaced", lambda: not any(
+        eventually("its primaries are replaced", lambda: not any(
             it["role"] == "primary" for at in range(4) for it in cluster.replicas(at)
             if it["host"] == machine.name))
 
@@ -189,25 +189,25 @@ def a_firewall_closes_tcp(cluster):
 @day
 def a_disk_is_full(cluster):
     machine = cluster.any_machine()
-    shell(f"cd {machine.disk}; fallocate -l 3G filler || cat /dev/zero > filler2 || true")
+    run(f"cd {machine.disk}; fallocate -l 3G filler || cat /dev/zero > filler2 || true")
     last_a_while(cluster)
     if cluster.random.random() < 0.5:
         machine.power_off()
         machine.boot()
         last_a_while(cluster)
-    shell(f"rm {machine.disk}/filler*")
+    run(f"rm {machine.disk}/filler*")
 
 
 @day
 def a_disk_has_no_inodes(cluster):
     machine = cluster.any_machine()
-    shell(f"mkdir {machine.disk}/filler; cd {machine.disk}/filler; ! touch {{1..{INODES}}}")
+    run(f"mkdir {machine.disk}/filler; cd {machine.disk}/filler; ! touch {{1..{INODES}}}")
     last_a_while(cluster)
     machine.power_off()
     machine.boot()
     last_a_while(cluster)
     said = cluster.type("state -e", may_fail=True).stdout
-    shell(f"rm -r {machine.disk}/filler")
+    run(f"rm -r {machine.disk}/filler")
     assert "disk is full" not in said or "df -i" in said, said
 
 
@@ -218,33 +218,33 @@ def two_disks_are_swapped(cluster):
                   if it["host"] == machine.name)
     swap = f"mv {one} {one}.old; mv {other} {one}; mv {one}.old {other}"
     machine.power_off()
-    shell(swap)
+    run(swap)
     machine.boot()
-    wait_until("`state -e` names the cause",
+    eventually("`state -e` names the cause",
                lambda: "holds another instance" in cluster.type("state -e", may_fail=True).stdout)
     machine.power_off()
-    shell(swap)
+    run(swap)
     machine.boot()
 
 
 @day
 def a_disk_hangs(cluster):
     disk = cluster.any_machine().disk
-    shell(f"fsfreeze -f {disk}; trap 'fsfreeze -u {disk}' EXIT; sleep {cluster.random.uniform(1, 5)}")
+    run(f"fsfreeze -f {disk}; trap 'fsfreeze -u {disk}' EXIT; sleep {cluster.random.uniform(1, 5)}")
 
 
 @day
 def the_coordinators_disk_hangs(cluster):
     disk, standby = cluster.catalog_machine("primary").disk, cluster.catalog_machine("mirror")
-    shell(f"fsfreeze -f {disk}")
+    run(f"fsfreeze -f {disk}")
     try:
         advice = f"outrigger activate-standby --standby {standby.name}:7000"
-        wait_until("`state -e` names the way out",
+        eventually("`state -e` names the way out",
                    lambda: advice in cluster.type("state -e", may_fail=True).stdout)
         cluster.type(f"activate-standby --standby {standby.name}:7000 -a")
         last_a_while(cluster)
     finally:
-        shell(f"fsfreeze -u {disk}")
+        run(f"fsfreeze -u {disk}")
 
 
 @day
@@ -253,12 +253,11 @@ def another_program_takes_a_port(cluster):
     replica = next(it for at in range(4) for it in cluster.replicas(at) if it["host"] == machine.name)
     cluster.type(f"stop --host {machine.name} -a")
     port = replica["addresses"][0].rpartition(":")[2]
-    code = f"import socket; held = socket.create_server(('', {port})); print(); input()"
-    line = ["nsenter", f"--net=/run/netns/{machine.name}", sys.executable, "-uc", code]
-    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
-        assert holder.stdout.readline(), "the port could not be taken"
-        said = cluster.type("recover -a --timeout 3", may_fail=True).stdout
-        holder.communicate(b"\n")
+    code = f"import signal, socket; held = socket.create_server(('', {port})); print(); signal.pause()"
+    holder = Process.listening(on_host(machine.name, [sys.executable, "-uc", code]))
+
+    said = cluster.type("recover -a --timeout 3", may_fail=True).stdout
+    holder.kill_family()
     assert "the port is taken" in said, said
 
 
@@ -279,7 +278,7 @@ def a_certificate_is_renewed(cluster):
 def a_host_is_maintained(cluster):
     machine = cluster.any_machine()
     cluster.type(f"stop --host {machine.name} -a")
-    machine.stop_agent(SIGTERM)
+    machine.agent.stop(SIGTERM)
     machine.boot()
     cluster.type(f"start --host {machine.name}")
 
@@ -289,7 +288,7 @@ def the_program_is_replaced(cluster):
     cluster.install()
     machine = cluster.any_machine()
     cluster.type(f"restart --host {machine.name} -a")
-    machine.stop_agent(SIGHUP)
+    machine.agent.stop(SIGHUP)
     machine.boot()
 
 

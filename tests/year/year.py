@@ -12,7 +12,6 @@ import json
 import os
 import random
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -20,9 +19,10 @@ import zlib
 from pathlib import Path
 
 sys.dont_write_bytecode = True
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 from cluster import Cluster
 from days import DAYS, two_hosts_are_added
-from machines import shell, wait_until
+from harness import Process, eventually, is_isolated, isolated_command, run
 
 
 def run_day(cluster, number, event):
@@ -31,22 +31,21 @@ def run_day(cluster, number, event):
     Path("rows.csv").write_text("id,value\n" + rows)
     acks = Path(f"acks-{number}")
     line = f"bin/outrigger kv load rows.csv --key id --rate 200 --timeout 5 --ack-log {acks}"
-    load = subprocess.Popen(line.split(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    wait_until("every content takes writes", lambda: acks.exists() and all(
+    load = Process(line.split(), os.devnull)
+    eventually("every content takes writes", lambda: acks.exists() and all(
         f'"content":{content},' in acks.read_text() for content in range(4)))
     event(cluster)
     cluster.recover()
-    load.send_signal(signal.SIGINT)
-    load.wait(90)
+    load.stop(signal.SIGINT)
     return {it["key"]: it["value_crc32"] for it in map(json.loads, acks.read_text().splitlines())}
 
 
 def check(acknowledged):
-    rows = shell("bin/outrigger kv scan --limit 100000000 --timeout 60").splitlines()
+    rows = run("bin/outrigger kv scan --limit 100000000 --timeout 60").splitlines()
     stored = {key: zlib.crc32(value.encode()) for key, value in (it.split("\t") for it in rows)}
     lost = [key for key, checksum in acknowledged.items() if stored.get(key) != checksum]
     assert not lost, f"{len(lost)} acknowledged rows are lost, such as {lost[:5]}"
-    shell("bin/outrigger compare")
+    run("bin/outrigger compare")
 
 
 def run_year(cluster, days, events):
@@ -54,7 +53,8 @@ def run_year(cluster, days, events):
     for number in range(1, days + 1):
         deck = deck or cluster.random.sample(events, len(events))
         is_last = number == days and events == DAYS
-        event, began = two_hosts_are_added if is_last else deck.pop(), time.monotonic()
+        event = two_hosts_are_added if is_last else deck.pop()
+        began = time.monotonic()
         print(f"day {number}: {event.__name__}", end="", flush=True)
         acknowledged |= run_day(cluster, number, event)
         print(f", {time.monotonic() - began:.1f} s", flush=True)
@@ -70,11 +70,9 @@ def main():
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 20))
     parser.add_argument("--only", action="append", choices=[it.__name__ for it in DAYS])
     options = parser.parse_args()
-    if os.getppid() != 1 or "OUTRIGGER_YEAR" not in os.environ:
-        # With the shell, which also reaps orphans, all processes, mounts and networks end.
-        os.environ["OUTRIGGER_YEAR"] = "1"
-        unshare = "unshare --net --pid --mount-proc --kill-child bash -c".split()
-        os.execvp("unshare", [*unshare, '"$@"; exit', "-", sys.executable, *sys.argv])
+    if not is_isolated():
+        os.execvp("unshare", isolated_command())
+
     home = tempfile.mkdtemp(prefix="outrigger-year-")
     os.chdir(home)
     print(f"seed {options.seed}; after a failure, the logs stay in {home}", flush=True)
@@ -88,7 +86,7 @@ def main():
     for machine in cluster.machines:
         machine.power_off()
         machine.discard()
-    shell(f"rm -r {home}")
+    run(f"rm -r {home}")
 
 
 main()
