@@ -6,7 +6,7 @@ use clap::{Args, Parser};
 use outrigger_server::Verdict;
 use outrigger_testkit::Error;
 
-use crate::suites::{archive, calm, chaos, commands, failover, group, paths, stream, suite};
+use crate::suites::{archive, calm, chaos, failover, group, paths, stream, suite};
 
 /// Measure Outrigger next to the bare machine, and inject faults into running clusters
 #[derive(Debug, Parser)]
@@ -36,9 +36,6 @@ pub(crate) enum Bench {
     /// Load a cluster fully and count the events it records; there should be none
     #[command(hide = true)]
     Calm(calm::Options),
-    /// Measure how long each command takes in a cluster with many instances
-    #[command(hide = true)]
-    Commands(commands::Options),
 }
 
 /// The options that every benchmark has.
@@ -64,7 +61,6 @@ impl Bench {
             Self::Chaos(options) => chaos::run(options),
             Self::Paths(options) => paths::run(options),
             Self::Calm(options) => calm::run(options),
-            Self::Commands(options) => commands::run(options),
         }
     }
 }

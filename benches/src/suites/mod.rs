@@ -8,7 +8,6 @@ pub(crate) mod archive;
 pub(crate) mod calm;
 pub(crate) mod chaos;
 mod cluster;
-pub(crate) mod commands;
 mod comparison;
 mod concurrency;
 mod cpu_time;
