@@ -1,32 +1,13 @@
-//! The binary `outrigger-bench`: benchmarks next to the bare machine, and fault-injection runs.
-//!
-//! It starts the server's processes from itself, so that a run always measures its own build.
-// One file needs unsafe code: the raw measurements use the kernel's submission ring.
-#![deny(unsafe_code)]
-
-mod arguments;
-mod suites;
+//! The binary `outrigger-bench`.
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
 use mimalloc::MiMalloc;
 
-use crate::arguments::Bench;
-
+/// The server's allocator, so that the figures are those of the server.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
-    // Both programs have a command `group`.
-    let command = std::env::args_os().nth(1).unwrap_or_default();
-    let is_own = Bench::command().find_subcommand(command).is_some();
-    if !is_own && outrigger_server::is_server_command() {
-        return outrigger_server::main();
-    }
-    // Errors of the server's own type keep their exit code, such as that of Ctrl-C.
-    outrigger_server::report(Bench::parse().run().map_err(|error| match error.downcast() {
-        Ok(error) => *error,
-        Err(error) => outrigger_server::Error::Partial(error.to_string()),
-    }))
+    outrigger_bench::main()
 }

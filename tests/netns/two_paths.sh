@@ -22,7 +22,7 @@ ip netns add "$space" 2>/dev/null || skip "network namespaces cannot be created 
 ip netns del "$space"
 
 if [[ -z ${OUTRIGGER_BENCH:-} ]]; then
-  cargo build --quiet --locked -p outrigger-bench --bin outrigger-bench
+  cargo build --quiet --locked -p outrigger-bench --features cluster --bin outrigger-bench
   OUTRIGGER_BENCH=${CARGO_TARGET_DIR:-target}/debug/outrigger-bench
 fi
 exec "$OUTRIGGER_BENCH" paths "$@"

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use outrigger_node::process;
-use outrigger_server::Verdict;
-use outrigger_server::{print_json, print_line};
 use outrigger_testkit::{Error, Load, WritePath};
 use serde::Serialize;
 use tokio::time::sleep;
 
 use super::{InterruptFlag, cluster, load_average};
 use crate::arguments::Common;
+use crate::output::{Verdict, print_json, print_line};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,12 +5,13 @@ use std::path::Path;
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::Role;
-use outrigger_server::print_error;
 use outrigger_testkit::{
     Cluster, ClusterSpec, Error, Load, Namespaces, Verification, acting_replica,
 };
 use outrigger_wal::ShardId;
 use rustix::process::Pid;
+
+use crate::output::print_error;
 
 /// Describes a cluster on loopback with one primary on each host, in a new directory below `dir`.
 pub(super) fn spec(dir: &Path, hosts: u8, segment_bytes: u64) -> Result<ClusterSpec, Error> {

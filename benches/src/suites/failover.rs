@@ -13,8 +13,6 @@ use clap::{Args, value_parser};
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::Role;
 use outrigger_node::process;
-use outrigger_server::Verdict;
-use outrigger_server::{print_error, print_json, print_line};
 use outrigger_testkit::{
     Ack, Cluster, ClusterSpec, Error, Load, Namespaces, WritePath, ensure, find_shard,
     longest_pause, retry, signal, switched_shards,
@@ -26,6 +24,7 @@ use tokio::time::sleep;
 
 use super::{InterruptFlag, cluster, load_average};
 use crate::arguments::Common;
+use crate::output::{Verdict, print_error, print_json, print_line};
 
 /// Time limit for a cluster to be healthy again.
 const MAX_WAIT: Duration = Duration::from_secs(60);

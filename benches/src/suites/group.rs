@@ -18,9 +18,6 @@ use outrigger_node::process;
 use outrigger_node::state_machine::StateMachine;
 use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::Replica;
-use outrigger_server::Verdict;
-use outrigger_server::announce;
-use outrigger_server::parse_seconds;
 use outrigger_testkit::{Error, Process, error_at, signal};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -30,7 +27,8 @@ use super::comparison::median;
 use super::latency::{LatencyStats, Measurement};
 use super::row::{Aim, ResultTable, Row};
 use super::{InterruptFlag, ScratchDir};
-use crate::arguments::Common;
+use crate::arguments::{Common, parse_seconds};
+use crate::output::{Verdict, announce};
 
 /// Time of one round of each side.
 const ROUND: Duration = Duration::from_millis(500);
@@ -417,11 +415,14 @@ fn start_node(dir: &Path, peers: &[String], at: usize) -> Result<Process, Error>
 /// Runs a node until it is killed.
 pub(crate) fn run_node(options: &NodeOptions) -> Result<Verdict, Error> {
     let NodeOptions { dir, at, peers, die_with } = options;
-    die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+    if let Some(parent) = *die_with {
+        crate::signals::die_with(parent)?;
+    }
+
     let address = peers.get(*at).cloned().unwrap_or_default();
     let node = Node::<Accounts>::open_blocking(NodeConfig::new(dir, &address, peers))?;
     if let Ok(address) = address.parse() {
-        announce(address);
+        announce(address)?;
     }
     Err(Error::from(process::runtime()?.block_on(node.failed())))
 }

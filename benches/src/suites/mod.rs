@@ -4,30 +4,38 @@
 //! Our rounds alternate with those of the baselines, so that other activity of the machine affects
 //! both. Ctrl-C ends a benchmark in order, and leaves nothing behind.
 
+pub(crate) mod append;
+#[cfg(feature = "cluster")]
 pub(crate) mod archive;
+#[cfg(feature = "cluster")]
 pub(crate) mod calm;
+#[cfg(feature = "cluster")]
 pub(crate) mod chaos;
+#[cfg(feature = "cluster")]
 mod cluster;
 mod comparison;
 mod concurrency;
 mod cpu_time;
+#[cfg(feature = "cluster")]
 pub(crate) mod failover;
+#[cfg(feature = "cluster")]
 pub(crate) mod group;
 mod latency;
+#[cfg(feature = "cluster")]
 pub(crate) mod paths;
 mod raw;
 mod row;
 pub(crate) mod stream;
-pub(crate) mod suite;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use outrigger_cluster::daemon::signals::Signals;
-use outrigger_node::process;
 use outrigger_testkit::{Error, error_at};
+
+use crate::output::print_error;
+use crate::signals::{Interrupted, catch_stop};
 
 /// How often a benchmark that waits for something checks for Ctrl-C.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,15 +49,11 @@ struct InterruptFlag(Arc<AtomicBool>);
 
 impl InterruptFlag {
     fn new() -> Result<Self, Error> {
-        let runtime = process::runtime()?;
-        let mut signals = {
-            let _within = runtime.enter();
-            Signals::new()?
-        };
+        let wait_for_stop = catch_stop()?;
         let interrupted = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&interrupted);
         let listen = move || {
-            runtime.block_on(signals.next());
+            wait_for_stop();
             flag.store(true, Ordering::SeqCst);
         };
         std::thread::Builder::new().name("signals".to_owned()).spawn(listen)?;
@@ -58,10 +62,11 @@ impl InterruptFlag {
 
     /// Fails if Ctrl-C was received.
     fn check(&self) -> Result<(), Error> {
-        if self.0.load(Ordering::SeqCst) { Err(interrupted()) } else { Ok(()) }
+        if self.0.load(Ordering::SeqCst) { Err(Interrupted.into()) } else { Ok(()) }
     }
 
     /// Does the work, but drops it and fails as soon as Ctrl-C is received.
+    #[cfg(feature = "cluster")]
     async fn run_until_interrupted<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
@@ -79,11 +84,6 @@ impl InterruptFlag {
             interrupted = interruption => Err(interrupted),
         }
     }
-}
-
-fn interrupted() -> Error {
-    let left = "all files of the benchmark are removed".to_owned();
-    outrigger_server::Error::Interrupted { left }.into()
 }
 
 fn load_average() -> String {
@@ -128,10 +128,7 @@ impl Drop for ScratchDir {
             removed = std::fs::remove_dir_all(&self.0);
         }
         if let Err(error) = removed {
-            outrigger_server::print_error(format_args!(
-                "{}: cannot be removed: {error}",
-                self.0.display()
-            ));
+            print_error(format_args!("{}: cannot be removed: {error}", self.0.display()));
         }
     }
 }

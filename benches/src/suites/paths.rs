@@ -14,8 +14,6 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use outrigger_node::process;
-use outrigger_server::Verdict;
-use outrigger_server::{print_json, print_line};
 use outrigger_testkit::{
     Ack, Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, longest_pause,
 };
@@ -24,6 +22,7 @@ use tokio::time::sleep;
 
 use super::{InterruptFlag, cluster};
 use crate::arguments::Common;
+use crate::output::{Verdict, print_json, print_line};
 
 /// Longest stall that is accepted while one of two networks fails.
 const MAX_STALL: Duration = Duration::from_secs(1);

@@ -1,12 +1,11 @@
 //! Result of a benchmark case, and the table of all results.
 
-use outrigger_server::Verdict;
-use outrigger_server::{print_json, print_line};
 use outrigger_testkit::Error;
 use serde::Serialize;
 
 use super::comparison::median;
 use super::load_average;
+use crate::output::{Verdict, print_json, print_line};
 
 /// Target of a case.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]

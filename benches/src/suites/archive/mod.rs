@@ -14,7 +14,6 @@ use outrigger_archive::{Archive, ArchiveOptions, ArchiveStatus, Archiver, Locati
 use outrigger_kv::store::MemoryStore;
 use outrigger_node::process;
 use outrigger_replica::runtime::RetainReason;
-use outrigger_server::Verdict;
 use outrigger_testkit::{Error, MemorySampler};
 
 use super::comparison::median;
@@ -22,6 +21,7 @@ use super::group::{load_replica, open_pair};
 use super::row::{Aim, ResultTable, Row};
 use super::{InterruptFlag, ScratchDir};
 use crate::arguments::Common;
+use crate::output::Verdict;
 
 /// One side of a round. It includes at least one upload of the default interval.
 const ROUND: Duration = Duration::from_millis(5500);

@@ -14,8 +14,6 @@ use clap::{Args, value_parser};
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::CATALOG;
 use outrigger_node::process;
-use outrigger_server::Verdict;
-use outrigger_server::{print_error, print_json, print_line};
 use outrigger_testkit::{
     Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, Writer, retry,
 };
@@ -25,6 +23,7 @@ use tokio::time::{Instant, sleep};
 use self::faults::{Fault, SeededRng};
 use super::{InterruptFlag, cluster};
 use crate::arguments::Common;
+use crate::output::{Verdict, print_error, print_json, print_line};
 
 const HOSTS: u8 = 4;
 /// Time limit for a cluster to be healthy again.

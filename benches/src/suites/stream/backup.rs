@@ -24,9 +24,9 @@ use parking_lot::Mutex;
 
 use super::catch_up::{compare_with_transfer, drop_page_cache};
 use super::file_store::FileStore;
+use super::lone_primary;
 use super::replay::{ROW_BYTES, row, value, with_dir};
 use super::replica_pair::ReplicaPair;
-use super::test_replica;
 use crate::suites::comparison::median;
 use crate::suites::latency::as_f64;
 use crate::suites::row::{Aim, Row};
@@ -47,12 +47,12 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
         let (primary_dir, copy_dir) = (home.join("primary"), home.join("copy"));
         std::fs::create_dir(&primary_dir)?;
         let store = outrigger_kv::open_store(&primary_dir.join("store"))?;
-        let primary = test_replica::host_alone(&primary_dir, store)?;
+        let primary = lone_primary::host(&primary_dir, store)?;
         fill(pair, primary.replica())?;
         wait_for_compaction(pair, &primary_dir)?;
         let mut rows = run_rounds(pair, primary.replica(), &copy_dir)?;
         primary.close()?;
-        let primary = test_replica::host_alone(&home.join("files"), create_file_store(&home)?)?;
+        let primary = lone_primary::host(&home.join("files"), create_file_store(&home)?)?;
         rows.push(transport_alone(pair, primary.replica(), &copy_dir, &home)?);
         primary.close()?;
         Ok(rows)

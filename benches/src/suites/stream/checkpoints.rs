@@ -13,9 +13,9 @@ use outrigger_replica::runtime::Replica;
 use outrigger_testkit::{Error, error_at};
 
 use super::loads::{CommitLoad, LoadLimit, Records, run_closed_loop};
+use super::lone_primary;
 use super::replay::{ROW_BYTES, row, value, with_dir};
 use super::replica_pair::ReplicaPair;
-use super::test_replica;
 use crate::suites::comparison::compare;
 use crate::suites::row::{Aim, Row};
 
@@ -64,7 +64,7 @@ fn open(home: &Path, checkpoint_bytes: u64) -> Result<Replica, Error> {
         LsmOptions { memtable_bytes: checkpoint_bytes.min(256 << 20), ..LsmOptions::default() };
     std::fs::create_dir_all(home).map_err(|cause| error_at(home, cause))?;
     let store = LsmStore::open(&directory, options).map_err(|error| error_at(&directory, error))?;
-    test_replica::open_alone(home, Arc::new(store), checkpoint_bytes)
+    lone_primary::open(home, Arc::new(store), checkpoint_bytes)
 }
 
 #[cfg(test)]

@@ -89,6 +89,7 @@ pub(super) enum Records<'a> {
     /// The same record, again and again.
     Same(&'a [u8]),
     /// A new record for each append.
+    #[cfg_attr(not(feature = "cluster"), expect(dead_code, reason = "only a store needs them"))]
     Generated(&'a mut dyn FnMut() -> Result<Bytes, Error>),
 }
 

@@ -5,17 +5,24 @@
 //! alternate with those of the baselines. Segments were written before, and each side keeps less
 //! than 2 GiB of them. Results are printed even if a later case fails.
 
+#[cfg(feature = "cluster")]
 mod backup;
 mod baseline;
 mod catch_up;
+#[cfg(feature = "cluster")]
 mod checkpoints;
+#[cfg(feature = "cluster")]
 mod file_store;
 mod loads;
+#[cfg(feature = "cluster")]
+mod lone_primary;
 mod peer;
 mod peer_connection;
 mod protocol;
+#[cfg(feature = "cluster")]
 mod replay;
 mod replica_pair;
+#[cfg(feature = "cluster")]
 mod switchover;
 mod test_credentials;
 mod test_replica;
@@ -24,16 +31,14 @@ mod under_tls;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
-use outrigger_server::Verdict;
-use outrigger_server::parse_seconds;
-use outrigger_server::{log_to_stderr, print_error};
 use outrigger_testkit::Error;
 use outrigger_wal::Compress;
 
 use self::replica_pair::ReplicaPair;
 use self::test_replica::LinkOptions;
 use super::row::{ResultTable, Row};
-use crate::arguments::Common;
+use crate::arguments::{Common, parse_seconds};
+use crate::output::{Verdict, log_to_stderr, print_error};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -114,6 +119,22 @@ struct Case {
     measure: fn(&ReplicaPair) -> Result<Vec<Row>, Error>,
 }
 
+/// Names the function of a case that only the feature `cluster` builds.
+#[cfg(feature = "cluster")]
+macro_rules! with_cluster {
+    ($measure:path) => {
+        $measure
+    };
+}
+
+/// Without that feature, the case keeps its rows, which say how to get it. None has more than two.
+#[cfg(not(feature = "cluster"))]
+macro_rules! with_cluster {
+    ($measure:path) => {
+        |_| Ok(vec![Row::skipped("", crate::arguments::BUILD_WITH_CLUSTER); 2])
+    };
+}
+
 const CASES: [Case; 13] = [
     Case {
         names: &["commit, 1 caller, 128 B, p50", "commit, 1 caller, 128 B, p99 over p50"],
@@ -139,17 +160,23 @@ const CASES: [Case; 13] = [
     Case { names: &["catch-up from cold segments"], measure: catch_up::from_cold_segments },
     Case {
         names: &["commits beside checkpoints, 16 in flight, p99"],
-        measure: checkpoints::measure,
+        measure: with_cluster!(checkpoints::measure),
     },
-    Case { names: &["replay into nothing, 100 B"], measure: replay::into_null_store },
-    Case { names: &["replay into the store, 200 B"], measure: replay::into_lsm_store },
+    Case {
+        names: &["replay into nothing, 100 B"],
+        measure: with_cluster!(replay::into_null_store),
+    },
+    Case {
+        names: &["replay into the store, 200 B"],
+        measure: with_cluster!(replay::into_lsm_store),
+    },
     Case {
         names: &["base backup, rows of 200 B", "base backup, transport alone"],
-        measure: backup::measure,
+        measure: with_cluster!(backup::measure),
     },
     Case {
         names: &["switchover under load, p50", "switchover under load, longest"],
-        measure: switchover::pauses,
+        measure: with_cluster!(switchover::pauses),
     },
 ];
 
@@ -178,7 +205,10 @@ const CUSTOM_CASES: [CustomCase; 3] = [
 /// If no case has such a name, or a disk or the network fails.
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let Common { dir, json } = &options.common;
-    options.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+    if let Some(parent) = options.die_with {
+        crate::signals::die_with(parent)?;
+    }
+
     if let Some(address) = &options.side.listen {
         return peer::listen(address, dir);
     }
@@ -191,7 +221,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         let names: Vec<_> = CASES.iter().flat_map(|case| case.names).copied().collect();
         return Err(format!("--only: no case contains this text; the cases are: {names:?}").into());
     }
-    log_to_stderr("error")?;
+    log_to_stderr()?;
     let compress = match options.compress {
         CompressArg::Off => Compress::Off,
         CompressArg::On => Compress::On,

@@ -14,10 +14,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use outrigger_cluster::daemon::signals::{Signals, Stop};
-use outrigger_node::process;
-use outrigger_server::Verdict;
-use outrigger_server::{announce, log_to_stderr, print_error};
 use outrigger_testkit::{Error, MemorySampler, error_at};
 use parking_lot::{Mutex, RwLock};
 use rustix::net::sockopt;
@@ -25,6 +21,8 @@ use rustix::net::sockopt;
 use super::protocol::{MirrorInfo, Task, Usage, receive, send};
 use super::test_credentials::MirrorCredentials;
 use super::test_replica::{self, ConfigRegister, LinkOptions, MIRROR};
+use crate::output::{self, Verdict};
+use crate::signals::{Interrupted, Stop, catch_stop};
 use crate::suites::ScratchDir;
 use crate::suites::cpu_time::cpu_time;
 use crate::suites::raw::{Device, MAX_WRITE_BYTES, RunLimit, WriteMethod, WritePattern};
@@ -52,12 +50,8 @@ struct Peer {
 
 /// Serves all connections until a signal arrives.
 pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
-    log_to_stderr("error")?;
-    let runtime = process::runtime()?;
-    let mut signals = {
-        let _within = runtime.enter();
-        Signals::new()?
-    };
+    output::log_to_stderr()?;
+    let wait_for_stop = catch_stop()?;
     let scratch = ScratchDir::new(dir)?;
     let peer = Arc::new(Peer {
         dir: scratch.path().to_owned(),
@@ -67,7 +61,7 @@ pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
         sessions: Mutex::new(BTreeMap::new()),
     });
     let listener = TcpListener::bind(address).map_err(failed)?;
-    announce(listener.local_addr().map_err(failed)?);
+    output::announce(listener.local_addr().map_err(failed)?)?;
     let serving_peer = Arc::clone(&peer);
     let serve = move || {
         let peer = serving_peer;
@@ -75,16 +69,16 @@ pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
             let peer = Arc::clone(&peer);
             let work = move || {
                 if let Err(error) = peer.serve(&stream) {
-                    print_error(format_args!("a task ended early: {error}"));
+                    output::print_error(format_args!("a task ended early: {error}"));
                 }
             };
             if let Err(error) = std::thread::Builder::new().name("task".to_owned()).spawn(work) {
-                print_error(format_args!("cannot start a thread for a task: {error}"));
+                output::print_error(format_args!("cannot start a thread for a task: {error}"));
             }
         }
     };
     std::thread::Builder::new().name("listen".to_owned()).spawn(serve).map_err(failed)?;
-    let stop = runtime.block_on(signals.next());
+    let stop = wait_for_stop();
     for session in peer.sessions.lock().values() {
         // The connection may be closed already.
         drop(session.shutdown(Shutdown::Both));
@@ -93,7 +87,7 @@ pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
     drop(peer.mirrors_lock.try_write_for(CLOSE_TIMEOUT));
     match stop {
         Stop::Terminated => Ok(Verdict::Good),
-        Stop::Interrupted => Err(crate::suites::interrupted()),
+        Stop::Interrupted => Err(Interrupted.into()),
     }
 }
 

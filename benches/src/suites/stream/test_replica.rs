@@ -4,21 +4,14 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use outrigger_net::rpc::Services;
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_net::transport::tls::Tls;
-use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
-use outrigger_node::settings::ReplicaSettings;
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica, ReplicaOptions};
 use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError};
-use outrigger_testkit::{Error, ensure, error_at};
+use outrigger_testkit::{Error, error_at};
 use outrigger_wal::format::Record;
-use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Compress, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
 
@@ -26,7 +19,6 @@ use parking_lot::Mutex;
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Log that a replica retains although nobody needs it.
 const RETAINED_BYTES: u64 = 256 << 20;
-const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// Replica on this side.
 pub(super) const PRIMARY: InstanceId = InstanceId(1);
@@ -58,53 +50,11 @@ pub(super) fn open(
     opened.map_err(|error| error_at(home, error))
 }
 
-/// Creates a primary without a mirror, and waits until it serves.
-pub(super) fn open_alone(
+pub(super) fn create(
     home: &Path,
-    store: Arc<dyn StateStore>,
-    checkpoint_bytes: u64,
-) -> Result<Replica, Error> {
-    let mut options = create(home, PRIMARY, "127.0.0.1:0".to_owned())?;
-    options.checkpoint_bytes = checkpoint_bytes;
-    let register = Arc::new(ConfigRegister::default());
-    let replica = Replica::open(options, store, Arc::clone(&register) as _, None);
-    let replica = replica.map_err(|error| error_at(home, error))?;
-    make_primary(&replica, &register).map(|()| replica)
-}
-
-/// Like [`open_alone`], with the services that a replica has in production.
-pub(super) fn host_alone(home: &Path, store: Arc<dyn StateStore>) -> Result<ReplicaHost, Error> {
-    let options = create(home, PRIMARY, "127.0.0.1:0".to_owned())?;
-    let mut settings = ReplicaSettings::default();
-    // A scrub would compete for the disk that is being measured.
-    settings.scrub_bytes_per_second = 0;
-    let register = Arc::new(ConfigRegister::default());
-    let (config_store, services) = (Arc::clone(&register) as _, Services::default());
-    let parts = ReplicaParts { options, store, config_store, services, connections: None };
-    let host = LockedReplica::lock(home, settings)?.open(parts)?;
-    make_primary(host.replica(), &register).map(|()| host)
-}
-
-fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Error> {
-    register.record(ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: PRIMARY,
-        replicas: vec![ReplicaInfo {
-            instance: PRIMARY,
-            addresses: Vec::new(),
-            in_sync: true,
-            excluded: false,
-            kind: ReplicaKind::Full,
-            durable: DurableMark::NONE,
-        }],
-        min_in_sync: MinInSync::ONE,
-        accepted_loss: None,
-    });
-    ensure(replica.wait_serving(MAX_WAIT), "a primary without a mirror does not serve")
-}
-
-fn create(home: &Path, instance: InstanceId, listen: String) -> Result<ReplicaOptions, Error> {
+    instance: InstanceId,
+    listen: String,
+) -> Result<ReplicaOptions, Error> {
     let failed = |error| error_at(home, error);
     let identity = Identity {
         cluster: ClusterId(0x0bec),

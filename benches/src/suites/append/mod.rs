@@ -17,11 +17,10 @@ mod size;
 
 use clap::{Args, value_parser};
 use fixture::Fixture;
-use outrigger_server::Verdict;
-use outrigger_server::print_error;
 use outrigger_testkit::Error;
 
 use crate::arguments::Common;
+use crate::output::{Verdict, print_error};
 use crate::suites::row::{ResultTable, Row};
 
 #[derive(Debug, Args)]

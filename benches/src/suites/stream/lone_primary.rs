@@ -1,0 +1,67 @@
+//! A primary without a mirror, for the cases that measure its store.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_net::rpc::Services;
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
+use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use outrigger_node::settings::ReplicaSettings;
+use outrigger_replica::runtime::Replica;
+use outrigger_replica::store::StateStore;
+use outrigger_testkit::{Error, ensure, error_at};
+use outrigger_wal::Epoch;
+use outrigger_wal::recover::DurableMark;
+
+use super::test_replica::{ConfigRegister, PRIMARY, create};
+
+const MAX_WAIT: Duration = Duration::from_secs(60);
+
+/// Creates a primary without a mirror, and waits until it serves.
+pub(super) fn open(
+    home: &Path,
+    store: Arc<dyn StateStore>,
+    checkpoint_bytes: u64,
+) -> Result<Replica, Error> {
+    let mut options = create(home, PRIMARY, "127.0.0.1:0".to_owned())?;
+    options.checkpoint_bytes = checkpoint_bytes;
+    let register = Arc::new(ConfigRegister::default());
+    let replica = Replica::open(options, store, Arc::clone(&register) as _, None);
+    let replica = replica.map_err(|error| error_at(home, error))?;
+    make_primary(&replica, &register).map(|()| replica)
+}
+
+/// Like [`open`], with the services that a replica has in production.
+pub(super) fn host(home: &Path, store: Arc<dyn StateStore>) -> Result<ReplicaHost, Error> {
+    let options = create(home, PRIMARY, "127.0.0.1:0".to_owned())?;
+    let mut settings = ReplicaSettings::default();
+    // A scrub would compete for the disk that is being measured.
+    settings.scrub_bytes_per_second = 0;
+    let register = Arc::new(ConfigRegister::default());
+    let (config_store, services) = (Arc::clone(&register) as _, Services::default());
+    let parts = ReplicaParts { options, store, config_store, services, connections: None };
+    let host = LockedReplica::lock(home, settings)?.open(parts)?;
+    make_primary(host.replica(), &register).map(|()| host)
+}
+
+fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Error> {
+    register.record(ShardConfig {
+        version: ConfigVersion(1),
+        epoch: Epoch { number: 1, nonce: 1 },
+        primary: PRIMARY,
+        replicas: vec![ReplicaInfo {
+            instance: PRIMARY,
+            addresses: Vec::new(),
+            in_sync: true,
+            excluded: false,
+            kind: ReplicaKind::Full,
+            durable: DurableMark::NONE,
+        }],
+        min_in_sync: MinInSync::ONE,
+        accepted_loss: None,
+    });
+    ensure(replica.wait_serving(MAX_WAIT), "a primary without a mirror does not serve")
+}
