@@ -59,17 +59,13 @@ fn format(criterion: &mut Criterion) {
 /// Returns rows as of a table of sensor data: increasing times, repeated stations, and varying
 /// measurements.
 fn rows() -> Vec<String> {
-    let mut state = 7_u64;
-    let mut draw = |below: u64| {
-        state = state.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
-        (state >> 33) % below
-    };
+    let mut rng = fastrand::Rng::with_seed(7);
     let stations = ["harbour", "north gate", "airfield", "old mill", "reservoir"];
     (0..20_000_u64)
         .map(|row| {
-            let station = stations.get(usize::try_from(draw(5)).unwrap_or(0)).unwrap_or(&"");
+            let station = rng.choice(stations).unwrap_or_default();
             let (minute, hour) = (row / 5 % 60, row / 300 % 24);
-            let (warm, wet, wind, gust) = (draw(350), draw(100), draw(2_500), draw(1_000_000));
+            let (warm, wet, wind, gust) = (rng.u32(..350), rng.u32(..100), rng.u32(..2_500), rng.u32(..1_000_000));
             format!(
                 "{row},{station},2031-05-17T{hour:02}:{minute:02}:00Z,{}.{},{wet},{}.{:02},{gust:06}",
                 warm / 10,

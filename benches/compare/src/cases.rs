@@ -138,12 +138,7 @@ impl Case {
 /// Returns bytes that compress badly, because some engines compress, and some devices do not store
 /// uniform data.
 fn record(bytes: usize) -> Vec<u8> {
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()[0]
-    };
-    std::iter::repeat_with(next).take(bytes).collect()
+    let mut record = vec![0; bytes];
+    fastrand::Rng::with_seed(1).fill(&mut record);
+    record
 }

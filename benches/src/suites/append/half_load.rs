@@ -120,13 +120,13 @@ fn baseline_p99(
 
 /// Random times of appends, independent of each other, with a given mean gap.
 struct Arrivals {
-    state: u64,
+    rng: fastrand::Rng,
     mean: Duration,
 }
 
 impl Arrivals {
-    const fn new(seed: u64) -> Self {
-        Self { state: seed, mean: Duration::ZERO }
+    fn new(seed: u64) -> Self {
+        Self { rng: fastrand::Rng::with_seed(seed), mean: Duration::ZERO }
     }
 
     const fn set_mean(&mut self, mean: Duration) {
@@ -135,12 +135,8 @@ impl Arrivals {
 
     /// Returns the time between the last append and the next.
     fn next_gap(&mut self) -> Duration {
-        self.state ^= self.state << 13;
-        self.state ^= self.state >> 7;
-        self.state ^= self.state << 17;
-        let drawn = (self.state >> 40) as u32;
         // In (0, 1], because 0 has no logarithm.
-        let uniform = (f64::from(drawn) + 1.0) / f64::from(1 << 24);
+        let uniform = 1.0 - self.rng.f64();
         self.mean.mul_f64(-uniform.ln())
     }
 }

@@ -106,17 +106,18 @@ fn write_rows(
     mib: u64,
     interrupts: &InterruptFlag,
 ) -> Result<(), Error> {
-    let (mut file, mut number) = (BufWriter::with_capacity(1 << 20, File::create(path)?), 0_u64);
+    let mut file = BufWriter::with_capacity(1 << 20, File::create(path)?);
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut number = 0_u128;
     for _ in 0..mib {
         interrupts.check()?;
         let mut pending = Vec::new();
         for _ in 0..(1 << 20) / ROW_BYTES {
-            let mut row = Vec::with_capacity(ROW_BYTES);
-            row.extend(u128::from(number).to_be_bytes());
-            while row.len() < ROW_BYTES {
-                number += 1;
-                row.extend(xxhash_rust::xxh3::xxh3_128(&number.to_le_bytes()).to_le_bytes());
-            }
+            let mut row = vec![0; ROW_BYTES];
+            row[..KEY_BYTES].copy_from_slice(&number.to_be_bytes());
+            rng.fill(&mut row[KEY_BYTES..]);
+            number += 1;
+
             file.write_all(&row)
                 .and_then(|()| file.write_all(&crc32fast::hash(&row).to_le_bytes()))?;
             let mut value = Bytes::from(row);

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use fastrand::Rng;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::{CATALOG, Role};
 use outrigger_testkit::{Cluster, Endpoint, Error, Namespaces, signal};
@@ -19,38 +20,6 @@ use crate::suites::cluster::{avoid_network, host_of, processes};
 const ACTIVATION_TIME: Duration = Duration::from_secs(30);
 /// How long a flapping host is cut off, and how long it is back.
 const FLAP_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Random numbers that are determined by a seed.
-#[derive(Clone, Debug)]
-pub(super) struct SeededRng(u64);
-
-impl SeededRng {
-    pub(super) const fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    fn next(&mut self) -> u64 {
-        // SplitMix64.
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut word = self.0;
-        word = (word ^ (word >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        word ^ (word >> 31)
-    }
-
-    /// Returns a number below `bound`.
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound.max(1)
-    }
-
-    fn pick(&mut self, count: usize) -> usize {
-        usize::try_from(self.below(count as u64)).unwrap_or(0)
-    }
-
-    fn millis(&mut self, least: u64, max_millis: u64) -> Duration {
-        Duration::from_millis(least + self.below(max_millis.saturating_sub(least) + 1))
-    }
-}
 
 /// Process or host that a fault hits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,44 +57,41 @@ pub(super) enum Fault {
 
 impl Fault {
     /// Draws a fault. `networks` is 0 for hosts on loopback, whose network cannot fail.
-    pub(super) fn draw(rng: &mut SeededRng, networks: u8, longest_stop_ms: u64) -> Self {
+    pub(super) fn draw(rng: &mut Rng, networks: u8, longest_stop_ms: u64) -> Self {
+        let hosts = usize::from(HOSTS);
         // Each host has the primary of one shard.
-        let (hosts, shards) = (usize::from(HOSTS), usize::from(HOSTS));
-        if networks > 0 && rng.below(2) == 0 {
-            let duration = rng.millis(200, 3_000);
-            let host = rng.pick(hosts);
-            return match rng.below(if networks > 1 { 8 } else { 5 }) {
+        let shard = ShardId(rng.u8(..HOSTS).into());
+
+        if networks > 0 && rng.bool() {
+            let duration = Duration::from_millis(rng.u64(200..=3_000));
+            let host = rng.usize(..hosts);
+            let kinds = if networks > 1 { 8 } else { 5 };
+            return match rng.u8(..kinds) {
                 0 => Self::HostIsolated(host, duration),
-                1 => Self::OneWay(host, (host + 1 + rng.pick(hosts - 1)) % hosts, duration),
+                1 => Self::OneWay(host, (host + 1 + rng.usize(..hosts - 1)) % hosts, duration),
                 2 => Self::HostMuted(host, duration),
                 3 => Self::HostFlapping(host, duration),
                 4 => {
-                    let first = rng.pick(hosts);
-                    let second = rng.pick(hosts);
+                    let first = rng.usize(..hosts);
+                    let second = rng.usize(..hosts);
                     Self::CoordinatorPartition(vec![first, second], duration)
                 }
-                5 | 6 => {
-                    Self::HostNetworkLoss(host, u8::try_from(rng.below(2)).unwrap_or(0), duration)
-                }
-                _ => {
-                    let shard = ShardId(i32::try_from(rng.pick(shards)).unwrap_or(0));
-                    Self::NetworkLoss(u8::try_from(rng.below(2)).unwrap_or(0), shard)
-                }
+                5 | 6 => Self::HostNetworkLoss(host, rng.u8(..2), duration),
+                _ => Self::NetworkLoss(rng.u8(..2), shard),
             };
         }
-        let shard = ShardId(i32::try_from(rng.pick(shards)).unwrap_or(0));
-        let victim = match rng.below(8) {
+        let victim = match rng.u8(..8) {
             0 | 1 => Victim::Primary(shard),
             2 | 3 => Victim::Mirror(shard),
             4 => Victim::Coordinator,
             5 => Victim::Standby,
-            6 => Victim::Agent(rng.pick(hosts)),
-            _ => Victim::Host(rng.pick(hosts)),
+            6 => Victim::Agent(rng.usize(..hosts)),
+            _ => Victim::Host(rng.usize(..hosts)),
         };
-        if rng.below(2) == 0 {
+        if rng.bool() {
             Self::Kill(victim)
         } else {
-            Self::Stop(victim, rng.millis(200, longest_stop_ms))
+            Self::Stop(victim, Duration::from_millis(rng.u64(200..=longest_stop_ms)))
         }
     }
 
@@ -158,7 +124,7 @@ pub(super) async fn inject(
     fault: &Fault,
     cluster: &mut Cluster,
     state: &ClusterState,
-    rng: &mut SeededRng,
+    rng: &mut Rng,
 ) -> Result<bool, Error> {
     let coordinator = host_of(cluster, state, CATALOG, Role::Primary).ok_or("no coordinator")?;
     let standby = host_of(cluster, state, CATALOG, Role::Mirror).ok_or("no standby")?;
@@ -168,7 +134,7 @@ pub(super) async fn inject(
     match fault {
         Fault::Kill(victim) => {
             signal(&pids(cluster, state, *victim), Signal::KILL);
-            sleep(rng.millis(100, 1_000)).await;
+            sleep(Duration::from_millis(rng.u64(100..=1_000))).await;
             activated = takes_coordinator(*victim, coordinator);
             if activated {
                 cluster.activate_standby(standby, ACTIVATION_TIME).await?;
@@ -178,9 +144,9 @@ pub(super) async fn inject(
             let stopped = pids(cluster, state, *victim);
             signal(&stopped, Signal::STOP);
             let deadline = Instant::now() + *duration;
-            activated = takes_coordinator(*victim, coordinator) && rng.below(2) == 0;
+            activated = takes_coordinator(*victim, coordinator) && rng.bool();
             if activated {
-                sleep(rng.millis(100, 500)).await;
+                sleep(Duration::from_millis(rng.u64(100..=500))).await;
                 cluster.activate_standby(standby, ACTIVATION_TIME).await?;
             }
             tokio::time::sleep_until(deadline).await;
@@ -256,7 +222,7 @@ mod tests {
     #[test]
     fn the_same_seed_draws_the_same_faults() {
         let list = |seed| {
-            let mut rng = SeededRng::new(seed);
+            let mut rng = Rng::with_seed(seed);
             (0..200).map(|_| Fault::draw(&mut rng, 2, 3_000)).collect::<Vec<_>>()
         };
         assert_eq!(list(7), list(7));

@@ -20,7 +20,7 @@ use outrigger_testkit::{
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use self::faults::{Fault, SeededRng};
+use self::faults::Fault;
 use super::{InterruptFlag, cluster};
 use crate::arguments::Common;
 use crate::output::{Verdict, print_error, print_json, print_line};
@@ -78,10 +78,10 @@ struct Report {
 
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
-    let random_seed = u64::try_from(outrigger_node::data_dir::random()? >> 64)?;
+
     let mut report = Report {
         bench: "chaos",
-        seed: options.seed.unwrap_or(random_seed),
+        seed: options.seed.unwrap_or_else(|| fastrand::u64(..)),
         networks: options.networks.unwrap_or(0),
         ..Report::default()
     };
@@ -127,15 +127,17 @@ async fn run_cycles(
 ) -> Result<(), Error> {
     let location = archive::start(cluster).await?;
     let load = start_load(cluster)?;
-    let mut rng = SeededRng::new(report.seed);
+    let mut rng = fastrand::Rng::with_seed(report.seed);
+    // How often an injection draws depends on the cluster, which must not change the list of faults.
+    let mut timing = rng.fork();
     for cycle in 1..=options.cycles {
         interrupts.check()?;
         let state = recover_cluster(cluster).await?;
         let fault = Fault::draw(&mut rng, report.networks, options.longest_stop_ms);
         let with_context = |error| format!("{fault:?}: {error}");
-        sleep(Duration::from_millis(rng.below(150))).await;
+        sleep(Duration::from_millis(timing.u64(..150))).await;
         let activated =
-            faults::inject(&fault, cluster, &state, &mut rng).await.map_err(with_context)?;
+            faults::inject(&fault, cluster, &state, &mut timing).await.map_err(with_context)?;
         if matches!(fault, Fault::HostNetworkLoss(..)) {
             let state = cluster.state().await;
             let replicas = state.iter().flat_map(|state| &state.shards).flat_map(|it| &it.replicas);

@@ -262,13 +262,7 @@ fn fill(path: &Path, file_bytes: u64, data: &[u8]) -> io::Result<()> {
 fn test_data() -> &'static [u8] {
     let memory = vec![0_u8; MAX_WRITE_BYTES + PAGE_BYTES].leak();
     let aligned = memory.as_ptr().align_offset(PAGE_BYTES).min(PAGE_BYTES);
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    for byte in memory.iter_mut() {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        *byte = state.to_le_bytes()[0];
-    }
+    fastrand::Rng::with_seed(1).fill(memory);
     memory.get(aligned..).and_then(|rest| rest.get(..MAX_WRITE_BYTES)).unwrap_or_default()
 }
 
