@@ -46,6 +46,7 @@ fn format(criterion: &mut Criterion) {
                 BatchSize::LargeInput,
             );
         });
+
         group.bench_function("open", |bencher| {
             bencher.iter(|| Block::open(sealed.stored().clone(), Lsn(4096), LOG));
         });
@@ -64,8 +65,12 @@ fn rows() -> Vec<String> {
     (0..20_000_u64)
         .map(|row| {
             let station = rng.choice(stations).unwrap_or_default();
-            let (minute, hour) = (row / 5 % 60, row / 300 % 24);
-            let (warm, wet, wind, gust) = (rng.u32(..350), rng.u32(..100), rng.u32(..2_500), rng.u32(..1_000_000));
+            let minute = row / 5 % 60;
+let hour = row / 300 % 24;
+            let warm = rng.u32(..350);
+let wet = rng.u32(..100);
+let wind = rng.u32(..2_500);
+let gust = rng.u32(..1_000_000);
             format!(
                 "{row},{station},2031-05-17T{hour:02}:{minute:02}:00Z,{}.{},{wet},{}.{:02},{gust:06}",
                 warm / 10,
@@ -92,9 +97,11 @@ fn compress(criterion: &mut Criterion) {
         }
         block
     };
+
     let plain = open().seal(&SEAL);
     let mut group = criterion.benchmark_group("block of rows");
     group.throughput(Throughput::Bytes(plain.stored().len() as u64));
+
     for level in [1, 3] {
         let mut sealer = CompressingSealer::new(level);
         let sealed = sealer.seal(open(), &SEAL);
@@ -106,6 +113,7 @@ fn compress(criterion: &mut Criterion) {
             bencher.iter(|| sealed.plain());
         });
     }
+
     group.finish();
 }
 

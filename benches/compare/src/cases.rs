@@ -4,7 +4,7 @@ use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::engine::{Engine, AnyError, Purpose};
+use crate::engine::{AnyError, Engine, Purpose};
 
 /// The duration of a turn with several threads.
 const TURN: Duration = Duration::from_millis(500);
@@ -110,7 +110,8 @@ impl Case {
     }
 
     fn run_threads(&self, engine: &dyn Engine, threads: usize) -> Result<f64, AnyError> {
-        let (start, record) = (Barrier::new(threads), record(self.record_bytes));
+        let start = Barrier::new(threads);
+        let record = record(self.record_bytes);
         let call = |caller| {
             start.wait();
             let began = Instant::now();
@@ -121,10 +122,14 @@ impl Case {
             }
             Ok::<_, AnyError>((appended, began.elapsed()))
         };
+
         thread::scope(|scope| {
             let call = &call;
-            let callers: Vec<_> = (0..threads).map(|n| scope.spawn(move || call(n))).collect();
-            let (mut appended, mut longest) = (0, Duration::ZERO);
+            let callers: Vec<_> =
+                (0..threads).map(|caller| scope.spawn(move || call(caller))).collect();
+            let mut appended = 0;
+            let mut longest = Duration::ZERO;
+
             for caller in callers {
                 let (records, elapsed) = caller.join().map_err(|_| "a caller panicked")??;
                 appended += records;

@@ -54,12 +54,14 @@ impl Engine for Committed {
         let mut group = self.group();
         self.append(record)?;
         group.appended += 1;
+
         let mine = group.appended;
         while group.durable < mine {
             if group.has_leader {
                 group = self.led.wait(group).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
+
             group.has_leader = true;
             let covered = group.appended;
             drop(group);
@@ -69,6 +71,7 @@ impl Engine for Committed {
             group.has_leader = false;
             self.led.notify_all();
         }
+
         Ok(())
     }
 

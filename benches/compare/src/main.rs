@@ -54,17 +54,19 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<(), AnyError> {
     let wanted =
-        |kind: &&Kind| args.engines.is_empty() || args.engines.iter().any(|n| n == kind.name);
+        |kind: &&Kind| args.engines.is_empty() || args.engines.iter().any(|name| name == kind.name);
     let peers: Vec<&Kind> = ENGINES.iter().filter(wanted).collect();
-    if let Some(name) = args.engines.iter().find(|name| ENGINES.iter().all(|k| k.name != **name)) {
+    if let Some(name) = args.engines.iter().find(|name| ENGINES.iter().all(|kind| kind.name != **name)) {
         let names: Vec<_> = ENGINES.iter().map(|kind| kind.name).collect();
         return Err(format!("--engines: unknown engine {name}; the engines are {}", names.join(", ")).into());
     }
+
     let directory = tempfile::Builder::new()
         .prefix("outrigger-compare-")
         .tempdir_in(args.dir.clone().unwrap_or_else(std::env::temp_dir))?;
+
     let mut table = Table::new(args.rounds);
-    for case in CASES.iter().filter(|c| args.only.as_ref().is_none_or(|t| c.name.contains(t))) {
+    for case in &CASES { if args.only.as_ref().is_some_and(|only| !case.name.contains(only)) { continue; }
         let results = measure(case, &peers, args.rounds, directory.path())?;
         if args.json {
             eprintln!("{}", case.name);

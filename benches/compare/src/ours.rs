@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_wal::{Wal, WalOptions};
 
-use crate::engine::{Engine, AnyError, Purpose};
+use crate::engine::{AnyError, Engine, Purpose};
 
 struct Ours(Wal);
 
@@ -63,11 +63,13 @@ fn answered_per_s(
     time: Duration,
 ) -> Result<f64, outrigger_wal::Error> {
     let mut waiting = VecDeque::with_capacity(count);
-    let (mut answered, began) = (0_u64, Instant::now());
+    let mut answered = 0_u64;
+    let began = Instant::now();
     while began.elapsed() < time {
         while waiting.len() < count {
             waiting.push_back(wal.append(record)?.end);
         }
+
         let Some(first) = waiting.front() else { break };
         let durable = wal.wait_durable(*first).blocking()?;
         while waiting.front().is_some_and(|end| *end <= durable) {
@@ -75,5 +77,6 @@ fn answered_per_s(
             answered += 1;
         }
     }
+
     Ok(answered as f64 / began.elapsed().as_secs_f64())
 }

@@ -47,6 +47,7 @@ impl Raft {
         let index = next.fetch_add(1, Ordering::Relaxed).to_le_bytes();
         let mut value = record.to_vec();
         value.get_mut(..index.len()).ok_or("the record is too short")?.copy_from_slice(&index);
+
         let mut entry = BytesValue::new();
         entry.set_value(value);
         let mut batch = LogBatch::with_capacity(1);
@@ -72,6 +73,7 @@ impl Engine for Raft {
         let group = BULK_GROUP as u64 + 1;
         let mut next = self.log.first_index(group).ok_or("nothing to scan")?;
         let last = self.log.last_index(group).ok_or("nothing to scan")?;
+
         let mut bytes = 0;
         while next <= last {
             let mut entries = Vec::new();

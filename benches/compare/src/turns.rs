@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use crate::cases::Case;
-use crate::engine::{Engine, AnyError, Kind, OURS, empty};
+use crate::engine::{AnyError, Engine, Kind, OURS, empty};
 
 /// The results of one case.
 #[derive(Serialize)]
@@ -47,14 +47,18 @@ pub(crate) fn measure(
         let candidate = Candidate::new(kind, directory, case);
         candidates.push(candidate.map_err(|error| format!("{}: {error}", kind.name))?);
     }
+
     let count = candidates.len();
     for round in 0..rounds as usize {
         for number in 0..count {
             if let Some(candidate) = candidates.get_mut((round + number) % count) {
-                candidate.turn(case).map_err(|error| format!("{}: {error}", candidate.kind.name))?;
+                candidate
+                    .turn(case)
+                    .map_err(|error| format!("{}: {error}", candidate.kind.name))?;
             }
         }
     }
+
     let ours = candidates.first().map(|candidate| candidate.figures.clone()).unwrap_or_default();
     let engines = candidates.iter().map(|candidate| candidate.result(&ours)).collect();
     drop(candidates);
@@ -124,7 +128,8 @@ pub(crate) struct Table {
 
 impl Table {
     pub(crate) fn new(rounds: u32) -> Self {
-        let (load_average_before, load_average_after) = (load_average(), String::new());
+        let load_average_before = load_average();
+        let load_average_after = String::new();
         Self {
             bench: "compare",
             rounds,

@@ -50,11 +50,13 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         let mut load = Load::start(REQUEST_TIMEOUT)?;
         let paths = [WritePath::Routed, WritePath::Direct].repeat(options.writers.into());
         load.add_to_each_shard(&cluster, &paths, Duration::ZERO, 200)?;
+
         let mut acked = 0;
         while load.elapsed().as_secs() < options.seconds {
             sleep(POLL_INTERVAL).await;
             acked += load.take_acks().len();
         }
+
         Ok(Report {
             bench: "calm",
             seconds: options.seconds,
@@ -65,6 +67,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             load_average: load_average(),
         })
     }))?;
+
     if options.common.json {
         print_json(&report)?;
     } else {

@@ -52,7 +52,9 @@ pub(super) async fn stop_load(load: &Load) -> u64 {
 /// Shuts the cluster down, and looks for every row that the stopped load has written.
 pub(super) async fn verify(cluster: &Cluster, load: &Load) -> Result<Verification, Error> {
     let found = outrigger_testkit::verify(cluster, load.take_acks()).await?;
-    found.problems.iter().for_each(|problem| print_error(format_args!("{problem}")));
+    for problem in &found.problems {
+        print_error(format_args!("{problem}"));
+    }
     Ok(found)
 }
 

@@ -53,7 +53,7 @@ pub(super) struct Baseline<'a> {
 
 #[derive(Debug, Default)]
 struct RoundResults {
-    run_ours: Vec<f64>,
+    ours: Vec<f64>,
     baseline: BTreeMap<(WriteMethod, usize), Vec<f64>>,
 }
 
@@ -67,15 +67,17 @@ pub(super) fn compare_with_baseline(
     let mut results = RoundResults::default();
     for round in 0..runner.rounds() {
         runner.before_round()?;
+
         // The order alternates, so that neither always runs after the other.
         if round % 2 == 0 {
             run_baselines(runner, baseline, &mut results)?;
-            results.run_ours.push(run_ours()?);
+            results.ours.push(run_ours()?);
         } else {
-            results.run_ours.push(run_ours()?);
+            results.ours.push(run_ours()?);
             run_baselines(runner, baseline, &mut results)?;
         }
     }
+
     Ok(results.row(better, &baseline.patterns))
 }
 
@@ -99,23 +101,20 @@ fn run_baselines(
 }
 
 impl RoundResults {
-    fn row(self, better: Better, shapes: &[WritePattern]) -> Row {
+    fn row(self, better: Better, patterns: &[WritePattern]) -> Row {
         let medians = self.baseline.iter().map(|(key, figures)| (key, median(figures.clone())));
         let best = match better {
-            Better::Lower => medians.min_by(|(_, one), (_, run_other)| one.total_cmp(run_other)),
-            Better::Higher => medians.max_by(|(_, one), (_, run_other)| one.total_cmp(run_other)),
+            Better::Lower => medians.min_by(|(_, left), (_, right)| left.total_cmp(right)),
+            Better::Higher => medians.max_by(|(_, left), (_, right)| left.total_cmp(right)),
         };
-        let mut row = Row { ours: median(self.run_ours.clone()), ..Row::default() };
+        let mut row = Row { ours: median(self.ours.clone()), ..Row::default() };
         let Some((key @ (method, pattern), baseline)) = best else { return row };
+
         let figures = self.baseline.get(key).into_iter().flatten();
-        row.ratios = self
-            .run_ours
-            .iter()
-            .zip(figures)
-            .map(|(run_ours, baseline)| run_ours / baseline)
-            .collect();
+        row.ratios =
+            self.ours.iter().zip(figures).map(|(ours, baseline)| ours / baseline).collect();
         row.raw = Some(baseline);
-        row.raw_method = shapes.get(*pattern).map(|pattern| {
+        row.raw_method = patterns.get(*pattern).map(|pattern| {
             let WritePattern { write_bytes, in_flight } = pattern;
             format!("{}, {} KiB, {in_flight} in flight", method.label(), write_bytes / 1024)
         });
@@ -130,7 +129,8 @@ pub(super) fn compare(
     mut run_ours: impl FnMut() -> Result<f64, Error>,
     mut run_other: impl FnMut() -> Result<f64, Error>,
 ) -> Result<Row, Error> {
-    let (mut figures, mut other_results) = (Vec::new(), Vec::new());
+    let mut figures = Vec::new();
+    let mut other_results = Vec::new();
     for round in 0..rounds {
         if round % 2 == 0 {
             other_results.push(run_other()?);
@@ -140,11 +140,9 @@ pub(super) fn compare(
             other_results.push(run_other()?);
         }
     }
-    let ratios = figures
-        .iter()
-        .zip(&other_results)
-        .map(|(run_ours, run_other)| run_ours / run_other)
-        .collect();
+
+    let ratios =
+        figures.iter().zip(&other_results).map(|(ours, baseline)| ours / baseline).collect();
     Ok(Row { ours: median(figures), raw: Some(median(other_results)), ratios, ..Row::default() })
 }
 
@@ -171,12 +169,13 @@ mod tests {
     fn ratios_pair_rounds_and_use_the_method_with_the_best_median() {
         let pattern = WritePattern { write_bytes: 4096, in_flight: 1 };
         let results = RoundResults {
-            run_ours: vec![10.0, 40.0, 30.0],
+            ours: vec![10.0, 40.0, 30.0],
             baseline: BTreeMap::from([
                 ((WriteMethod::CachedDsync, 0), vec![20.0, 80.0, 60.0]),
                 ((WriteMethod::DirectDsync, 0), vec![900.0, 1.0, 1.0]),
             ]),
         };
+
         let row = results.row(Better::Higher, &[pattern]);
         assert_eq!(row.ratios, [0.5, 0.5, 0.5]);
         assert!(row.raw_method.is_some_and(|method| method.starts_with("buffered, RWF_DSYNC")));

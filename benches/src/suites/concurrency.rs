@@ -17,20 +17,26 @@ pub(super) fn run_concurrently(
     let run = || {
         start.wait();
         let began = Instant::now();
-        work().map(|latencies| (latencies, began.elapsed()))
+        let latencies = work()?;
+        Ok::<_, Error>((latencies, began.elapsed()))
     };
-    let all = std::thread::scope(|scope| {
+
+    let outcomes = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..writers).map(|_| scope.spawn(run)).collect();
         threads.into_iter().map(|thread| thread.join()).collect::<Vec<_>>()
     });
     let mut measured = Measurement::new()?;
     let mut longest = Duration::ZERO;
-    for outcome in all {
+
+    for outcome in outcomes {
         let panicked = |_| Error::from("a thread of the benchmark panicked");
         let (latencies, elapsed) = outcome.map_err(panicked)??;
-        latencies.into_iter().for_each(|latency| measured.record(latency));
+        for latency in latencies {
+            measured.record(latency);
+        }
         longest = longest.max(elapsed);
     }
+
     measured.add_elapsed(longest);
     Ok(measured)
 }

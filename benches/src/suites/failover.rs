@@ -32,8 +32,8 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 const QUIET_TIME: Duration = Duration::from_millis(300);
 /// Pause that is reported if writers do not recover.
 const MAX_PAUSE: Duration = Duration::from_secs(20);
-/// An acknowledgement that was already in flight says nothing. After this time, the loss of a
-/// mirror must have had its effect.
+/// The loss of a mirror changes no epoch, and an acknowledgement right after it may have been in
+/// flight. Only one that comes this much later shows that commits go on.
 const MIRROR_LOSS_TIME: Duration = Duration::from_millis(1_200);
 const HOSTS: u8 = 4;
 const SEGMENT_BYTES: u64 = 8 << 20;
@@ -42,7 +42,7 @@ const PATHS: [(WritePath, &str); 2] =
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// How often each of them is lost
+    /// How often a primary, a mirror and a host are each lost
     #[arg(long, value_name = "N", default_value_t = 30)]
     #[arg(value_parser = value_parser!(u32).range(1..=10_000))]
     runs: u32,
@@ -100,6 +100,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
                 print_line(format_args!("{} of {}: {}", round + 1, options.runs, run.latest()))?;
             }
         }
+
         let requests_failed = cluster::stop_load(&run.load).await;
         let pauses = run.pauses.into_iter().map(|(name, mut all)| {
             all.sort_by(f64::total_cmp);
@@ -107,6 +108,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             let max_ms = all.last().copied().unwrap_or_default();
             (name, Pauses { p50_ms, max_ms, all_ms: all })
         });
+
         Ok::<_, Error>(Report {
             bench: "failover",
             runs: options.runs,
@@ -120,6 +122,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             pauses: pauses.collect(),
         })
     })?;
+
     if options.common.json {
         print_json(&report)?;
     } else {
@@ -129,12 +132,14 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
                 pauses.p50_ms, pauses.max_ms
             ))?;
         }
+
         print_line(format_args!(
             "{} rows acknowledged, {} requests failed, {} of them while roles were switched \
              back; hosts isolated by {isolated_by}",
             report.acked, report.requests_failed, report.requests_failed_in_rebalance
         ))?;
     }
+
     Ok(Verdict::Good)
 }
 
@@ -151,6 +156,7 @@ pub(super) fn switchover_pauses(
             run.kill(change, Role::Primary).await?;
             run.rebalance().await?;
         }
+
         let names = PATHS.map(|(_, path)| format!("rebalance_{path}"));
         let pauses = names.iter().filter_map(|name| run.pauses.remove(name)).flatten();
         Ok((pauses.collect(), run.failed_in_rebalance))
@@ -176,14 +182,22 @@ struct Loss {
 
 impl Loss {
     fn of(state: &ClusterState, shard: ShardId, role: Role, at: Duration) -> Self {
-        let epoch = find_shard(state, shard).map(|shard| shard.epoch.number);
-        Self { shard, at, epoch: epoch.filter(|_| role == Role::Primary) }
+        let epoch = match role {
+            Role::Primary => find_shard(state, shard).map(|shard| shard.epoch.number),
+            Role::Mirror => None,
+        };
+        Self { shard, at, epoch }
     }
 
     /// Returns whether this acknowledgement shows that the shard has got over the loss.
     fn is_ended_by(self, ack: &Ack) -> bool {
-        let is_late = ack.acked_at >= self.at + MIRROR_LOSS_TIME;
-        ack.shard == self.shard && self.epoch.map_or(is_late, |epoch| ack.position.epoch > epoch)
+        if ack.shard != self.shard {
+            return false;
+        }
+        match self.epoch {
+            Some(lost_epoch) => ack.position.epoch > lost_epoch,
+            None => ack.acked_at >= self.at + MIRROR_LOSS_TIME,
+        }
     }
 
     /// For a primary, the pause runs from the last acknowledgement before the loss to the first one
@@ -194,6 +208,7 @@ impl Loss {
         if self.epoch.is_none() {
             return longest_pause(times, self.at..Duration::MAX);
         }
+
         let first = own().filter(|ack| self.is_ended_by(ack)).map(|ack| ack.acked_at).min()?;
         // The new primary also reports writes that were in flight before. They do not count as
         // acknowledged before the failure.
@@ -203,10 +218,12 @@ impl Loss {
 
 impl Run {
     async fn start(spec: ClusterSpec, writers: u8) -> Result<Self, Error> {
-        let (cluster, mut load) = (cluster::start(spec).await?, Load::start(MAX_PAUSE)?);
+        let cluster = cluster::start(spec).await?;
+        let mut load = Load::start(MAX_PAUSE)?;
         if std::env::var_os("OUTRIGGER_KEEP").is_some() {
             cluster::keep_files(&cluster);
         }
+
         let paths = PATHS.map(|(path, _)| path).repeat(writers.into());
         load.add_to_each_shard(&cluster, &paths, Duration::ZERO, 100)?;
         Ok(Self { load, cluster, pauses: BTreeMap::new(), failed_in_rebalance: 0 })
@@ -215,9 +232,10 @@ impl Run {
     /// Waits until the cluster is healthy, and has been for a while. Returns its state, and the
     /// index of the first acknowledgement since then.
     async fn settle(&self) -> Result<(ClusterState, usize), Error> {
-        let settled = (self.cluster.recover(MAX_WAIT).await?, self.load.acked());
+        let state = self.cluster.recover(MAX_WAIT).await?;
+        let first_ack = self.load.acked();
         sleep(QUIET_TIME).await;
-        Ok(settled)
+        Ok((state, first_ack))
     }
 
     /// Kills a replica of the shard whose turn it is.
@@ -236,12 +254,15 @@ impl Run {
     async fn isolate_host(&mut self, round: u32) -> Result<(), Error> {
         let host = 1 + usize::try_from(round % u32::from(HOSTS - 1))?;
         let (state, from) = self.settle().await?;
-        let (pids, namespaces) = (self.cluster.host_processes(host), self.cluster.spec.namespaces);
+        let pids = self.cluster.host_processes(host);
+        let namespaces = self.cluster.spec.namespaces;
         let isolated_at = self.load.elapsed();
+
         match namespaces {
             Some(namespaces) => namespaces.isolate_host(host)?,
             None => signal(&pids, Signal::STOP),
         }
+
         for role in [Role::Primary, Role::Mirror] {
             let is_here =
                 |shard: &_| cluster::host_of(&self.cluster, &state, *shard, role) == Some(host);
@@ -251,16 +272,22 @@ impl Run {
                 self.record(&format!("host_cut_{}", name(role)), loss, from);
             }
         }
+
         signal(&pids, Signal::CONT);
-        namespaces.map_or(Ok(()), Namespaces::restore)
+        if let Some(namespaces) = namespaces {
+            namespaces.restore()?;
+        }
+        Ok(())
     }
 
     async fn rebalance(&mut self) -> Result<(), Error> {
         let (state, from) = self.settle().await?;
-        let (failed_before, at) = (self.load.failures().requests, self.load.elapsed());
+        let failed_before = self.load.failures().requests;
+        let at = self.load.elapsed();
         self.cluster.rebalance(MAX_WAIT).await?;
         sleep(QUIET_TIME).await;
         self.failed_in_rebalance += self.load.failures().requests - failed_before;
+
         for shard in switched_shards(&state) {
             self.record("rebalance", Loss { shard, at, epoch: None }, from);
         }
@@ -269,15 +296,18 @@ impl Run {
 
     /// Waits until writers on both paths are acknowledged again, or until the longest pause.
     async fn wait_recovered(&self, loss: Loss) {
-        let (mut waiting, mut from) = (PATHS.to_vec(), self.load.acked());
+        let mut waiting = PATHS.to_vec();
+        let mut from = self.load.acked();
         let recovered = retry(MAX_PAUSE, async || {
             let acks = self.load.acks_since(from);
             from += acks.len();
             waiting.retain(|(path, _)| {
-                !acks.iter().any(|it| it.path == *path && loss.is_ended_by(it))
+                !acks.iter().any(|ack| ack.path == *path && loss.is_ended_by(ack))
             });
             ensure(waiting.is_empty(), "the writers still wait")
         });
+
+        // Writers that never recover are reported with the longest pause.
         drop(recovered.await);
         sleep(QUIET_TIME).await;
     }

@@ -132,9 +132,11 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         add("64 writers", compare(&nodes[0], &pair[0], 64, options.rounds).await?)?;
         add("256 writers", compare(&nodes[0], &pair[0], 256, options.rounds).await?)?;
         add("snapshots, p99", snapshots(&nodes[0], options.state_mib).await?)?;
+
         for node in nodes {
             node.shutdown().await?;
         }
+
         drop(pair);
         let mut group = ProcessGroup::found(scratch.path().join("processes")).await?;
         for (victim, fault, typical, longest) in PAUSES {
@@ -142,11 +144,13 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             for _ in 0..options.rounds {
                 pauses.push(group.pause_millis(victim, fault).await?);
             }
+
             let figures = [median(pauses.clone()), pauses.into_iter().fold(0.0, f64::max)];
             for ((case, aim), ours) in [typical, longest].into_iter().zip(figures) {
                 add(case, Row { ours, ..Row::default() }.with_aim("ms", Aim::AtMost(aim)))?;
             }
         }
+
         let time = Duration::from_secs_f64(options.calm_seconds);
         add("stuttering mirror", group.stutter(time.min(STUTTER_TIME)).await?)?;
         group.prepare(Mirror).await?;
@@ -163,6 +167,7 @@ async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
         let config = NodeConfig::new(dir.join(peer), peer, &peers).with_replicas(2).with_init(true);
         nodes.push(Node::<Accounts>::open(config).await?);
     }
+
     wait_for(&nodes[0], |status| status.in_sync == 2).await?;
     Ok(nodes)
 }
@@ -205,11 +210,13 @@ async fn load<F: Future<Output = Result<(), String>> + Send + 'static>(
     time: Duration,
     write: impl Fn(u64) -> F + Clone + Send + Sync + 'static,
 ) -> Result<LatencyStats, Error> {
-    let (began, mut all) = (Instant::now(), JoinSet::new());
+    let began = Instant::now();
+    let mut tasks = JoinSet::new();
     for writer in 0..writers {
         let write = write.clone();
-        all.spawn(async move {
-            let (mut latencies, mut number) = (Vec::new(), writer);
+        tasks.spawn(async move {
+            let mut latencies = Vec::new();
+            let mut number = writer;
             while began.elapsed() < time {
                 let started = Instant::now();
                 write(number).await?;
@@ -219,11 +226,14 @@ async fn load<F: Future<Output = Result<(), String>> + Send + 'static>(
             Ok::<_, String>(latencies)
         });
     }
+
     let mut measured = Measurement::new()?;
-    while let Some(done) = all.join_next().await {
-        let done = done.map_err(|error| error.to_string()).and_then(|latencies| latencies);
-        done?.into_iter().for_each(|latency| measured.record(latency));
+    while let Some(done) = tasks.join_next().await {
+        for latency in done?? {
+            measured.record(latency);
+        }
     }
+
     measured.add_elapsed(began.elapsed());
     Ok(measured.stats())
 }
@@ -237,8 +247,8 @@ async fn load_node(
     let write = move |number| {
         let node = node.clone();
         async move {
-            let written = node.write(transfer(number)).await;
-            written.map(drop).map_err(|error| error.to_string())
+            node.write(transfer(number)).await.map_err(|error| error.to_string())?;
+            Ok(())
         }
     };
     load(writers, time, write).await
@@ -258,8 +268,10 @@ pub(super) async fn load_replica(
             let record = Write { client: ClientId::NONE, sequence: 0, op }.encode();
             let record = record.map_err(|error| error.to_string())?;
             let pending = replica.append(&record).map_err(|error| error.to_string())?;
-            let is_committed = pending.committed().await.is_committed();
-            is_committed.then_some(()).ok_or_else(|| "a commit ended in doubt".to_owned())
+            if !pending.committed().await.is_committed() {
+                return Err("a commit ended in doubt".to_owned());
+            }
+            Ok(())
         }
     };
     load(writers, time, write).await
@@ -273,14 +285,18 @@ async fn compare(
     rounds: u32,
 ) -> Result<Row, Error> {
     let figure = |stats: LatencyStats| if writers == 1 { stats.p50_us } else { stats.rate_per_s };
-    let (mut ours, mut bare, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut bare = Vec::new();
+    let mut ratios = Vec::new();
+
     for _ in 0..rounds {
-        let one = figure(load_node(node, writers, ROUND).await?);
-        let other = figure(load_replica(replica, writers, ROUND).await?);
-        ours.push(one);
-        bare.push(other);
-        ratios.push(one / other);
+        let of_node = figure(load_node(node, writers, ROUND).await?);
+        let of_replica = figure(load_replica(replica, writers, ROUND).await?);
+        ours.push(of_node);
+        bare.push(of_replica);
+        ratios.push(of_node / of_replica);
     }
+
     let row = Row { ours: median(ours), raw: Some(median(bare)), ratios, ..Row::default() };
     Ok(if writers == 1 {
         row.with_aim("us", Aim::RatioAtMost(1.15))
@@ -297,9 +313,9 @@ async fn snapshots(node: &Node<Accounts>, state_mib: u64) -> Result<Row, Error> 
     let step = 4_096;
     for first in (0..values).step_by(step) {
         let values = (values - first).min(step as u64);
-        let stored = node.write(Command::Store { first, values }).await;
-        stored?;
+        node.write(Command::Store { first, values }).await?;
     }
+
     let mut during = Vec::new();
     for _ in 0..3 {
         let snapshots = async {
@@ -309,11 +325,14 @@ async fn snapshots(node: &Node<Accounts>, state_mib: u64) -> Result<Row, Error> 
             }
             Ok::<_, Error>(())
         };
+
         let (stats, taken) = tokio::join!(load_node(node, 64, time), snapshots);
         taken?;
         during.push(stats?.p99_us);
     }
-    let (ours, ratio) = (median(during.clone()), during.iter().map(|p99| p99 / before));
+
+    let ours = median(during.clone());
+    let ratio = during.iter().map(|p99| p99 / before);
     let row = Row { ours, raw: Some(before), ratios: ratio.collect(), ..Row::default() };
     Ok(row.with_aim("us", Aim::RatioAtMost(2.0)))
 }
@@ -359,6 +378,7 @@ impl ProcessGroup {
             if status.primary.as_ref() != Some(&primary) {
                 self.node.switch_over(&primary).await.ok();
             }
+
             tokio::time::sleep(ROUND / 2).await;
             self.write().await?;
             let status = self.node.status().borrow().clone();
@@ -366,19 +386,24 @@ impl ProcessGroup {
                 return Ok(());
             }
         }
+
         Err(Error::from("the roles of the group did not change in time"))
     }
 
     /// Returns the longest time between two answered writes around a fault.
     async fn pause_millis(&mut self, victim: NodeRole, fault: Signal) -> Result<f64, Error> {
         self.prepare(victim).await?;
-        let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+        let mut last = Instant::now();
+        let mut longest = Duration::ZERO;
         signal(&[self.processes[0].pid()], fault);
+
         // A signal takes a moment to stop all threads.
         for _ in 0..20 {
             self.write().await?;
-            longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+            longest = longest.max(last.elapsed());
+            last = Instant::now();
         }
+
         wait_for(&self.node, |status| status.in_sync == 2).await?;
         self.processes[0].kill();
         self.processes[0] = start_node(&self.dir, &self.peers, 0)?;
@@ -390,6 +415,7 @@ impl ProcessGroup {
         // A new epoch forgets how long earlier faults keep the mirror out.
         self.prepare(Primary).await?;
         self.prepare(Mirror).await?;
+
         let healthy = load_node(&self.node, 64, time).await?.rate_per_s;
         let stall = async {
             let began = Instant::now();
@@ -400,7 +426,9 @@ impl ProcessGroup {
                 }
             }
         };
-        let ours = tokio::join!(load_node(&self.node, 64, time), stall).0?.rate_per_s;
+
+        let (stats, ()) = tokio::join!(load_node(&self.node, 64, time), stall);
+        let ours = stats?.rate_per_s;
         let row = Row { ours, raw: Some(healthy), ratios: vec![ours / healthy], ..Row::default() };
         Ok(row.with_aim("writes/s", Aim::RatioAtLeast(0.8)))
     }

@@ -79,6 +79,7 @@ impl InterruptFlag {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
+
         tokio::select! {
             done = work => done,
             interrupted = interruption => Err(interrupted),
@@ -127,6 +128,7 @@ impl Drop for ScratchDir {
             }
             removed = std::fs::remove_dir_all(&self.0);
         }
+
         if let Err(error) = removed {
             print_error(format_args!("{}: cannot be removed: {error}", self.0.display()));
         }

@@ -88,7 +88,8 @@ struct Report {
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
-    let (interrupts, networks) = (InterruptFlag::new()?, Namespaces::new(2)?);
+    let interrupts = InterruptFlag::new()?;
+    let networks = Namespaces::new(2)?;
     let spec = cluster::spec(&options.common.dir, HOSTS, 4 << 20)?;
     let report = process::runtime()?.block_on(async {
         let mut cluster =
@@ -99,6 +100,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         }
         result
     })?;
+
     if options.common.json {
         print_json(&report)?;
     } else {
@@ -119,6 +121,7 @@ async fn run_outages(
     let mut load = Load::start(REQUEST_TIMEOUT)?;
     let paths = [WritePath::Routed, WritePath::Direct];
     load.add_to_each_shard(cluster, &paths, WRITE_PAUSE, VALUE_BYTES)?;
+
     let mut cases = Vec::new();
     for _ in 0..options.rounds {
         for (network, fault) in FAULTS {
@@ -136,9 +139,11 @@ async fn run_outages(
                     case.config_changes
                 ))?;
             }
+
             cases.push(case);
         }
     }
+
     let requests_failed = cluster::stop_load(&load).await;
     let found = cluster::verify(cluster, &load).await?;
     let stalls = cases.iter().map(|case| case.stall_routed_ms.max(case.stall_direct_ms));
@@ -160,23 +165,29 @@ async fn run_outage(
     let networks = cluster.spec.namespaces.ok_or("the hosts have no namespaces")?;
     let before_outage = cluster.recover(MAX_WAIT).await?;
     sleep(RECOVERY_TIME / 2).await;
-    let (from, acked_before) = (load.elapsed(), load.acked());
+
+    let from = load.elapsed();
+    let acked_before = load.acked();
     match fault {
         Fault::Cut => networks.set_links_up(network, false)?,
         Fault::BlackHole => networks.drop_network(network)?,
     }
+
     let all_coordinators = cluster::avoid_network(cluster, network);
     sleep(OUTAGE_TIME.mul_f64(0.7)).await;
     let during_outage = cluster.state().await;
     cluster.coordinators = all_coordinators;
     sleep((from + OUTAGE_TIME).saturating_sub(load.elapsed())).await;
+
     let acked = load.acked() - acked_before;
     match fault {
         Fault::Cut => networks.set_links_up(network, true)?,
         Fault::BlackHole => networks.restore()?,
     }
+
     sleep(RECOVERY_TIME).await;
-    let (during_outage, until) = (during_outage?, load.elapsed());
+    let during_outage = during_outage?;
+    let until = load.elapsed();
     let rows = load.acks_since(acked_before.saturating_sub(1_000));
     let silent = during_outage
         .instances
@@ -197,7 +208,7 @@ async fn run_outage(
 /// Returns the longest time within the span in which a writer on this path had no answer.
 fn longest_stall_millis(acks: &[Ack], path: WritePath, span: Range<Duration>) -> u128 {
     let writers: BTreeSet<_> =
-        acks.iter().filter(|it| it.path == path).map(|it| it.writer).collect();
+        acks.iter().filter(|ack| ack.path == path).map(|ack| ack.writer).collect();
     let stalls = writers.into_iter().filter_map(|writer| {
         let times = acks.iter().filter(|ack| ack.writer == writer).map(|ack| ack.acked_at);
         longest_pause(times.chain([span.start, span.end]), span.clone())

@@ -96,6 +96,7 @@ impl Row {
                 (format!("at most {most} of raw"), ratio.map(|ratio| ratio <= most))
             }
         };
+
         JsonRow {
             case,
             unit: self.unit,
@@ -118,11 +119,13 @@ impl JsonRow {
             Some(figure) if !figure.is_nan() => format!("{figure:.2}"),
             _ => "-".to_owned(),
         };
+
         let verdict = match self.reached {
             Some(true) => "reached",
             Some(false) => "NOT reached",
             None => "",
         };
+
         print_line(format_args!(
             "{:<38} {:>10} {:>10} {:<16} {:>6}  {} {verdict}",
             self.case,
@@ -132,6 +135,7 @@ impl JsonRow {
             figure(self.ratio),
             self.aim,
         ))?;
+
         for more in self.raw_method.iter().chain(&self.note) {
             print_line(format_args!("    {more}"))?;
         }
@@ -168,14 +172,22 @@ impl ResultTable {
     /// # Errors
     /// The error with which the benchmark ended, or that of the output.
     pub(super) fn finish(self, outcome: Result<(), Error>) -> Result<Verdict, Error> {
-        let printed = self.into_printable(&outcome).map_or(Ok(()), Self::print);
-        outcome.and(printed).map(|()| Verdict::Good)
+        let printed = match self.into_printable(&outcome) {
+            Some(table) => table.print(),
+            None => Ok(()),
+        };
+        outcome?;
+        printed?;
+        Ok(Verdict::Good)
     }
 
     /// Adds how the benchmark ended. Returns `None` if there is nothing to print.
     fn into_printable(mut self, outcome: &Result<(), Error>) -> Option<Self> {
         self.failed = outcome.as_ref().err().map(Error::to_string);
-        (self.failed.is_none() || !self.cases.is_empty()).then_some(self)
+        if self.failed.is_some() && self.cases.is_empty() {
+            return None;
+        }
+        Some(self)
     }
 
     /// Prints the whole table as JSON, or the last line of the text.
@@ -184,6 +196,7 @@ impl ResultTable {
         if self.is_json {
             return Ok(print_json(&self)?);
         }
+
         Ok(print_line(format_args!(
             "write method: {}; medians of {} rounds; load average {} before, {} after",
             self.method, self.rounds, self.load_average_before, self.load_average_after
@@ -210,6 +223,7 @@ mod tests {
         let failed = Err(Error::from("no mirror"));
         let empty = || ResultTable::new("stream", String::new(), 1, true);
         assert!(empty().into_printable(&failed).is_none());
+
         let mut table = empty();
         table.add("first", Row::default()).unwrap();
         let printed = serde_json::to_value(table.into_printable(&failed)).unwrap();

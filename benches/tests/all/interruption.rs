@@ -37,7 +37,9 @@ fn assert_interruptible(arguments: &str, mut is_running: impl FnMut(&Path) -> bo
 #[ignore = "slow"]
 fn an_interrupted_bench_leaves_neither_files_nor_processes() {
     assert_interruptible("append --suite --rounds 1000", |scratch| scratch.join("wal").exists());
-    assert_interruptible("stream --loopback --seconds 600", |it| it.join("primary").exists());
+    assert_interruptible("stream --loopback --seconds 600", |scratch| {
+        scratch.join("primary").exists()
+    });
     assert_interruptible("calm", |scratch| scratch.join("h1/coordinator").exists());
 }
 

@@ -33,6 +33,7 @@ impl Accounts {
         if let Some(balance) = self.0.get_mut(from as usize) {
             *balance -= amount;
         }
+
         self.0.get_mut(to as usize).map_or(0, |balance| {
             *balance += amount;
             *balance

@@ -42,7 +42,9 @@ pub(crate) async fn turn(
     for writer in 0..writers {
         running.spawn(write(Arc::clone(&group), writer, writers, measured, measured + time));
     }
-    let (mut latencies, mut expected) = (Vec::<Duration>::new(), Accounts::default());
+
+    let mut latencies = Vec::<Duration>::new();
+    let mut expected = Accounts::default();
     while let Some(written) = running.join_next().await {
         let written = written??;
         for number in 0..written.count {
@@ -50,6 +52,7 @@ pub(crate) async fn turn(
         }
         latencies.extend(written.latencies);
     }
+
     check(&group.accounts().await?, &expected)?;
     latencies.sort_unstable();
     let percentile = |percent: usize| {
@@ -76,10 +79,12 @@ async fn write(
         let began = Instant::now();
         group.transfer(Transfer::new(writer + written.count * writers)).await?;
         written.count += 1;
+
         let now = Instant::now();
         if now >= end {
             return Ok(written);
         }
+
         if now >= measured {
             written.latencies.push(now - began);
         }

@@ -59,6 +59,7 @@ fn main() -> ExitCode {
         Some(engine) => turn(&args, engine),
         None => run(&args),
     };
+
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -74,10 +75,12 @@ fn run(args: &Args) -> Result<(), AnyError> {
     } else {
         args.engines.iter().map(|name| find(name)).collect::<Result<Vec<_>, _>>()?
     };
+
     let dir = tempfile::Builder::new()
         .prefix("outrigger-groups-")
         .tempdir_in(args.dir.clone().unwrap_or_else(std::env::temp_dir))?;
     let load_before = load_average();
+
     let mut cases = Vec::new();
     for writers in CASES.into_iter().filter(|case| args.only.is_empty() || args.only.contains(case))
     {
@@ -87,7 +90,9 @@ fn run(args: &Args) -> Result<(), AnyError> {
         }
         cases.push(results);
     }
-    let (rounds, load_after) = (args.rounds, load_average());
+
+    let rounds = args.rounds;
+    let load_after = load_average();
     if args.json {
         let all = json!({
             "bench": "compare-groups", "rounds": rounds, "seconds": args.seconds,
@@ -102,16 +107,19 @@ fn run(args: &Args) -> Result<(), AnyError> {
 
 /// Runs one turn, and prints its figures for the process that takes the turns.
 fn turn(args: &Args, engine: &str) -> Result<(), AnyError> {
-    let (kind, dir) = (find(engine)?, args.dir.clone().unwrap_or_default());
+    let kind = find(engine)?;
+    let dir = args.dir.clone().unwrap_or_default();
     let time = Duration::from_secs(args.seconds.into());
     let mut runtime = if kind.is_single_threaded {
         tokio::runtime::Builder::new_current_thread()
     } else {
         tokio::runtime::Builder::new_multi_thread()
     };
+
     let runtime = runtime.enable_all().build()?;
     let figures = runtime.block_on(load::turn(kind, dir, args.writers, time))?;
     println!("{}", serde_json::to_string(&figures)?);
+
     // The nodes still run, and their files are removed. A shutdown would only take time.
     std::process::exit(0)
 }

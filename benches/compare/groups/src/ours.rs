@@ -34,6 +34,7 @@ pub(crate) async fn start(dir: PathBuf, replicas: usize) -> Result<Box<dyn Group
         config.init = true;
         nodes.push(Node::open(config).await?);
     }
+
     let mut primary = None;
     for (number, node) in nodes.iter().enumerate() {
         let mut status = node.status();
@@ -43,6 +44,7 @@ pub(crate) async fn start(dir: PathBuf, replicas: usize) -> Result<Box<dyn Group
             primary = Some(number);
         }
     }
+
     let primary = primary.ok_or("no node is the primary")?;
     Ok(Box::new(Nodes { nodes, primary }))
 }

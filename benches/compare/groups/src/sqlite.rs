@@ -24,6 +24,7 @@ pub(crate) async fn start(dir: PathBuf) -> Result<Box<dyn Group>, AnyError> {
         addr_raft: format!("{host}:{}", 7410 + id),
         addr_api: format!("{host}:{}", 7420 + id),
     };
+
     let mut starting = Vec::new();
     for id in 1..=3 {
         let data_dir = dir.join(id.to_string());
@@ -41,18 +42,22 @@ pub(crate) async fn start(dir: PathBuf) -> Result<Box<dyn Group>, AnyError> {
         };
         starting.push(tokio::spawn(hiqlite::start_node(config)));
     }
+
     let mut clients = Vec::new();
     for client in starting {
         clients.push(client.await??);
     }
+
     for client in &clients {
         client.wait_for_cluster_sync_timeout(Duration::from_secs(60)).await?;
     }
+
     let first = clients.first().ok_or("no node")?;
     let leader = first.metrics_db().await?.current_leader.ok_or("no leader")? as usize - 1;
     let nodes = Nodes { clients, leader };
     let table = "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL) STRICT";
     nodes.leader()?.execute(table, Vec::new()).await?;
+
     let insert = "INSERT INTO accounts VALUES ($1, $2)";
     let rows = (0..ACCOUNTS).map(|id| (insert, parameters(id.into(), DEPOSIT)));
     for row in nodes.leader()?.txn(rows).await? {

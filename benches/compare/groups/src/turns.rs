@@ -45,6 +45,7 @@ pub(crate) fn measure(
             }
         }
     }
+
     let first = turns.first().cloned().unwrap_or_default();
     let results = engines.iter().zip(&turns).map(|(engine, turns)| result(engine, turns, &first));
     Ok(Results { writers, engines: results.collect() })
@@ -67,7 +68,7 @@ fn turn(engine: &Kind, writers: u64, seconds: u32, dir: &Path) -> Result<Figures
 
 fn result(engine: &Kind, turns: &[Figures], first: &[Figures]) -> EngineResult {
     let median_of = |figure: fn(&Figures) -> f64| median(turns.iter().map(figure).collect());
-    let ratio = |(first, it): (&Figures, &Figures)| first.writes_per_s / it.writes_per_s;
+    let ratio = |(first, other): (&Figures, &Figures)| first.writes_per_s / other.writes_per_s;
     let ratios: Vec<_> = first.iter().zip(turns).map(ratio).collect();
     EngineResult {
         engine: engine.name,
@@ -83,10 +84,10 @@ impl Results {
     pub(crate) fn print(&self) {
         let first = self.engines.first().map_or("", |first| first.engine);
         println!("{} writers", self.writers);
-        for it in &self.engines {
+        for result in &self.engines {
             println!(
                 "    {:<12} {:>8.0} writes/s   p50 {:>7.0} us   p99 {:>7.0} us   {first}: {:.2} times",
-                it.engine, it.writes_per_s, it.p50_us, it.p99_us, it.first_over_it
+                result.engine, result.writes_per_s, result.p50_us, result.p99_us, result.first_over_it
             );
         }
     }

@@ -14,22 +14,23 @@ use crate::suites::row::{Aim, Row};
 const RECORD_BYTES: u64 = 1024;
 /// Bytes that are written to measure CPU time.
 const CPU_TEST_BYTES: u64 = 256 << 20;
-/// Limits of CPU cycles: for each byte, and for each record.
-const MAX_CYCLES: (f64, f64) = (0.5, 120.0);
+const MAX_CYCLES_PER_BYTE: f64 = 0.5;
+const MAX_CYCLES_PER_RECORD: f64 = 120.0;
 
 /// Measures megabytes of records per second.
 pub(super) fn rate(fixture: &Fixture) -> Result<Row, Error> {
-    let shape = |in_flight| WritePattern { write_bytes: MAX_WRITE_BYTES, in_flight };
+    let pattern = |in_flight| WritePattern { write_bytes: MAX_WRITE_BYTES, in_flight };
     let raw = Baseline {
         methods: &WriteMethod::ALL,
-        patterns: vec![shape(fixture.writes_in_flight())],
+        patterns: vec![pattern(fixture.writes_in_flight())],
         // Once through the file: a page that is written twice before a sync reaches the device only
         // once.
         bytes: Some(RAW_BYTES),
-        metric: &|measured, shape| {
-            measured.stats().rate_per_s * as_f64(shape.write_bytes as u64) / 1e6
+        metric: &|measured, pattern| {
+            measured.stats().rate_per_s * as_f64(pattern.write_bytes as u64) / 1e6
         },
     };
+
     let row = compare_with_baseline(fixture, Better::Higher, &raw, || {
         let began = Instant::now();
         fixture.fill(BULK_BYTES)?;
@@ -43,6 +44,7 @@ pub(super) fn cpu_cycles(fixture: &Fixture) -> Result<Row, Error> {
     let unit = "cycles per record";
     let Some(hertz) = clock_hertz() else { return Ok(Row::skipped(unit, NO_CLOCK_RATE)) };
     let records = as_f64(CPU_TEST_BYTES / RECORD_BYTES);
+
     let mut cycles = Vec::new();
     for _ in 0..fixture.rounds {
         fixture.check()?;
@@ -52,7 +54,8 @@ pub(super) fn cpu_cycles(fixture: &Fixture) -> Result<Row, Error> {
         let spent = cpu_time().saturating_sub(before);
         cycles.push(spent.as_secs_f64() * hertz / records);
     }
-    let max_cycles = MAX_CYCLES.0 * as_f64(RECORD_BYTES) + MAX_CYCLES.1;
+
+    let max_cycles = MAX_CYCLES_PER_BYTE * as_f64(RECORD_BYTES) + MAX_CYCLES_PER_RECORD;
     let note = format!(
         "cycles = CPU seconds of the process, kernel included, x {:.2} GHz; there are no \
          hardware counters",

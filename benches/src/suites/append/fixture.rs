@@ -71,11 +71,12 @@ impl Fixture {
     pub(super) fn fill(&self, bytes: u64) -> Result<(), Error> {
         let record = [b'a'; 1024];
         for number in 0..bytes / 1024 {
-            self.wal.append(record).map(drop).map_err(|error| self.failed(error))?;
+            let _range = self.wal.append(record).map_err(|error| self.failed(error))?;
             if (number * 1024).is_multiple_of(RECYCLE_BYTES) {
                 self.recycle()?;
             }
         }
+
         self.wal.wait_durable(self.wal.end()).blocking().map_err(|error| self.failed(error))?;
         Ok(())
     }
@@ -93,7 +94,8 @@ impl Fixture {
     /// Recycles old segments, which the log overwrites next.
     pub(super) fn recycle(&self) -> Result<(), Error> {
         let keep_from = Lsn(self.wal.durable().0.saturating_sub(RETAINED_BYTES));
-        self.wal.recycle_below(keep_from).map(drop).map_err(|error| self.failed(error))
+        self.wal.recycle_below(keep_from).map_err(|error| self.failed(error))?;
+        Ok(())
     }
 
     /// Waits until the log has created its next segment, so that no case pays for the work of the
@@ -145,11 +147,11 @@ impl BaselineRunner for Fixture {
 
     fn run_baseline(
         &self,
-        way: WriteMethod,
-        shape: WritePattern,
-        until: RunLimit,
+        method: WriteMethod,
+        pattern: WritePattern,
+        limit: RunLimit,
     ) -> Result<Option<Measurement>, Error> {
-        self.device.run(way, shape, until)
+        self.device.run(method, pattern, limit)
     }
 }
 
@@ -174,8 +176,11 @@ pub(super) fn wait_for_segment(directory: &Path, number: u64) -> Result<(), Erro
 /// Appends this many bytes in records of 1 KiB, and waits once.
 pub(super) fn fill(wal: &Wal, bytes: u64) -> Result<(), outrigger_wal::Error> {
     let record = [b'a'; 1024];
-    (0..bytes / 1024).try_for_each(|_| wal.append(record).map(drop))?;
-    wal.wait_durable(wal.end()).blocking().map(drop)
+    for _ in 0..bytes / 1024 {
+        let _range = wal.append(record)?;
+    }
+    wal.wait_durable(wal.end()).blocking()?;
+    Ok(())
 }
 
 const fn round_up_to_pages(bytes: usize) -> usize {

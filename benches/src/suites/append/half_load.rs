@@ -30,16 +30,21 @@ const METHODS: [WriteMethod; 2] = [WriteMethod::DirectDsync, WriteMethod::Cached
 pub(super) fn p99(fixture: &Fixture) -> Result<Row, Error> {
     let record = [b'a'; RECORD_BYTES];
     let mut arrivals = Arrivals::new(0x5eed);
-    let (mut rates, mut ours, mut raw) = (Vec::new(), Vec::new(), [const { Vec::new() }; 2]);
+    let mut rates = Vec::new();
+    let mut ours = Vec::new();
+    let mut raw = [const { Vec::new() }; 2];
+
     for _ in 0..fixture.rounds {
         fixture.check()?;
         fixture.recycle()?;
         let full = closed_loop(fixture, &record, ROUND_TIME / 3)?;
         rates.push(full / 2.0);
         arrivals.set_mean(Duration::from_secs_f64(2.0 / full.max(1.0)));
+
         for (method, figures) in METHODS.into_iter().zip(&mut raw) {
             figures.extend(baseline_p99(fixture, method, &mut arrivals)?);
         }
+
         let append = || {
             let appended = fixture.wal.append(record).map_err(|error| fixture.failed(error))?;
             Ok(appended.end.0)
@@ -47,6 +52,7 @@ pub(super) fn p99(fixture: &Fixture) -> Result<Row, Error> {
         let measured = open_loop(&mut arrivals, append, || fixture.wal.durable().0)?;
         ours.push(measured.stats().p99_us);
     }
+
     let [direct, cached] = raw;
     let is_direct = !direct.is_empty()
         && (cached.is_empty() || median(direct.clone()) <= median(cached.clone()));
@@ -72,8 +78,9 @@ fn baseline_p99(
     method: WriteMethod,
     arrivals: &mut Arrivals,
 ) -> Result<Option<f64>, Error> {
-    let (arrived, written, is_done) =
-        (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+    let arrived = AtomicU64::new(0);
+    let written = AtomicU64::new(0);
+    let is_done = AtomicBool::new(false);
     let write = || {
         for number in 0.. {
             let batch_end = loop {
@@ -86,6 +93,7 @@ fn baseline_p99(
                 }
                 std::thread::park();
             };
+
             let records =
                 usize::try_from(batch_end - written.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
             let bytes = records.saturating_mul(RECORD_BYTES).next_multiple_of(4096);
@@ -94,8 +102,10 @@ fn baseline_p99(
             }
             written.store(batch_end, Ordering::Release);
         }
+
         Ok(true)
     };
+
     std::thread::scope(|scope| {
         let writer = scope.spawn(write);
         let append = || {
@@ -103,18 +113,21 @@ fn baseline_p99(
             writer.thread().unpark();
             Ok(arrived)
         };
+
         // A writer that has ended writes nothing more. Everything counts as written then; its error
         // is returned below.
         let reached =
             || if writer.is_finished() { u64::MAX } else { written.load(Ordering::Acquire) };
         let measured = open_loop(arrivals, append, reached);
+
         is_done.store(true, Ordering::Release);
         writer.thread().unpark();
         let ended: std::io::Result<bool> = writer
             .join()
             .unwrap_or_else(|_| Err(std::io::Error::other("a writing thread panicked")));
-        let is_known = ended.map_err(|cause| format!("cannot write the raw file: {cause}"))?;
-        Ok(is_known.then_some(measured?.stats().p99_us))
+        let is_supported = ended.map_err(|cause| format!("cannot write the raw file: {cause}"))?;
+        let p99_us = measured?.stats().p99_us;
+        if is_supported { Ok(Some(p99_us)) } else { Ok(None) }
     })
 }
 
@@ -151,6 +164,7 @@ fn open_loop(
     let mut measured = Measurement::new()?;
     let mut waiting: VecDeque<(u64, Duration)> = VecDeque::new();
     let began = Instant::now();
+
     let mut due = arrivals.next_gap();
     while due < ROUND_TIME || !waiting.is_empty() {
         let now = began.elapsed();
@@ -159,14 +173,19 @@ fn open_loop(
             due += arrivals.next_gap();
             continue;
         }
+
         let durable = reached();
-        while let Some((_, due_at)) = waiting.front().filter(|(end, _)| *end <= durable) {
+        while let Some((end, due_at)) = waiting.front()
+            && *end <= durable
+        {
             measured.record(now.saturating_sub(*due_at));
             waiting.pop_front();
         }
+
         // Without a pause, this loop would take a CPU from the threads that write.
         std::thread::sleep(POLL_PAUSE);
     }
+
     measured.add_elapsed(began.elapsed());
     Ok(measured)
 }

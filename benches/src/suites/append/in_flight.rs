@@ -28,10 +28,11 @@ fn rate(fixture: &Fixture, record_bytes: usize) -> Result<Row, Error> {
         methods: &WriteMethod::EACH_DURABLE,
         patterns: fixture.patterns(IN_FLIGHT * record_bytes),
         bytes: None,
-        metric: &|measured, shape| {
-            measured.stats().rate_per_s * as_f64((IN_FLIGHT / shape.in_flight) as u64)
+        metric: &|measured, pattern| {
+            measured.stats().rate_per_s * as_f64((IN_FLIGHT / pattern.in_flight) as u64)
         },
     };
+
     let record = vec![b'a'; record_bytes];
     let row = compare_with_baseline(fixture, Better::Higher, &raw, || {
         closed_loop(fixture, &record, ROUND_TIME)
@@ -59,6 +60,7 @@ async fn answered_per_s(
         while waiting.len() < IN_FLIGHT {
             waiting.push_back(wal.append(record)?.end);
         }
+
         let Some(first) = waiting.front() else { break };
         let durable = wal.wait_durable(*first).await?;
         while waiting.front().is_some_and(|end| *end <= durable) {
@@ -66,5 +68,6 @@ async fn answered_per_s(
             answered += 1;
         }
     }
+
     Ok(as_f64(answered) / began.elapsed().as_secs_f64())
 }

@@ -74,6 +74,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         let names: Vec<_> = CASES.iter().map(|case| case.name).collect();
         return Err(format!("--only: no case contains this text; the cases are: {names:?}").into());
     }
+
     let fixture = Fixture::new(&options.common.dir, options.rounds)?;
     let mut table =
         ResultTable::new("append_suite", fixture.method(), options.rounds, options.common.json);

@@ -20,22 +20,29 @@ pub(super) fn after_a_crash(fixture: &Fixture) -> Result<Row, Error> {
     let failed = |error| error_at(&dir, error);
     let wal = Wal::open(&dir, &wal_options()).map_err(failed)?;
     fill(&wal, BULK_BYTES).map_err(failed)?;
+
     let end = wal.durable();
+
     // A log that is dropped without closing ends as if its process had been killed.
     drop(wal);
+
     // Read once before, so that the page cache is the same in all rounds.
     read_and_check(&dir, end)?;
-    let (mut ours, mut raw) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut raw = Vec::new();
+
     for _ in 0..fixture.rounds {
         fixture.check()?;
         let began = Instant::now();
         read_and_check(&dir, end)?;
         raw.push(began.elapsed().as_secs_f64() * 1e3);
+
         let began = Instant::now();
         let wal = Wal::open(&dir, &wal_options()).map_err(failed)?;
         ours.push(began.elapsed().as_secs_f64() * 1e3);
         drop(wal);
     }
+
     fixture.remove_dir(&dir)?;
     let row = Row {
         ratios: ours.iter().zip(&raw).map(|(ours, raw)| ours / raw).collect(),
@@ -55,11 +62,13 @@ fn read_and_check(dir: &Path, end: Lsn) -> Result<(), Error> {
         let failed = |cause| error_at(&path, cause);
         let mut file = File::open(&path).map_err(failed)?;
         loop {
-            let read = file.read(&mut buffer).map_err(failed)?;
-            let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
-            checksum.update(bytes);
+            match file.read(&mut buffer).map_err(failed)? {
+                0 => break,
+                read => checksum.update(&buffer[..read]),
+            }
         }
     }
+
     std::hint::black_box(checksum.finalize());
     Ok(())
 }

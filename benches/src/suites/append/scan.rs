@@ -52,6 +52,7 @@ impl<'a> Scan<'a> {
         let failed = |error| fixture.failed(error);
         fixture.wal.recycle_below(fixture.wal.durable()).map_err(failed)?;
         fill(&fixture.wal, LOG_BYTES).map_err(failed)?;
+
         let segment_bytes = super::fixture::wal_options().segment_bytes;
         let first = fixture.wal.start_lsn().map_err(failed)?.0 / segment_bytes;
         let last = fixture.wal.durable().0.saturating_sub(1) / segment_bytes;
@@ -60,7 +61,8 @@ impl<'a> Scan<'a> {
     }
 
     fn measure(&self, prepare: impl Fn(&Self) -> Result<(), Error>) -> Result<Row, Error> {
-        let (mut ours, mut raw) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut raw = Vec::new();
         for _ in 0..self.fixture.rounds {
             self.fixture.check()?;
             prepare(self)?;
@@ -68,6 +70,7 @@ impl<'a> Scan<'a> {
             prepare(self)?;
             ours.push(rate(|| self.read_records())?);
         }
+
         Ok(Row {
             ratios: ours.iter().zip(&raw).map(|(ours, raw)| ours / raw).collect(),
             ours: median(ours),
@@ -105,6 +108,7 @@ impl<'a> Scan<'a> {
                 }
             }
         }
+
         Ok(bytes)
     }
 

@@ -21,31 +21,39 @@ const ONE_SEGMENT_BYTES: u64 = 512 << 20;
 
 /// Measures the 99.9th percentile over all rounds together, because slow appends are few.
 pub(super) fn crossings(fixture: &Fixture) -> Result<Row, Error> {
-    let (many_dir, one_dir) = (fixture.case_dir("many-segments"), fixture.case_dir("one-segment"));
+    let many_dir = fixture.case_dir("many-segments");
+    let one_dir = fixture.case_dir("one-segment");
     let open = |directory: &Path, segment_bytes| {
         let opened = Wal::open(directory, &WalOptions { segment_bytes, ..wal_options() });
         opened.map_err(|error| error_at(directory, error))
     };
-    let (crossing, staying) = (open(&many_dir, SEGMENT_BYTES)?, open(&one_dir, ONE_SEGMENT_BYTES)?);
+    let crossing = open(&many_dir, SEGMENT_BYTES)?;
+    let staying = open(&one_dir, ONE_SEGMENT_BYTES)?;
+
     // ORDER: a log prepares its next segment after it was opened. Wait for that before anything is
     // measured.
     wait_for_segment(&one_dir, 1)?;
+
     let mut warm = Measurement::new()?;
     append(&crossing, &many_dir, SEGMENT_BYTES * 3, &mut warm)?;
     recycle(&crossing, &many_dir)?;
 
-    let (mut ours, mut raw) = (Measurement::new()?, Measurement::new()?);
+    let mut ours = Measurement::new()?;
+    let mut raw = Measurement::new()?;
     for _ in 0..CROSSINGS {
         fixture.check()?;
         append(&crossing, &many_dir, SEGMENT_BYTES, &mut ours)?;
         recycle(&crossing, &many_dir)?;
         append(&staying, &one_dir, SEGMENT_BYTES, &mut raw)?;
     }
+
     for (wal, directory) in [(crossing, &many_dir), (staying, &one_dir)] {
         wal.close().map_err(|error| error_at(directory, error))?;
         fixture.remove_dir(directory)?;
     }
-    let (ours, raw) = (ours.stats().p999_us, raw.stats().p999_us);
+
+    let ours = ours.stats().p999_us;
+    let raw = raw.stats().p999_us;
     let row = Row {
         ours,
         raw: Some(raw),
@@ -77,5 +85,6 @@ fn append(
 /// Recycles what is more than two segments old.
 fn recycle(wal: &Wal, directory: &Path) -> Result<(), Error> {
     let keep_from = Lsn(wal.durable().0.saturating_sub(2 * SEGMENT_BYTES));
-    wal.recycle_below(keep_from).map(drop).map_err(|error| error_at(directory, error))
+    wal.recycle_below(keep_from).map_err(|error| error_at(directory, error))?;
+    Ok(())
 }

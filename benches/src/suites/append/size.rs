@@ -21,6 +21,7 @@ pub(super) fn overhead(fixture: &Fixture) -> Result<Row, Error> {
         block.push(&[b'a'; RECORD_BYTES], RecordFlag::Record);
         records += 1;
     }
+
     let sealed = block.seal(&Seal {
         log: LogId(1),
         lsn: Lsn(0),
@@ -30,6 +31,7 @@ pub(super) fn overhead(fixture: &Fixture) -> Result<Row, Error> {
         commit: Lsn::ZERO,
         sealed_micros: 0,
     });
+
     let extent = sealed.end().since(sealed.lsn());
     let ours = as_f64(extent) / as_f64(records) - as_f64(RECORD_BYTES as u64);
     let note = format!("{records} records in a block of {extent} bytes");

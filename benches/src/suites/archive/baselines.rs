@@ -1,6 +1,5 @@
 //! Plain programs that copy a log, and that fill a tree from a file of rows.
 
-use outrigger_testkit::Error;
 use std::fs::{self, File};
 use std::io::{BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -9,6 +8,7 @@ use std::sync::mpsc::sync_channel;
 
 use lsm_tree::{AbstractTree, Config, SequenceNumberCounter};
 use outrigger_kv::lsm::LsmOptions;
+use outrigger_testkit::{Error, ensure};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::FileId;
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
@@ -21,11 +21,14 @@ const FILE_BYTES: usize = 16 << 20;
 
 /// Removes the files below a path from the page cache. A compaction may delete some meanwhile.
 pub(super) fn evict(path: &Path) -> Result<(), Error> {
-    match (fs::read_dir(path), File::open(path)) {
-        (Ok(mut entries), _) => entries.try_for_each(|entry| evict(&entry?.path())),
-        (_, Ok(file)) => Ok(fadvise(file, 0, None, Advice::DontNeed)?),
-        _ => Ok(()),
+    if let Ok(entries) = fs::read_dir(path) {
+        for entry in entries {
+            evict(&entry?.path())?;
+        }
+    } else if let Ok(file) = File::open(path) {
+        fadvise(file, 0, None, Advice::DontNeed)?;
     }
+    Ok(())
 }
 
 /// Copies the log up to `end` into durable files of 16 MiB.
@@ -36,7 +39,8 @@ pub(super) fn copy_log(log: &Path, end: Lsn, target: &Path) -> Result<(), Error>
         let segment = File::open(log.join(FileId::Segment(at / DEFAULT_SEGMENT_BYTES).name()))?;
         segment.read_exact_at(&mut buffer, at % DEFAULT_SEGMENT_BYTES)?;
         let mut file = File::create(target.join(at.to_string()))?;
-        file.write_all(&buffer).and_then(|()| file.sync_all())?;
+        file.write_all(&buffer)?;
+        file.sync_all()?;
     }
     Ok(File::open(target)?.sync_all()?)
 }
@@ -45,25 +49,27 @@ pub(super) fn copy_log(log: &Path, end: Lsn, target: &Path) -> Result<(), Error>
 pub(super) fn insert_rows(rows: &Path, target: &Path) -> Result<(), Error> {
     let counter = SequenceNumberCounter::default;
     let tree = Config::new(target, counter(), counter()).open()?;
-    let flush = || tree.flush(&tree.get_flush_lock(), u64::MAX).map(drop);
-    let (mut file, mut entry) =
-        (BufReader::with_capacity(1 << 20, File::open(rows)?), [0; ROW_BYTES + 4]);
+    let flush = || -> lsm_tree::Result<()> {
+        tree.flush(&tree.get_flush_lock(), u64::MAX)?;
+        Ok(())
+    };
+    let mut file = BufReader::with_capacity(1 << 20, File::open(rows)?);
+    let mut entry = [0; ROW_BYTES + 4];
     std::thread::scope(|scope| {
         let (sealed, due) = sync_channel(0);
         let flusher = scope.spawn(move || due.iter().try_for_each(|()| flush()));
         for number in 0..fs::metadata(rows)?.len() / entry.len() as u64 {
             file.read_exact(&mut entry)?;
             let (row, checksum) = entry.split_at(ROW_BYTES);
-            (crc32fast::hash(row).to_le_bytes() == checksum)
-                .then_some(())
-                .ok_or("a row is corrupt")?;
-            if tree.insert(&row[..KEY_BYTES], &row[KEY_BYTES..], number).1
-                >= LsmOptions::default().memtable_bytes
-            {
+            ensure(crc32fast::hash(row).to_le_bytes() == checksum, "a row is corrupt")?;
+
+            let (_, memtable_bytes) = tree.insert(&row[..KEY_BYTES], &row[KEY_BYTES..], number);
+            if memtable_bytes >= LsmOptions::default().memtable_bytes {
                 tree.rotate_memtable();
                 sealed.send(())?;
             }
         }
+
         drop(sealed);
         flusher.join().map_err(|_| "the flush has panicked")??;
         tree.rotate_memtable();

@@ -1,6 +1,5 @@
 //! The upload of a backlog, and restores from log and from a snapshot. All input is read from disk.
 
-use outrigger_testkit::Error;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
@@ -14,6 +13,7 @@ use outrigger_kv::store::{Op, Write};
 use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::{Replica, RetainReason};
 use outrigger_replica::store::KeyRange;
+use outrigger_testkit::{Error, ensure};
 use outrigger_wal::Lsn;
 
 use super::baselines::{self, KEY_BYTES, ROW_BYTES, evict};
@@ -29,22 +29,32 @@ pub(super) fn run(
     interrupts: &InterruptFlag,
     add: AddRow<'_>,
 ) -> Result<(), Error> {
-    let (store, cluster) = (open_store(&dir.join("store"))?, LocalCluster::new()?);
+    let store = open_store(&dir.join("store"))?;
+    let cluster = LocalCluster::new()?;
     let replica = cluster.open(&dir.join("replica"), Arc::clone(&store))?;
-    replica.wait_serving(MAX_WAIT).then_some(()).ok_or("the replica does not serve")?;
+    ensure(replica.wait_serving(MAX_WAIT), "the replica does not serve")?;
     replica.retain_log(RetainReason::Repair, Some(Lsn::ZERO));
+
     let start = |archive: &Path| -> Result<Archiver, Error> {
         let mut options = ArchiveOptions::default();
         options.snapshot_bytes = u64::MAX;
         Ok(Archiver::start(&replica, Arc::clone(&store), open(archive)?, options)?)
     };
-    let begin = |archive: &Path| wait_for(&start(archive)?, |it| it.restorable_until.is_some());
+
+    let begin =
+        |archive: &Path| wait_for(&start(archive)?, |status| status.restorable_until.is_some());
     let archives: Vec<_> =
         (0..bench.rounds).map(|round| dir.join(format!("archive{round}"))).collect();
     let spare = dir.join("spare");
-    archives.iter().chain([&spare]).try_for_each(|archive| begin(archive))?;
-    let (rows, output, snapshot) = (dir.join("rows"), dir.join("output"), dir.join("snapshot"));
+    for archive in archives.iter().chain([&spare]) {
+        begin(archive)?;
+    }
+
+    let rows = dir.join("rows");
+    let output = dir.join("output");
+    let snapshot = dir.join("snapshot");
     write_rows(&replica, &rows, bench.rows_mib, interrupts)?;
+
     let expected = store.hash(&KeyRange::all())?.hash;
     let without_mib = peak_mib(|| {
         std::thread::sleep(IDLE_TIME);
@@ -52,8 +62,9 @@ pub(super) fn run(
     })?;
     let with_mib = peak_mib(|| {
         begin(&snapshot)?;
-        wait_for(&start(&spare)?, |it| it.lag_bytes == 0)
+        wait_for(&start(&spare)?, |status| status.lag_bytes == 0)
     })?;
+
     fs::remove_dir_all(&spare)?;
     add("more memory, snapshot and backlog", more_memory(with_mib, without_mib))?;
 
@@ -63,36 +74,42 @@ pub(super) fn run(
         outrigger_wal::disk::plain::remove_all(&output)?;
         evict(dir)?;
         let began = Instant::now();
-        work().map(|()| bench.rows_mib as f64 / began.elapsed().as_secs_f64())
+        work()?;
+        Ok(bench.rows_mib as f64 / began.elapsed().as_secs_f64())
     };
+
     let restore = |archive: &Path| -> Result<f64, Error> {
         let rate = rate(&|| {
             let archive = open(archive)?;
             let plan = Inventory::read(&archive)?.plan(&Target::Latest)?;
-            Ok(restore::into_directory(
-                &archive,
-                &plan.shards[0],
-                &output,
-                &open_store,
-                &mut |_| {},
-            )?
-            .checkpoint()
-            .map(drop)?)
+            let shard = &plan.shards[0];
+            let restored =
+                restore::into_directory(&archive, shard, &output, &open_store, &mut |_| {})?;
+            restored.checkpoint()?;
+            Ok(())
         })?;
+
         let is_equal = open_store(&output.join("store"))?.hash(&KeyRange::all())?.hash == expected;
-        Ok(is_equal.then_some(rate).ok_or("the restored rows differ")?)
+        ensure(is_equal, "the restored rows differ")?;
+        Ok(rate)
     };
-    let (mut backlog, mut from_log, mut from_snapshot) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut backlog = Vec::new();
+    let mut from_log = Vec::new();
+    let mut from_snapshot = Vec::new();
     for archive in &archives {
         let copied = rate(&|| {
             baselines::copy_log(&dir.join("replica/wal"), replica.status().commit, &output)
         })?;
-        backlog.push((rate(&|| wait_for(&start(archive)?, |it| it.lag_bytes == 0))?, copied));
+        let uploaded = rate(&|| wait_for(&start(archive)?, |status| status.lag_bytes == 0))?;
+        backlog.push((uploaded, copied));
+
         let inserted = rate(&|| baselines::insert_rows(&rows, &output))?;
         from_log.push((restore(archive)?, inserted));
         fs::remove_dir_all(archive)?;
         from_snapshot.push((restore(&snapshot)?, inserted));
     }
+
     add("backlog", compared(&backlog, "read, write, sync", "MiB/s", 0.7))?;
     add("restore from log", compared(&from_log, "read, check, insert", "MiB/s", 0.6))?;
     add("restore from a snapshot", compared(&from_snapshot, "read, check, insert", "MiB/s", 0.6))?;
@@ -117,19 +134,20 @@ fn write_rows(
             row[..KEY_BYTES].copy_from_slice(&number.to_be_bytes());
             rng.fill(&mut row[KEY_BYTES..]);
             number += 1;
+            file.write_all(&row)?;
+            file.write_all(&crc32fast::hash(&row).to_le_bytes())?;
 
-            file.write_all(&row)
-                .and_then(|()| file.write_all(&crc32fast::hash(&row).to_le_bytes()))?;
             let mut value = Bytes::from(row);
-            pending.push(replica.append(
-                Write::unnamed(Op::Put { key: value.split_to(KEY_BYTES), value }).encode()?,
-            )?);
+            let key = value.split_to(KEY_BYTES);
+            let record = Write::unnamed(Op::Put { key, value }).encode()?;
+            pending.push(replica.append(record)?);
         }
-        pending.last().filter(|last| last.wait().is_committed()).ok_or("a commit has failed")?;
+
+        let is_committed = pending.last().is_some_and(|last| last.wait().is_committed());
+        ensure(is_committed, "a commit has failed")?;
     }
+
     file.into_inner()?.sync_all()?;
-    Ok(replica
-        .wait_until(MAX_WAIT, |it| it.applied >= it.commit)
-        .then_some(())
-        .ok_or("the rows are not applied")?)
+    let is_applied = replica.wait_until(MAX_WAIT, |status| status.applied >= status.commit);
+    ensure(is_applied, "the rows are not applied")
 }

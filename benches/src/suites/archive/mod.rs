@@ -1,4 +1,4 @@
-//! `outrigger-bench archive`: its cost for commits, and the speed of backlog and restore.
+//! `outrigger-bench archive`: what archiving costs commits, and the speed of backlog and restore.
 //!
 //! Replicas and archives share this process and one disk.
 
@@ -46,13 +46,15 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
-    let (interrupts, scratch) = (InterruptFlag::new()?, ScratchDir::new(&options.common.dir)?);
+    let interrupts = InterruptFlag::new()?;
+    let scratch = ScratchDir::new(&options.common.dir)?;
     let mut table = ResultTable::new(
         "archive",
         "plain programs".to_owned(),
         options.rounds,
         options.common.json,
     );
+
     let mut add = |case, row| table.add(case, row);
     let measured = scratch.path().canonicalize().map_err(Into::into).and_then(|dir| {
         commits(&dir.join("commits"), 2 * options.rounds, &interrupts, &mut add)?;
@@ -68,13 +70,14 @@ fn open(dir: &Path) -> Result<Archive, Error> {
 fn wait_for(archiver: &Archiver, is_reached: impl Fn(&ArchiveStatus) -> bool) -> Result<(), Error> {
     let began = Instant::now();
     loop {
-        match archiver.status() {
-            status if is_reached(&status) => return Ok(()),
-            status if status.failure.is_some() || began.elapsed() > MAX_WAIT => {
-                return Err(format!("the archive lags: {status:?}").into());
-            }
-            _ => std::thread::sleep(POLL_INTERVAL),
+        let status = archiver.status();
+        if is_reached(&status) {
+            return Ok(());
         }
+        if status.failure.is_some() || began.elapsed() > MAX_WAIT {
+            return Err(format!("the archive lags: {status:?}").into());
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -93,7 +96,7 @@ fn compared(rounds: &[(f64, f64)], baseline: &str, unit: &'static str, aim: f64)
 }
 
 /// Returns the peak of this process's memory during some work, in MiB.
-fn peak_mib(work: impl FnOnce() -> Result<(), Error>) -> Result<f64, Error> {
+fn peak_mib<T>(work: impl FnOnce() -> Result<T, Error>) -> Result<f64, Error> {
     let sampler = MemorySampler::start();
     sampler.watch("bench", rustix::process::getpid());
     work()?;
@@ -114,59 +117,78 @@ fn commits(
     interrupts: &InterruptFlag,
     add: AddRow<'_>,
 ) -> Result<(), Error> {
-    let (runtime, stores) = (process::runtime()?, <[Arc<MemoryStore>; 2]>::default());
+    let runtime = process::runtime()?;
+    let stores = <[Arc<MemoryStore>; 2]>::default();
     let pair = open_pair(dir, &stores)?;
+
     // Returns commits per second, and the greatest age of the newest restorable moment.
     let measure = |interval: Option<Duration>| -> Result<(f64, f64), Error> {
         interrupts.check()?;
-        let (target, mut archivers, mut age) =
-            (tempfile::tempdir_in(dir)?, Vec::new(), Duration::ZERO);
-        for (replica, store) in pair.iter().zip(&stores).filter(|_| interval.is_some()) {
-            let mut options = ArchiveOptions::default();
-            options.interval = interval.unwrap_or_default();
-            archivers.push(Archiver::start(
-                replica,
-                Arc::<MemoryStore>::clone(store),
-                open(target.path())?,
-                options,
-            )?);
+        let target = tempfile::tempdir_in(dir)?;
+        let mut archivers = Vec::new();
+        let mut age = Duration::ZERO;
+
+        if let Some(interval) = interval {
+            for (replica, store) in pair.iter().zip(&stores) {
+                let mut options = ArchiveOptions::default();
+                options.interval = interval;
+                let store = Arc::<MemoryStore>::clone(store);
+                archivers.push(Archiver::start(replica, store, open(target.path())?, options)?);
+            }
         }
-        archivers
-            .iter()
-            .try_for_each(|it| wait_for(it, |status| status.restorable_until.is_some()))?;
+
+        for archiver in &archivers {
+            wait_for(archiver, |status| status.restorable_until.is_some())?;
+        }
+
         let watch = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL * 10).await;
-                let newest = archivers.iter().filter_map(|it| it.status().restorable_until).max();
-                age = age.max(newest.map_or(age, |newest| Time::now().since(newest)));
+                let moments =
+                    archivers.iter().filter_map(|archiver| archiver.status().restorable_until);
+                if let Some(newest) = moments.max() {
+                    age = age.max(Time::now().since(newest));
+                }
             }
         };
+
         let stats = runtime.block_on(async {
             tokio::select! {
                 stats = load_replica(&pair[0], 64, ROUND) => stats,
                 never = watch => never,
             }
         })?;
+
         drop(archivers);
-        pair.iter().for_each(|it| _ = it.retain_log(RetainReason::Archive, None));
+        for replica in &pair {
+            replica.retain_log(RetainReason::Archive, None);
+        }
         Ok((stats.rate_per_s, age.as_secs_f64()))
     };
+
     // The allocator keeps freed memory, so only the first round is free of archiving.
-    let without_mib = peak_mib(|| measure(None).map(drop))?;
-    let (mut rates, mut oldest) = (Vec::new(), 0.0_f64);
+    let without_mib = peak_mib(|| measure(None))?;
+    let mut rates = Vec::new();
+    let mut oldest = 0.0_f64;
     let with_mib = peak_mib(|| {
         for _ in 0..rounds {
             let (rate, age) = measure(Some(ArchiveOptions::default().interval))?;
-            rates.push((rate, measure(None)?.0));
+            let (rate_without, _) = measure(None)?;
+            rates.push((rate, rate_without));
             oldest = oldest.max(age);
         }
         Ok(())
     })?;
+
     let age = |ours, aim| Row { ours, ..Row::default() }.with_aim("s", Aim::AtMost(aim));
     add("commits, 64 in flight", compared(&rates, "no archive", "per s", 0.95))?;
     add("more memory, commits", more_memory(with_mib, without_mib))?;
     add("greatest age, interval 5 s", age(oldest, 10.0))?;
-    add("greatest age, interval 1 s", age(measure(Some(Duration::from_secs(1)))?.1, 2.0))?;
-    pair.iter().try_for_each(|replica| replica.close())?;
+
+    let (_, oldest) = measure(Some(Duration::from_secs(1)))?;
+    add("greatest age, interval 1 s", age(oldest, 2.0))?;
+    for replica in &pair {
+        replica.close()?;
+    }
     Ok(std::fs::remove_dir_all(dir)?)
 }

@@ -16,10 +16,11 @@ pub(super) async fn start(cluster: &Cluster) -> Result<Location, Error> {
     let location = Location::new(format!("file://{}/archive", cluster.spec.dir.display()));
     let mut settings =
         ArchiveSettings { location: Some(location.clone()), ..ArchiveSettings::default() };
-    (settings.options.interval, settings.options.keep) =
-        (Duration::from_millis(500), Duration::from_secs(20));
+    settings.options.interval = Duration::from_millis(500);
+    settings.options.keep = Duration::from_secs(20);
     settings.options.index_entries = 8;
-    cluster.ask(&settings.replacing(None)).await.map(|_| location)
+    cluster.ask(&settings.replacing(None)).await?;
+    Ok(location)
 }
 
 /// Restores every shard of the stopped cluster. Returns how many have the rows of their primary.
@@ -29,7 +30,11 @@ pub(super) async fn restore_all(cluster: &Cluster, location: Location) -> Result
         let archive = Archive::open(&location)?;
         let mut found = verify(&archive, &mut |_| {})?;
         found.replay_all(&scratch, &open_store)?;
-        found.findings.pop().map_or(Ok(()), Err)?;
+
+        if let Some(finding) = found.findings.pop() {
+            return Err(finding);
+        }
+
         let mut restored = Vec::new();
         for plan in found.sound.plan(&Target::Latest)?.shards {
             let dir = scratch.join(format!("shard{}", plan.shard));
@@ -39,11 +44,14 @@ pub(super) async fn restore_all(cluster: &Cluster, location: Location) -> Result
         }
         Ok(restored)
     };
+
     let rows = |dir: &Path| store_digest(dir).map(|(_, count, hash)| (count, hash));
     let mut equal = 0;
     for (shard, dir) in detached(restore).await? {
-        if let Some(primary) = cluster.layout.replica(shard, Role::Primary) {
-            equal += usize::from(rows(&dir)? == rows(primary.location.data_dir.as_ref())?);
+        if let Some(primary) = cluster.layout.replica(shard, Role::Primary)
+            && rows(&dir)? == rows(primary.location.data_dir.as_ref())?
+        {
+            equal += 1;
         }
     }
     Ok(equal)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::{CATALOG, Role};
-use outrigger_testkit::{Cluster, Endpoint, Error, Namespaces, signal};
+use outrigger_testkit::{Cluster, Endpoint, Error, signal};
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
@@ -59,9 +59,9 @@ impl Fault {
     /// Draws a fault. `networks` is 0 for hosts on loopback, whose network cannot fail.
     pub(super) fn draw(rng: &mut Rng, networks: u8, longest_stop_ms: u64) -> Self {
         let hosts = usize::from(HOSTS);
+
         // Each host has the primary of one shard.
         let shard = ShardId(rng.u8(..HOSTS).into());
-
         if networks > 0 && rng.bool() {
             let duration = Duration::from_millis(rng.u64(200..=3_000));
             let host = rng.usize(..hosts);
@@ -80,6 +80,7 @@ impl Fault {
                 _ => Self::NetworkLoss(rng.u8(..2), shard),
             };
         }
+
         let victim = match rng.u8(..8) {
             0 | 1 => Victim::Primary(shard),
             2 | 3 => Victim::Mirror(shard),
@@ -88,6 +89,7 @@ impl Fault {
             6 => Victim::Agent(rng.usize(..hosts)),
             _ => Victim::Host(rng.usize(..hosts)),
         };
+
         if rng.bool() {
             Self::Kill(victim)
         } else {
@@ -97,7 +99,7 @@ impl Fault {
 
     /// Returns the name under which the report counts the fault.
     pub(super) fn name(&self) -> String {
-        let of = |victim: &Victim| match victim {
+        let name_of = |victim: &Victim| match victim {
             Victim::Primary(_) => "primary",
             Victim::Mirror(_) => "mirror",
             Victim::Coordinator => "coordinator",
@@ -105,9 +107,10 @@ impl Fault {
             Victim::Agent(_) => "agent",
             Victim::Host(_) => "host",
         };
+
         match self {
-            Self::Kill(victim) => format!("kill_{}", of(victim)),
-            Self::Stop(victim, _) => format!("stop_{}", of(victim)),
+            Self::Kill(victim) => format!("kill_{}", name_of(victim)),
+            Self::Stop(victim, _) => format!("stop_{}", name_of(victim)),
             Self::HostIsolated(..) => "cut_off".to_owned(),
             Self::OneWay(..) => "one_way".to_owned(),
             Self::HostMuted(..) => "mute".to_owned(),
@@ -130,6 +133,7 @@ pub(super) async fn inject(
     let standby = host_of(cluster, state, CATALOG, Role::Mirror).ok_or("no standby")?;
     let namespaces = cluster.spec.namespaces;
     let net = || namespaces.ok_or("hosts on loopback cannot be cut off");
+
     let mut activated = false;
     match fault {
         Fault::Kill(victim) => {
@@ -145,10 +149,12 @@ pub(super) async fn inject(
             signal(&stopped, Signal::STOP);
             let deadline = Instant::now() + *duration;
             activated = takes_coordinator(*victim, coordinator) && rng.bool();
+
             if activated {
                 sleep(Duration::from_millis(rng.u64(100..=500))).await;
                 cluster.activate_standby(standby, ACTIVATION_TIME).await?;
             }
+
             tokio::time::sleep_until(deadline).await;
             signal(&stopped, Signal::CONT);
         }
@@ -187,15 +193,20 @@ pub(super) async fn inject(
             net()?.drop_network(*network)?;
             let all_coordinators = avoid_network(cluster, *network);
             signal(&pids(cluster, state, Victim::Primary(*shard)), Signal::KILL);
+
             let state = cluster.recover(ACTIVATION_TIME).await?;
             signal(&pids(cluster, &state, Victim::Coordinator), Signal::KILL);
             cluster.activate_standby(standby, ACTIVATION_TIME).await?;
             cluster.start_coordinators().await?;
             cluster.recover(ACTIVATION_TIME).await?;
-            (cluster.coordinators, activated) = (all_coordinators, true);
+            cluster.coordinators = all_coordinators;
+            activated = true;
         }
     }
-    namespaces.map_or(Ok(()), Namespaces::restore)?;
+
+    if let Some(namespaces) = namespaces {
+        namespaces.restore()?;
+    }
     Ok(activated)
 }
 
@@ -227,6 +238,7 @@ mod tests {
         };
         assert_eq!(list(7), list(7));
         assert_ne!(list(7), list(8));
+
         let names: std::collections::BTreeSet<_> = list(7).iter().map(Fault::name).collect();
         assert!(names.len() >= 16, "{names:?}");
     }

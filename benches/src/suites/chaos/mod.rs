@@ -78,13 +78,13 @@ struct Report {
 
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
-
     let mut report = Report {
         bench: "chaos",
         seed: options.seed.unwrap_or_else(|| fastrand::u64(..)),
         networks: options.networks.unwrap_or(0),
         ..Report::default()
     };
+
     let namespaces = options.networks.map(Namespaces::new).transpose()?;
     let spec = ClusterSpec { namespaces, ..cluster::spec(&options.common.dir, HOSTS, 4 << 20)? };
     let began = Instant::now();
@@ -97,6 +97,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         }
         result
     })?;
+
     report.seconds = began.elapsed().as_secs();
     if options.common.json {
         print_json(&report)?;
@@ -116,6 +117,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             report.restored,
         ))?;
     }
+
     Ok(Verdict::good_if(report.ok))
 }
 
@@ -128,6 +130,7 @@ async fn run_cycles(
     let location = archive::start(cluster).await?;
     let load = start_load(cluster)?;
     let mut rng = fastrand::Rng::with_seed(report.seed);
+
     // How often an injection draws depends on the cluster, which must not change the list of faults.
     let mut timing = rng.fork();
     for cycle in 1..=options.cycles {
@@ -136,23 +139,30 @@ async fn run_cycles(
         let fault = Fault::draw(&mut rng, report.networks, options.longest_stop_ms);
         let with_context = |error| format!("{fault:?}: {error}");
         sleep(Duration::from_millis(timing.u64(..150))).await;
+
         let activated =
             faults::inject(&fault, cluster, &state, &mut timing).await.map_err(with_context)?;
-        if matches!(fault, Fault::HostNetworkLoss(..)) {
-            let state = cluster.state().await;
-            let replicas = state.iter().flat_map(|state| &state.shards).flat_map(|it| &it.replicas);
+        if matches!(fault, Fault::HostNetworkLoss(..))
+            && let Ok(state) = cluster.state().await
+        {
+            let replicas = state.shards.iter().flat_map(|shard| &shard.replicas);
             report.dropped_by_one_network += replicas.filter(|replica| !replica.in_sync).count();
         }
+
         let recovery_start = Instant::now();
         recover_cluster(cluster).await.map_err(with_context)?;
         let recovery_millis = recovery_start.elapsed().as_millis();
         report.longest_recovery_ms = report.longest_recovery_ms.max(recovery_millis);
-        report.activations += u32::from(activated);
+        if activated {
+            report.activations += 1;
+        }
+
         *report.faults.entry(fault.name()).or_default() += 1;
         report.cycles = cycle;
         if cycle % REBALANCE_EVERY == 0 {
             cluster.rebalance(MAX_WAIT).await.map_err(with_context)?;
         }
+
         if !options.common.json {
             print_line(format_args!(
                 "{cycle} of {}: {fault:?}, healthy after {recovery_millis} ms, {} rows",
@@ -161,6 +171,7 @@ async fn run_cycles(
             ))?;
         }
     }
+
     recover_cluster(cluster).await?;
     report.requests_failed = cluster::stop_load(&load).await;
     cluster.wait_archived(MAX_WAIT).await?;
@@ -175,8 +186,10 @@ fn start_load(cluster: &Cluster) -> Result<Load, Error> {
     let mut load = Load::start(REQUEST_TIMEOUT)?;
     let paths = [WritePath::Routed, WritePath::Routed, WritePath::Direct];
     load.add_to_each_shard(cluster, &paths, WRITE_PAUSE, VALUE_BYTES)?;
+
     for placed in cluster.layout.instances.iter().filter(|placed| placed.shard != CATALOG) {
-        let (shard, path) = (placed.shard, WritePath::Replica(placed.dbid));
+        let shard = placed.shard;
+        let path = WritePath::Replica(placed.dbid);
         let batches = Box::new(load.new_rows(cluster, shard, VALUE_BYTES).map(|row| vec![row]));
         load.add(cluster, Writer { shard, path, pause: PROBE_PAUSE, batches })?;
     }

@@ -2,8 +2,7 @@
 //!
 //! Writes go to places that were written before, as in a recycled log segment, and follow one
 //! another as in a log. Time or size limits a run, and all writes are finished when it returns.
-//! [`super::WriteLoop`] makes one write after the other, and [`super::ring`] makes the calls of
-//! io_uring.
+//! [`super::ring`] makes the calls of io_uring.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -107,7 +106,9 @@ impl Device {
             let options = options.read(true).write(true).custom_flags(flags.bits().cast_signed());
             Ok::<_, Error>(options.open(&path))
         };
+
         let cached = make("raw-cached", OFlags::empty())?.map_err(failed)?;
+
         // A file system without `O_DIRECT` refuses to open the file.
         let direct = make("raw-direct", OFlags::DIRECT)?.ok();
         Ok(Self { cached, direct, file_bytes, data })
@@ -154,6 +155,7 @@ impl Device {
         let file = if method.is_direct() { self.direct.as_ref() } else { Some(&self.cached) };
         let Some(file) = file else { return Ok(None) };
         let Some(data) = self.data.get(..pattern.write_bytes) else { return Ok(None) };
+
         let offsets = WriteOffsets::new(self.file_bytes, pattern.write_bytes as u64, limit);
         let began = Instant::now();
         let latencies = match method {
@@ -166,12 +168,16 @@ impl Device {
             _ => write_with_threads(method, file, data, pattern.in_flight, &offsets)
                 .map_err(failed)?,
         };
+
         if matches!(method, WriteMethod::CachedSyncedOnce | WriteMethod::RingSyncedOnce) {
             file.sync_data().map_err(failed)?;
         }
+
         let mut measured = Measurement::new()?;
         measured.add_elapsed(began.elapsed());
-        latencies.into_iter().for_each(|latency| measured.record(latency));
+        for latency in latencies {
+            measured.record(latency);
+        }
         Ok(Some(measured))
     }
 }
@@ -231,13 +237,16 @@ fn write_with_threads(
                     }
                 }
             }
+
             latencies.push(began.elapsed());
         }
+
         Ok(latencies)
     };
     if threads <= 1 {
         return write();
     }
+
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(write)).collect();
         let mut all = Vec::new();

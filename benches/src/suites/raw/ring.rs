@@ -40,6 +40,7 @@ impl Ring {
         let flags = if dsync { ReadWriteFlags::DSYNC.bits().cast_signed() } else { 0 };
         let mut latencies = Vec::new();
         let mut began = vec![None; in_flight];
+
         loop {
             for (slot, began) in began.iter_mut().enumerate().filter(|(_, began)| began.is_none()) {
                 let Some(at) = next() else { break };
@@ -50,21 +51,26 @@ impl Ring {
                 unsafe { self.0.submission().push(&write) }.map_err(io::Error::other)?;
                 *began = Some(Instant::now());
             }
+
             if began.iter().all(Option::is_none) {
                 return Ok(latencies);
             }
+
             match self.0.submit_and_wait(1) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
                 _ => {}
             }
+
             for completion in self.0.completion() {
                 if completion.result() != len.cast_signed() {
                     let error = io::Error::from_raw_os_error(-completion.result().min(0));
                     return Err(error);
                 }
+
                 let slot = usize::try_from(completion.user_data()).unwrap_or(usize::MAX);
-                let began = began.get_mut(slot).and_then(Option::take);
-                latencies.extend(began.map(|began| began.elapsed()));
+                if let Some(began) = began.get_mut(slot).and_then(Option::take) {
+                    latencies.push(began.elapsed());
+                }
             }
         }
     }

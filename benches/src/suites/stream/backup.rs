@@ -18,7 +18,7 @@ use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{Mode, Step};
 use outrigger_replica::runtime::{PendingCommit, Replica};
 use outrigger_replica::store::{KeyRange, StateStore, StoreError};
-use outrigger_testkit::{Error, error_at};
+use outrigger_testkit::{Error, ensure, error_at};
 use outrigger_wal::{InstanceId, Lsn};
 use parking_lot::Mutex;
 
@@ -44,12 +44,15 @@ const IDLE_TIME: Duration = Duration::from_secs(1);
 pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     let home = pair.home().join("backup");
     with_dir(&home, || {
-        let (primary_dir, copy_dir) = (home.join("primary"), home.join("copy"));
+        let primary_dir = home.join("primary");
+        let copy_dir = home.join("copy");
         std::fs::create_dir(&primary_dir)?;
+
         let store = outrigger_kv::open_store(&primary_dir.join("store"))?;
         let primary = lone_primary::host(&primary_dir, store)?;
         fill(pair, primary.replica())?;
         wait_for_compaction(pair, &primary_dir)?;
+
         let mut rows = run_rounds(pair, primary.replica(), &copy_dir)?;
         primary.close()?;
         let primary = lone_primary::host(&home.join("files"), create_file_store(&home)?)?;
@@ -60,15 +63,17 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
 }
 
 fn run_rounds(pair: &ReplicaPair, primary: &Replica, copy_dir: &Path) -> Result<Vec<Row>, Error> {
-    let (mut ours, mut baseline) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut baseline = Vec::new();
     for _ in 0..pair.rounds {
         pair.interrupts.check()?;
         with_dir(copy_dir, || {
-            ours.push(rate(|| rebuild_replica(primary, copy_dir, None).map(drop))?);
-            baseline.push(rate(|| replica_rows(copy_dir))?);
+            ours.push(rate(|| rebuild_replica(primary, copy_dir, None))?);
+            baseline.push(rate(|| copy_rows(copy_dir))?);
             Ok(())
         })?;
     }
+
     let ratios = ours.iter().zip(&baseline).map(|(ours, baseline)| ours / baseline).collect();
     let row = Row {
         ours: median(ours),
@@ -84,13 +89,15 @@ fn run_rounds(pair: &ReplicaPair, primary: &Replica, copy_dir: &Path) -> Result<
     Ok(vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.7))])
 }
 
-/// Creates a file store with as many rows.
+/// Creates a file store with as many rows as the primary has.
 fn create_file_store(home: &Path) -> Result<Arc<FileStore>, Error> {
-    let (heap, value) = (FileStore::new(home), value());
-    let key = |n: u64| Bytes::copy_from_slice(&u128::from(n).to_be_bytes());
-    let filled = heap.restore(Lsn::ZERO, &mut (0..ROWS).map(|n| Ok((key(n), value.clone()))));
+    let store = FileStore::new(home);
+    let value = value();
+    let key = |number: u64| Bytes::copy_from_slice(&u128::from(number).to_be_bytes());
+    let filled =
+        store.restore(Lsn::ZERO, &mut (0..ROWS).map(|number| Ok((key(number), value.clone()))));
     filled.map_err(|error| error_at(home, error))?;
-    Ok(Arc::new(heap))
+    Ok(Arc::new(store))
 }
 
 /// Measures the transport alone: rows come from a file in `home`, and go to a file on the other
@@ -110,7 +117,7 @@ fn transport_alone(
 }
 
 /// Returns megabytes of rows per second.
-fn rate(work: impl FnOnce() -> Result<(), Error>) -> Result<f64, Error> {
+fn rate<T>(work: impl FnOnce() -> Result<T, Error>) -> Result<f64, Error> {
     let began = Instant::now();
     work()?;
     Ok(as_f64(ROWS * ROW_BYTES as u64) / 1e6 / began.elapsed().as_secs_f64())
@@ -118,30 +125,30 @@ fn rate(work: impl FnOnce() -> Result<(), Error>) -> Result<f64, Error> {
 
 /// Commits all rows, and waits until they are applied.
 fn fill(pair: &ReplicaPair, primary: &Replica) -> Result<(), Error> {
-    let failed = |what: &dyn std::fmt::Display| Error::from(format!("the primary: {what}"));
-    if !primary.wait_serving(MAX_WAIT) {
-        return Err(failed(&"it does not serve"));
-    }
+    ensure(primary.wait_serving(MAX_WAIT), "the primary does not serve")?;
     let value = value();
     let mut pending_commits: VecDeque<PendingCommit> = VecDeque::new();
-    let check_committed = |pending: Option<PendingCommit>| match pending {
-        Some(pending) if !pending.wait().is_committed() => Err(failed(&"a commit is in doubt")),
-        _ => Ok(()),
-    };
+    let check_committed =
+        |pending: PendingCommit| ensure(pending.wait().is_committed(), "a commit ended in doubt");
+
     for from in (0..ROWS).step_by(usize::try_from(ROWS_PER_APPEND).unwrap_or(1)) {
         pair.interrupts.check()?;
-        let records = (from..from + ROWS_PER_APPEND).map(|n| row(n, &value));
+        let records = (from..from + ROWS_PER_APPEND).map(|number| row(number, &value));
         let records = records.collect::<Result<Vec<_>, _>>()?;
-        if pending_commits.len() >= IN_FLIGHT {
-            check_committed(pending_commits.pop_front())?;
+        if pending_commits.len() >= IN_FLIGHT
+            && let Some(oldest) = pending_commits.pop_front()
+        {
+            check_committed(oldest)?;
         }
-        pending_commits.push_back(primary.append_batch(&records).map_err(|error| failed(&error))?);
+        pending_commits.push_back(primary.append_batch(&records)?);
     }
-    pending_commits.into_iter().try_for_each(|pending| check_committed(Some(pending)))?;
-    if primary.wait_until(MAX_WAIT, |status| status.applied >= status.commit) {
-        return Ok(());
+
+    for pending in pending_commits {
+        check_committed(pending)?;
     }
-    Err(failed(&"its store does not apply the log"))
+
+    let is_applied = primary.wait_until(MAX_WAIT, |status| status.applied >= status.commit);
+    ensure(is_applied, "the primary's store does not apply the log")
 }
 
 /// Waits until the store in this directory has finished compaction, so that the store it is
@@ -155,7 +162,9 @@ fn wait_for_compaction(pair: &ReplicaPair, dir: &Path) -> Result<(), Error> {
         let size = |file: DirEntry| Some((file.file_name(), file.metadata().ok()?.len()));
         Ok::<BTreeSet<_>, Error>(files.filter_map(|file| size(file.ok()?)).collect())
     };
-    let (began, mut before) = (Instant::now(), BTreeSet::new());
+
+    let began = Instant::now();
+    let mut before = BTreeSet::new();
     while began.elapsed() < MAX_WAIT {
         pair.interrupts.check()?;
         let now = listed()?;
@@ -193,6 +202,7 @@ fn rebuild_replica(
         }),
         open_store: store.unwrap_or_else(|| Arc::new(outrigger_kv::open_store)),
     };
+
     let _lock = claim_directory(copy_dir, COPY)?;
     process::runtime()?.block_on(rebuild(copy_dir, None, &options))?;
     let steps = steps.lock();
@@ -204,14 +214,16 @@ fn rebuild_replica(
 }
 
 /// Copies the rows of the rebuilt replica to another store.
-fn replica_rows(replica_dir: &Path) -> Result<(), Error> {
-    let (from, to) = (replica_dir.join("store"), replica_dir.join("other-store"));
+fn copy_rows(replica_dir: &Path) -> Result<(), Error> {
+    let from = replica_dir.join("store");
+    let to = replica_dir.join("other-store");
     let failed = |dir: &Path, error: StoreError| error_at(dir, error);
     let open = |dir: &Path| {
         let store = LsmStore::open(dir, LsmOptions::default()).map(Arc::new);
         store.map_err(|error| failed(dir, error))
     };
-    let (source, target) = (open(&from)?, open(&to)?);
+    let source = open(&from)?;
+    let target = open(&to)?;
     let mut rows = source.snapshot(&KeyRange::all()).map_err(|error| failed(&from, error))?;
     target.restore(rows.at(), &mut rows).map_err(|error| failed(&to, error))
 }

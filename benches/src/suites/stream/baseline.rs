@@ -36,23 +36,24 @@ impl BaselineRunner for ReplicaPair {
         pattern: WritePattern,
         limit: RunLimit,
     ) -> Result<Option<Measurement>, Error> {
-        let (RunLimit::Time(time), WritePattern { write_bytes, in_flight: 1 }) = (limit, pattern)
-        else {
-            return Ok(None);
-        };
+        let RunLimit::Time(time) = limit else { return Ok(None) };
+        let WritePattern { write_bytes, in_flight: 1 } = pattern else { return Ok(None) };
         if write_bytes > MAX_WRITE_BYTES {
             // A log makes no larger write, so there is nothing to compare.
             return Ok(None);
         }
+
         let mut stream = self.start_task(&Task::WriteEach { method, write_bytes })?;
         let message = vec![b'r'; write_bytes];
         let mut measured = Measurement::new()?;
         let began = Instant::now();
+
         for number in 0.. {
             let started = Instant::now();
             if started.duration_since(began) >= time {
                 break;
             }
+
             let flushed = write_both_sides(&mut stream, &message, || {
                 self.device.write_one(method, write_bytes, number)
             });
@@ -61,6 +62,7 @@ impl BaselineRunner for ReplicaPair {
             }
             measured.record(started.elapsed());
         }
+
         measured.add_elapsed(began.elapsed());
         Ok(Some(measured))
     }
@@ -81,7 +83,8 @@ fn write_both_sides(
 fn wait_acknowledged(stream: &mut PeerConnection) -> io::Result<bool> {
     match stream.read_exact(&mut [0]) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-        read => read.map(|()| true),
+        Err(error) => Err(error),
+        Ok(()) => Ok(true),
     }
 }
 
@@ -109,10 +112,12 @@ impl BaselineRunner for BothDisks<'_> {
         let Some(mut measured) = self.0.device.run(method, pattern, limit)? else {
             return Ok(None);
         };
+
         let own_time = began.elapsed();
         if !wait_acknowledged(&mut stream).map_err(|cause| stream.error(&cause))? {
             return Ok(None);
         }
+
         // The slower side determines the time.
         measured.add_elapsed(began.elapsed().saturating_sub(own_time));
         Ok(Some(measured))
@@ -148,6 +153,7 @@ impl BaselineRunner for DiskToDisk<'_> {
             stream.finish()?;
             wait_acknowledged(&mut stream)
         });
+
         match stored {
             // The other side closes the connection early if it does not support the method.
             Ok(false) => return Ok(None),
@@ -161,6 +167,7 @@ impl BaselineRunner for DiskToDisk<'_> {
             }
             stored => stored.map_err(|cause| stream.error(&cause))?,
         };
+
         measured.add_elapsed(began.elapsed());
         Ok(Some(measured))
     }

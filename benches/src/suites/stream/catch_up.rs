@@ -30,8 +30,9 @@ pub(super) fn compare_with_transfer(
         methods: &[WriteMethod::CachedDsync, WriteMethod::DirectDsync],
         patterns: vec![LARGE_WRITES],
         bytes: None,
-        metric: &|measured, shape| megabytes_per_second(measured, shape.write_bytes),
+        metric: &|measured, pattern| megabytes_per_second(measured, pattern.write_bytes),
     };
+
     let mut row = compare_with_baseline(&DiskToDisk(pair), Better::Higher, &raw, ours)?;
     row.raw_method = row.raw_method.map(|method| format!("read, sent, written there: {method}"));
     Ok(row)
@@ -44,16 +45,19 @@ pub(super) fn from_cold_segments(pair: &ReplicaPair) -> Result<Vec<Row>, Error> 
         pair.wait_for("the mirror did not leave the in-sync set", |status| !is_mirrored(status))?;
         commit_bytes(pair, MISSED_BYTES)?;
         drop_page_cache(&pair.log_dir())?;
+
         let began = Instant::now();
         pair.exclude_mirror(false);
         pair.wait_for("the mirror did not catch up", is_mirrored)?;
         Ok(as_f64(MISSED_BYTES) / 1e6 / began.elapsed().as_secs_f64())
     })?;
+
     let streams = pair.primary.streams();
     let is_in_sync = streams.iter().all(|stream| stream.state == StreamState::InSync);
     if !is_in_sync {
         return Err(Error::from(format!("the mirror fell out of sync again: {streams:?}")));
     }
+
     row.note = Some(format!("{} MiB per round", MISSED_BYTES >> 20));
     Ok(vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.8))])
 }

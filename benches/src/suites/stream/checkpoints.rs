@@ -32,7 +32,8 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     with_dir(&home, || {
         let with = open(&home.join("with"), CHECKPOINT_BYTES)?;
         let without = open(&home.join("without"), NO_CHECKPOINT_BYTES)?;
-        let (value, number) = (value(), Cell::new(0));
+        let value = value();
+        let number = Cell::new(0);
         let p99 = |replica: &Replica| {
             pair.interrupts.check()?;
             let load = CommitLoad::new(IN_FLIGHT, ROW_BYTES);
@@ -46,11 +47,13 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
                 run_closed_loop(replica, load, LoadLimit::Time(ROUND_TIME), rows, &may_continue)?;
             Ok(measured.stats().p99_us)
         };
+
         let mut row = compare(pair.rounds, || p99(&with), || p99(&without))?;
         for replica in [with, without] {
             let closed = replica.close();
             closed.map_err(|error| error_at(&home, error))?;
         }
+
         row.raw_method = Some("without checkpoints".to_owned());
         row.note = Some(format!("a checkpoint every {} MiB", CHECKPOINT_BYTES >> 20));
         Ok(vec![row.with_aim("us", Aim::RatioAtMost(2.0))])
@@ -76,12 +79,13 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let replica = open(home.path(), NO_CHECKPOINT_BYTES).unwrap();
         let record = row(1, &value()).unwrap();
-        let (load, hour) =
-            (CommitLoad::new(1, ROW_BYTES), LoadLimit::Time(Duration::from_secs(3600)));
+        let load = CommitLoad::new(1, ROW_BYTES);
+        let hour = LoadLimit::Time(Duration::from_secs(3600));
         let under = |may_continue: &dyn Fn() -> Result<bool, Error>| {
             run_closed_loop(&replica, load, hour, Records::Same(&record), may_continue)
         };
         assert!(under(&|| Ok(false)).is_ok_and(|measured| measured.count() > 0));
+
         let stopped = under(&|| Err(Error::from("enough")));
         assert!(stopped.is_err_and(|error| error.to_string() == "enough"));
         replica.close().unwrap();

@@ -91,6 +91,7 @@ impl StateStore for FileStore {
         if *range == KeyRange::all() {
             return Ok(Snapshot::new(self.applied(), rows));
         }
+
         let range = range.clone();
         let is_in_range = move |row: &Result<Pair, StoreError>| {
             row.as_ref().map_or(true, |(key, _)| range.contains(key))
@@ -117,13 +118,16 @@ impl StateStore for FileStore {
     ) -> Result<(), StoreError> {
         let failed = |cause: std::io::Error| self.failed("writing", &cause);
         let mut file = File::create(&self.path).map_err(failed)?;
-        let (mut writeback_start, mut rows) = (0, Vec::with_capacity(WRITEBACK_BYTES));
+        let mut writeback_start = 0;
+        let mut rows = Vec::with_capacity(WRITEBACK_BYTES);
+
         loop {
             let pair = pairs.next().transpose()?;
             if let Some((key, value)) = &pair {
                 rows.extend_from_slice(key);
                 rows.extend_from_slice(value);
             }
+
             if pair.is_none() || rows.len() + ROW_BYTES > WRITEBACK_BYTES {
                 file.write_all(&rows).map_err(failed)?;
                 // This makes the kernel start to write back, without waiting for it.
@@ -132,10 +136,12 @@ impl StateStore for FileStore {
                 writeback_start += rows.len() as u64;
                 rows.clear();
             }
+
             if pair.is_none() {
                 break;
             }
         }
+
         file.sync_data().map_err(failed)?;
         self.advance(at);
         Ok(())
@@ -164,21 +170,26 @@ impl Iterator for RowReader {
                 fadvise(&self.file, self.readahead_end, bytes, Advice::WillNeed).ok();
                 self.readahead_end += READAHEAD_BYTES;
             }
-            let batch = (&self.file).take((READ_ROWS * ROW_BYTES) as u64);
-            match { batch }.read_to_end(&mut rows) {
+
+            let mut batch = (&self.file).take((READ_ROWS * ROW_BYTES) as u64);
+            match batch.read_to_end(&mut rows) {
                 Ok(read) => self.offset += read as u64,
                 Err(cause) => {
-                    let (path, operation) = (self.path.clone(), "reading");
+                    let path = self.path.clone();
+                    let operation = "reading";
                     let cause = cause.to_string();
                     return Some(Err(StoreError::Io { path, operation, cause }));
                 }
             }
+
             rows.truncate(rows.len() - rows.len() % ROW_BYTES);
             self.rows = rows.into();
         }
+
         if self.rows.is_empty() {
             return None;
         }
+
         let mut row = self.rows.split_to(ROW_BYTES);
         Some(Ok((row.split_to(KEY_BYTES), row)))
     }

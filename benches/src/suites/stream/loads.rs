@@ -1,6 +1,5 @@
 //! Commits in a closed loop: their latency and rate, and the resources that they use on both sides.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -70,18 +69,21 @@ fn closed_loop(
         pair.interrupts.check()?;
         let shrinks = || pair.primary.status().counters.in_sync_exits;
         let before = shrinks();
-        // Commits of a single replica are no result for two.
+
+        // Once the mirror has left, commits are faster and must not count.
         let may_continue = || pair.interrupts.check().map(|()| shrinks() == before);
         let records = Records::Same(&record);
         let measured = run_closed_loop(&pair.primary, load, limit, records, &may_continue)?;
         if shrinks() == before {
             return Ok(measured);
         }
+
         pair.wait_for(
             "the mirror fell out of sync under this load, and did not return",
             is_mirrored,
         )?;
     }
+
     Err(Error::from("the mirror falls out of sync under this load"))
 }
 
@@ -111,21 +113,29 @@ pub(super) fn run_closed_loop(
     let CommitLoad { in_flight, spin, .. } = load;
     let mut waiting: VecDeque<(PendingCommit, Instant)> = VecDeque::with_capacity(in_flight);
     let mut measured = Measurement::new()?;
-    let (began, mut appended) = (Instant::now(), 0);
-    let (mut now, mut last_check, mut is_running) = (began, began, true);
+    let began = Instant::now();
+    let mut appended = 0;
+    let mut now = began;
+    let mut last_check = began;
+    let mut is_running = true;
+
     loop {
         if now.duration_since(last_check) >= POLL_INTERVAL {
-            (last_check, is_running) = (now, may_continue()?);
+            last_check = now;
+            is_running = may_continue()?;
         }
+
         let more = |appended| match limit {
             LoadLimit::Time(time) => now.duration_since(began) < time,
             LoadLimit::Records(records) => appended < records,
         };
+
         while is_running && waiting.len() < in_flight && more(appended) {
             let appended_record = match &mut records {
                 Records::Same(record) => primary.append(record),
                 Records::Generated(next) => primary.append(&next()?),
             };
+
             match appended_record {
                 Ok(pending) => waiting.push_back((pending, now)),
                 // The log accepts no more before some records are durable.
@@ -136,18 +146,22 @@ pub(super) fn run_closed_loop(
                 }
                 Err(error) => return Err(Error::from(format!("the primary: {error}"))),
             }
+
             appended += 1;
         }
+
         let Some((first, _)) = waiting.front() else { break };
         if !first.wait_spinning(spin).is_committed() {
             return Err(Error::from("a commit ended in doubt"));
         }
+
         now = Instant::now();
         while waiting.front().is_some_and(|(pending, _)| pending.is_committed()) {
             let started = waiting.pop_front().map_or(now, |(_, started)| started);
             measured.record(now.duration_since(started));
         }
     }
+
     measured.add_elapsed(began.elapsed());
     Ok(measured)
 }
@@ -163,7 +177,8 @@ fn commit_bytes_in(pair: &ReplicaPair, bytes: u64, record_bytes: usize) -> Resul
     let record = vec![b'a'; record_bytes];
     // Continue whether the mirror keeps up or not.
     let may_continue = || pair.interrupts.check().map(|()| true);
-    run_closed_loop(&pair.primary, load, limit, Records::Same(&record), &may_continue).map(drop)
+    run_closed_loop(&pair.primary, load, limit, Records::Same(&record), &may_continue)?;
+    Ok(())
 }
 
 /// Returns the baseline of small loads: one write on each side, both at once, and the connection
@@ -173,8 +188,8 @@ fn flush_baseline<'a>(
     figure: &'a dyn Fn(&Measurement, WritePattern) -> f64,
 ) -> Baseline<'a> {
     let write_bytes = (load.in_flight * load.record_bytes).next_multiple_of(PAGE_BYTES);
-    let shapes = vec![WritePattern { write_bytes, in_flight: 1 }];
-    Baseline { methods: &FLUSH_METHODS, patterns: shapes, bytes: None, metric: figure }
+    let patterns = vec![WritePattern { write_bytes, in_flight: 1 }];
+    Baseline { methods: &FLUSH_METHODS, patterns, bytes: None, metric: figure }
 }
 
 pub(super) fn one_caller(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
@@ -192,14 +207,16 @@ pub(super) fn one_caller_spinning(pair: &ReplicaPair) -> Result<Vec<Row>, Error>
 
 /// Returns the median latency with its baseline, and the 99th percentile compared with that median.
 fn latency(pair: &ReplicaPair, load: CommitLoad, round_time: Duration) -> Result<Vec<Row>, Error> {
-    let tails = RefCell::new(Vec::new());
+    let mut tails = Vec::new();
+    let mut medians = Vec::new();
     let raw = flush_baseline(load, &|measured, _| measured.stats().p50_us);
     let middle = compare_with_baseline(pair, Better::Lower, &raw, || {
         let figures = closed_loop(pair, load, LoadLimit::Time(round_time))?.stats();
-        tails.borrow_mut().push((figures.p99_us, figures.p50_us));
+        tails.push(figures.p99_us);
+        medians.push(figures.p50_us);
         Ok(figures.p50_us)
     })?;
-    let (tails, medians): (Vec<_>, Vec<_>) = tails.into_inner().into_iter().unzip();
+
     let tail = Row {
         ratios: tails.iter().zip(&medians).map(|(tail, median)| tail / median).collect(),
         ours: median(tails),
@@ -207,6 +224,7 @@ fn latency(pair: &ReplicaPair, load: CommitLoad, round_time: Duration) -> Result
         raw_method: Some("our own median".to_owned()),
         ..Row::default()
     };
+
     Ok(vec![
         middle.with_aim("us", Aim::RatioAtMost(1.4)),
         tail.with_aim("us", Aim::RatioAtMost(2.0)),
@@ -242,10 +260,9 @@ pub(super) fn bulk(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
 
 /// The same with small records.
 pub(super) fn bulk_small(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
-    bulk_rate(pair, SMALL_RECORD_BYTES).map(|mut rows| {
-        rows.truncate(1);
-        rows
-    })
+    let mut rows = bulk_rate(pair, SMALL_RECORD_BYTES)?;
+    rows.truncate(1);
+    Ok(rows)
 }
 
 fn bulk_rate(pair: &ReplicaPair, record_bytes: usize) -> Result<Vec<Row>, Error> {
@@ -256,10 +273,11 @@ fn bulk_rate(pair: &ReplicaPair, record_bytes: usize) -> Result<Vec<Row>, Error>
         methods: &WriteMethod::ALL,
         patterns: vec![LARGE_WRITES],
         bytes: Some(RAW_BYTES),
-        metric: &|measured, shape| {
-            megabytes_per_second(measured, shape.write_bytes).min(network_rate)
+        metric: &|measured, pattern| {
+            megabytes_per_second(measured, pattern.write_bytes).min(network_rate)
         },
     };
+
     let mut costs = Costs::new();
     let mut row = compare_with_baseline(&BothDisks(pair), Better::Higher, &raw, || {
         let before = pair.usage()?;
@@ -270,6 +288,7 @@ fn bulk_rate(pair: &ReplicaPair, record_bytes: usize) -> Result<Vec<Row>, Error>
         Ok(as_f64(BULK_BYTES) / 1e6 / elapsed.as_secs_f64())
     })?;
     row.note = Some(format!("the connection alone: {network_rate:.0} MB/s"));
+
     let mut rows = vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.7))];
     rows.extend(costs.rows(record_bytes));
     Ok(rows)
@@ -288,7 +307,8 @@ pub(super) fn custom_latency(pair: &ReplicaPair, options: &Options) -> Result<Ve
 
 /// Measures the resources that this load uses on both sides.
 pub(super) fn custom_costs(pair: &ReplicaPair, options: &Options) -> Result<Vec<Row>, Error> {
-    let (load, limit) = (CommitLoad::from_options(options), LoadLimit::Time(options.round_time()));
+    let load = CommitLoad::from_options(options);
+    let limit = LoadLimit::Time(options.round_time());
     let mut costs = Costs::new();
     for _ in 0..pair.rounds {
         let before = pair.usage()?;
@@ -319,11 +339,8 @@ impl Costs {
         let seconds = |before: u64, after: u64| {
             as_f64(after.saturating_sub(before)) / 1e6 / as_f64(bytes.max(1))
         };
-        let of = |used: PairUsage| (used.primary.processor_micros, used.mirror.processor_micros);
-        let (before, after_all) = (of(before), of(after));
-        let spent = (seconds(before.0, after_all.0), seconds(before.1, after_all.1));
-        self.primary.push(spent.0);
-        self.mirror.push(spent.1);
+        self.primary.push(seconds(before.primary.processor_micros, after.primary.processor_micros));
+        self.mirror.push(seconds(before.mirror.processor_micros, after.mirror.processor_micros));
         let memory = after.primary.memory_bytes.max(after.mirror.memory_bytes);
         self.memory_bytes = self.memory_bytes.max(memory);
     }
@@ -339,6 +356,7 @@ impl Costs {
             let row = Row { ours: median(seconds) * hertz, note: Some(note), ..Row::default() };
             row.with_aim(unit, Aim::AtMost(most))
         };
+
         // Allowance for each byte, plus that for each record.
         let primary = 1.2 + 150.0 / as_f64(record_bytes.max(1) as u64);
         let memory = as_f64(self.memory_bytes) / f64::from(1 << 20);

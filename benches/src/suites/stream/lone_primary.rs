@@ -31,20 +31,24 @@ pub(super) fn open(
     let register = Arc::new(ConfigRegister::default());
     let replica = Replica::open(options, store, Arc::clone(&register) as _, None);
     let replica = replica.map_err(|error| error_at(home, error))?;
-    make_primary(&replica, &register).map(|()| replica)
+    make_primary(&replica, &register)?;
+    Ok(replica)
 }
 
 /// Like [`open`], with the services that a replica has in production.
 pub(super) fn host(home: &Path, store: Arc<dyn StateStore>) -> Result<ReplicaHost, Error> {
     let options = create(home, PRIMARY, "127.0.0.1:0".to_owned())?;
     let mut settings = ReplicaSettings::default();
+
     // A scrub would compete for the disk that is being measured.
     settings.scrub_bytes_per_second = 0;
     let register = Arc::new(ConfigRegister::default());
-    let (config_store, services) = (Arc::clone(&register) as _, Services::default());
+    let config_store = Arc::clone(&register) as _;
+    let services = Services::default();
     let parts = ReplicaParts { options, store, config_store, services, connections: None };
     let host = LockedReplica::lock(home, settings)?.open(parts)?;
-    make_primary(host.replica(), &register).map(|()| host)
+    make_primary(host.replica(), &register)?;
+    Ok(host)
 }
 
 fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Error> {

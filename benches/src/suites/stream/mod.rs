@@ -212,6 +212,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     if let Some(address) = &options.side.listen {
         return peer::listen(address, dir);
     }
+
     let wanted = |case: &&Case| {
         let only = options.only.as_ref();
         only.is_none_or(|only| case.names.iter().any(|name| name.contains(only.as_str())))
@@ -221,11 +222,13 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         let names: Vec<_> = CASES.iter().flat_map(|case| case.names).copied().collect();
         return Err(format!("--only: no case contains this text; the cases are: {names:?}").into());
     }
+
     log_to_stderr()?;
     let compress = match options.compress {
         CompressArg::Off => Compress::Off,
         CompressArg::On => Compress::On,
     };
+
     let link = LinkOptions { tls: None, compress, multipath: options.multipath };
     let remote = options.side.connect.as_deref();
     let pair = ReplicaPair::new(dir, remote, options.rounds, options.under_tls, link)?;
@@ -250,6 +253,7 @@ fn measure(
             .iter()
             .try_for_each(|case| add(case.names, (case.measure)(pair, options)?));
     }
+
     for case in cases {
         if options.common.json {
             print_error(format_args!("{}", case.names.join("; ")));

@@ -60,6 +60,7 @@ pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
         mirrors_lock: RwLock::new(()),
         sessions: Mutex::new(BTreeMap::new()),
     });
+
     let listener = TcpListener::bind(address).map_err(failed)?;
     output::announce(listener.local_addr().map_err(failed)?)?;
     let serving_peer = Arc::clone(&peer);
@@ -78,11 +79,13 @@ pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
         }
     };
     std::thread::Builder::new().name("listen".to_owned()).spawn(serve).map_err(failed)?;
+
     let stop = wait_for_stop();
     for session in peer.sessions.lock().values() {
         // The connection may be closed already.
         drop(session.shutdown(Shutdown::Both));
     }
+
     // ORDER: the mirrors are closed before their files are removed.
     drop(peer.mirrors_lock.try_write_for(CLOSE_TIMEOUT));
     match stop {
@@ -132,18 +135,22 @@ impl Peer {
             IpAddr::V6(_) if multipath => Ipv6Addr::UNSPECIFIED.into(),
             host => host,
         };
+
         let listen = SocketAddr::new(host, 0).to_string();
         let link = LinkOptions { tls, multipath, ..LinkOptions::default() };
         let mirror =
             test_replica::open(&home, MIRROR, listen, Arc::new(ConfigRegister::default()), link)?;
         let sampler = MemorySampler::start();
         sampler.watch("mirror", rustix::process::getpid());
+
         let port = mirror.local_addr().port();
         send(stream, &MirrorInfo { port, method: mirror.write_method().to_string() })
             .map_err(failed)?;
+
         while receive::<()>(stream).is_ok() {
             send(stream, &usage(&sampler)).map_err(failed)?;
         }
+
         mirror.close().map_err(|error| error_at(&home, error))?;
         std::fs::remove_dir_all(&home).map_err(|cause| error_at(&home, cause))
     }
@@ -162,11 +169,13 @@ impl Peer {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 read => read?,
             }
+
             if !self.device.write_one(method, message.len(), number)? {
                 return Ok(());
             }
             acknowledge(stream)?;
         }
+
         Ok(())
     }
 
@@ -199,6 +208,7 @@ impl Peer {
                 }
                 Ok(true)
             });
+
             drain(stream, || chunks_sender.send(()).is_ok())?;
             drop(chunks_sender);
             let panicked = |_| Err(io::Error::other("the writing thread panicked"));
@@ -229,6 +239,7 @@ fn drain(mut stream: &TcpStream, on_chunk: impl Fn() -> bool) -> io::Result<()> 
             0 => return Ok(()),
             read => received += read,
         }
+
         while received >= MAX_WRITE_BYTES {
             received -= MAX_WRITE_BYTES;
             if !on_chunk() {

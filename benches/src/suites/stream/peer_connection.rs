@@ -71,14 +71,15 @@ impl PeerConnection {
     /// Returns the error with the address of the other side, or the interruption if that was the
     /// cause.
     pub(super) fn error(&self, cause: &io::Error) -> Error {
-        let peer_error = || {
-            Error::from(format!(
-                "{}: the other side does not answer: {cause}; run `outrigger-bench stream \
-                 --listen` of the same release there",
-                self.address
-            ))
-        };
-        self.interrupts.check().err().unwrap_or_else(peer_error)
+        if let Err(interrupted) = self.interrupts.check() {
+            return interrupted;
+        }
+
+        Error::from(format!(
+            "{}: the other side does not answer: {cause}; run `outrigger-bench stream --listen` of \
+             the same release there",
+            self.address
+        ))
     }
 
     /// Repeats an operation that may have to wait, until it ends or the other side was silent for
@@ -86,13 +87,15 @@ impl PeerConnection {
     fn wait(&self, mut work: impl FnMut(&TcpStream) -> io::Result<usize>) -> io::Result<usize> {
         let mut since: Option<Instant> = None;
         loop {
-            // Also if there is nothing to wait for, because sending much over a slow network takes
-            // long.
+            // This check comes even if nothing blocks, because sending much over a slow network
+            // takes long.
             self.interrupts.check().map_err(|error| io::Error::other(error.to_string()))?;
+
             match work(&self.stream) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 done => return done,
             }
+
             if since.get_or_insert_with(Instant::now).elapsed() >= self.max_silence {
                 let cause = format!("silent for {} s", self.max_silence.as_secs());
                 return Err(io::Error::new(io::ErrorKind::TimedOut, cause));
@@ -137,12 +140,15 @@ fn connect(
                 }
             }
         }
+
         if !silent {
             break;
         }
     }
+
     let tried: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-    let (tried, causes) = (tried.join(", "), causes.join(", "));
+    let tried = tried.join(", ");
+    let causes = causes.join(", ");
     Err(Error::from(format!(
         "{tried}: the other side cannot be reached: {causes}; run `outrigger-bench stream \
          --listen` there, and check the firewalls between the hosts"
@@ -178,6 +184,7 @@ mod tests {
         let mut connection =
             PeerConnection::start(&[address], &Task::Receive, &interrupts).unwrap();
         connection.max_silence = Duration::ZERO;
+
         let silent = connection.read_exact(&mut [0]).unwrap_err();
         assert!(connection.error(&silent).to_string().starts_with(&format!("{address}: ")));
         connection.max_silence = Duration::MAX;

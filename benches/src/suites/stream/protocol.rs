@@ -62,7 +62,8 @@ pub(super) fn send(mut to: impl Write, message: &impl Serialize) -> io::Result<(
 
 /// Receives one message, and reads nothing after it.
 pub(super) fn receive<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T> {
-    let (mut line, mut byte) = (Vec::new(), [0]);
+    let mut line = Vec::new();
+    let mut byte = [0];
     loop {
         from.read_exact(&mut byte)?;
         match byte {
@@ -87,14 +88,17 @@ mod tests {
         send(&near, &Task::WriteEach { method: WriteMethod::DirectDsync, write_bytes: 4096 })
             .unwrap();
         near.write_all(b"raw\n").unwrap();
+
         let task: Task = receive(&far).unwrap();
         assert!(matches!(
             task,
             Task::WriteEach { method: WriteMethod::DirectDsync, write_bytes: 4096 }
         ));
+
         let mut raw = [0; 4];
         far.read_exact(&mut raw).unwrap();
         assert_eq!(&raw, b"raw\n");
+
         near.write_all(b"GET / HTTP/1.1\r\n").unwrap();
         assert!(receive::<Task>(&far).is_err());
         near.write_all(&vec![b'x'; 2 * MAX_LINE_BYTES]).unwrap();

@@ -34,15 +34,15 @@ const PLAIN_RECORD_BYTES: usize = 100;
 const BATCH_BYTES: usize = 2 << 20;
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// Returns the key of row `n`. Keys are spread, so that the tree is not filled from one end.
-fn key(n: u64) -> [u8; KEY_BYTES] {
-    let spread = n.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    (u128::from(spread) << 64 | u128::from(n)).to_be_bytes()
+/// Returns the key of row `number`. Keys are spread, so that the tree is not filled from one end.
+fn key(number: u64) -> [u8; KEY_BYTES] {
+    let spread = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (u128::from(spread) << 64 | u128::from(number)).to_be_bytes()
 }
 
-/// Returns the record of row `n`.
-pub(super) fn row(n: u64, value: &Bytes) -> Result<Bytes, Error> {
-    let op = Op::Put { key: Bytes::copy_from_slice(&key(n)), value: value.clone() };
+/// Returns the record of row `number`.
+pub(super) fn row(number: u64, value: &Bytes) -> Result<Bytes, Error> {
+    let op = Op::Put { key: Bytes::copy_from_slice(&key(number)), value: value.clone() };
     let write = Write { client: ClientId::NONE, sequence: 0, op };
     write.encode().map_err(|error| Error::from(error.to_string()))
 }
@@ -69,26 +69,39 @@ impl ReplayLog {
             commit: Lsn::ZERO,
             sealed_micros: 0,
         };
+
         let mut log = Self { batches: vec![Vec::new()], records: 0 };
-        let (mut builder, mut filled, mut batch_bytes) = (BlockBuilder::new(), 0, 0);
+        let mut builder = BlockBuilder::new();
+        let mut filled = 0;
+        let mut batch_bytes = 0;
+
         for record in records {
             let record = record?;
             builder.push(&record, RecordFlag::Record);
             filled += record.len();
+
             if filled < BLOCK_BYTES {
                 continue;
             }
+
             let block = std::mem::replace(&mut builder, BlockBuilder::new()).seal(&seal);
-            (seal.lsn, seal.hash_before) = (block.end(), block.hash_after());
+            seal.lsn = block.end();
+            seal.hash_before = block.hash_after();
             log.records += u64::from(block.header().record_count);
+
             if batch_bytes >= BATCH_BYTES {
                 log.batches.push(Vec::new());
                 batch_bytes = 0;
             }
-            log.batches.last_mut().into_iter().for_each(|part| part.push(block.clone()));
+
+            if let Some(batch) = log.batches.last_mut() {
+                batch.push(block);
+            }
+
             batch_bytes += filled;
             filled = 0;
         }
+
         Ok(log)
     }
 
@@ -119,7 +132,7 @@ pub(super) fn into_null_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
 /// Measures the default store against its bare tree.
 pub(super) fn into_lsm_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     let value = value();
-    let log = ReplayLog::new((0..ROWS).map(|n| row(n, &value)))?;
+    let log = ReplayLog::new((0..ROWS).map(|number| row(number, &value)))?;
     let dir = pair.home().join("replay");
     let ours = || {
         pair.interrupts.check()?;
@@ -129,6 +142,7 @@ pub(super) fn into_lsm_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
             log.replay(&store)
         })
     };
+
     let bare = || with_dir(&dir, || fill_bare_tree(&dir, &value));
     let mut row = compare(pair.rounds, ours, bare)?;
     row.raw_method = Some("the bare tree, flushed in the background".to_owned());
@@ -147,7 +161,7 @@ pub(super) fn with_dir<T>(dir: &Path, work: impl FnOnce() -> Result<T, Error>) -
 /// the background. Returns rows per second.
 fn fill_bare_tree(dir: &Path, value: &Bytes) -> Result<f64, Error> {
     let failed = |error: lsm_tree::Error| Error::from(format!("the bare tree: {error}"));
-    let gone = |_| Error::from("the bare tree's flushing thread is gone");
+    let gone = "the bare tree's flushing thread has exited";
     let counter = SequenceNumberCounter::default;
     let tree: AnyTree = Config::new(dir, counter(), counter()).open().map_err(failed)?;
     let memtable_bytes = LsmOptions::default().memtable_bytes;
@@ -157,25 +171,27 @@ fn fill_bare_tree(dir: &Path, value: &Bytes) -> Result<f64, Error> {
         let flushing = &tree;
         scope.spawn(move || {
             while due.recv().is_ok() {
-                let ended = flushing.flush(&flushing.get_flush_lock(), 0).map(drop);
+                let ended = flushing.flush(&flushing.get_flush_lock(), 0);
                 if done.send(ended).is_err() {
                     return;
                 }
             }
         });
+
         let mut busy = false;
         let began = Instant::now();
-        for n in 0..ROWS {
-            let (_, bytes) = tree.insert(key(n), value.as_ref(), n + 16);
+        for number in 0..ROWS {
+            let (_, bytes) = tree.insert(key(number), value.as_ref(), number + 16);
             if bytes >= memtable_bytes {
                 if busy {
-                    flushed.recv().map_err(|_| gone(()))?.map_err(failed)?;
+                    flushed.recv().map_err(|_| gone)?.map_err(failed)?;
                 }
                 tree.rotate_memtable();
-                flush.send(()).map_err(|_| gone(()))?;
+                flush.send(()).map_err(|_| gone)?;
                 busy = true;
             }
         }
+
         let took = began.elapsed();
         drop(flush);
         Ok(as_f64(ROWS) / took.as_secs_f64())

@@ -78,7 +78,8 @@ impl ReplicaPair {
                 (Some(process), addresses)
             }
         };
-        let credentials = tls.then(|| test_credentials::create(scratch.path())).transpose()?;
+
+        let credentials = if tls { Some(test_credentials::create(scratch.path())?) } else { None };
         let (tls, mirror_credentials) = credentials.unzip();
         let task = Task::Mirror { credentials: mirror_credentials, multipath: link.multipath };
         let mut mirror = PeerConnection::start(&addresses, &task, &interrupts)?;
@@ -86,6 +87,7 @@ impl ReplicaPair {
         let MirrorInfo { port, method } = answer.map_err(|cause| mirror.error(&cause))?;
         let address = mirror.address();
         let device = Device::new(scratch.path(), RAW_BYTES)?;
+
         interrupts.check()?;
         let register = Arc::new(ConfigRegister::default());
         let home = scratch.path().join("primary");
@@ -94,6 +96,7 @@ impl ReplicaPair {
         let primary = test_replica::open(&home, PRIMARY, listen, Arc::clone(&register), link)?;
         let sampler = MemorySampler::start();
         sampler.watch("primary", rustix::process::getpid());
+
         let pair = Self {
             interrupts,
             rounds,
@@ -132,6 +135,7 @@ impl ReplicaPair {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
+
         self.register.record(ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch { number: 1, nonce: 1 },
@@ -158,6 +162,7 @@ impl ReplicaPair {
             if self.primary.wait_until(POLL_INTERVAL, &condition) {
                 return Ok(());
             }
+
             let status = self.primary.status();
             if status.failed.is_some() || began.elapsed() >= MAX_WAIT {
                 return Err(Error::from(format!("{failure} within 60 s: {status:?}")));

@@ -34,14 +34,14 @@ pub(super) struct MirrorCredentials {
 pub(super) fn create(dir: &Path) -> Result<(Tls, MirrorCredentials), Error> {
     let party = Subject::Host("bench".to_owned());
     let host = CertificateAuthority::open(&dir.join("tls"))?.sign(&party, VALID_DAYS)?;
-    let of = |instance: InstanceId| credentials(&host, ProcessKind::Instance(instance));
-    let ours = Tls::new(of(PRIMARY)?)?;
-    Ok((ours, MirrorCredentials::new(&of(MIRROR)?)))
+    let credentials_of = |instance: InstanceId| credentials(&host, ProcessKind::Instance(instance));
+    let ours = Tls::new(credentials_of(PRIMARY)?)?;
+    Ok((ours, MirrorCredentials::new(&credentials_of(MIRROR)?)))
 }
 
 impl MirrorCredentials {
     fn new(credentials: &Credentials) -> Self {
-        let certificates = |all: &[_]| all.iter().map(|one| STANDARD.encode(one)).collect();
+        let certificates = |chain: &[_]| chain.iter().map(|der| STANDARD.encode(der)).collect();
         Self {
             chain: certificates(&credentials.chain),
             key: STANDARD.encode(credentials.key.secret_der()),
@@ -52,8 +52,8 @@ impl MirrorCredentials {
     /// Converts the credentials on the other side.
     pub(super) fn tls(&self) -> io::Result<Tls> {
         let bytes = |text: &String| STANDARD.decode(text).map_err(io::Error::other);
-        let certificates = |all: &[String]| {
-            all.iter().map(|text| bytes(text).map(Into::into)).collect::<io::Result<Vec<_>>>()
+        let certificates = |chain: &[String]| {
+            chain.iter().map(|text| bytes(text).map(Into::into)).collect::<io::Result<Vec<_>>>()
         };
         let credentials = Credentials {
             chain: certificates(&self.chain)?,

@@ -64,6 +64,7 @@ pub(super) fn create(
         segment_bytes: SEGMENT_BYTES,
     };
     Replica::init(home, identity).map_err(failed)?;
+
     let mut options = ReplicaOptions::new(home, listen);
     options.core.retain_bytes = RETAINED_BYTES;
     Ok(options)
@@ -96,13 +97,15 @@ impl ConfigRegister {
     fn notify(&self) {
         let Some(config) = self.config.lock().clone() else { return };
         let sinks = self.sinks.lock().clone();
-        sinks.iter().for_each(|sinks| sinks.config_recorded(config.clone(), 1));
+        for sink in sinks {
+            sink.config_recorded(config.clone(), 1);
+        }
     }
 }
 
 impl ConfigStore for ConfigRegister {
-    fn attach(&self, sinks: ConfigSink) {
-        self.sinks.lock().push(sinks);
+    fn attach(&self, sink: ConfigSink) {
+        self.sinks.lock().push(sink);
         self.notify();
     }
 
@@ -134,7 +137,9 @@ pub(super) struct NullStore {
 
 impl StateStore for NullStore {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
-        run.last().into_iter().for_each(|last| self.advance(last.end));
+        if let Some(last) = run.last() {
+            self.advance(last.end);
+        }
         Ok(())
     }
 
@@ -166,6 +171,7 @@ impl StateStore for NullStore {
         _: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
     ) -> Result<(), StoreError> {
         self.advance(at);
-        self.checkpoint().map(drop)
+        self.checkpoint()?;
+        Ok(())
     }
 }

@@ -11,16 +11,17 @@ use crate::suites::latency::as_f64;
 use crate::suites::row::{Aim, Row};
 
 /// Measures bulk throughput.
-pub(super) fn bulk(sides: &ReplicaPair) -> Result<Vec<Row>, Error> {
-    let sealed = sides.under_tls()?;
-    let rate = |sides: &ReplicaPair| {
-        sides.interrupts.check()?;
+pub(super) fn bulk(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
+    let encrypted = pair.under_tls()?;
+    let rate = |pair: &ReplicaPair| {
+        pair.interrupts.check()?;
         let began = Instant::now();
-        commit_bytes(sides, BULK_BYTES)?;
+        commit_bytes(pair, BULK_BYTES)?;
         Ok(as_f64(BULK_BYTES) / 1e6 / began.elapsed().as_secs_f64())
     };
-    let mut row = compare(sides.rounds, || rate(&sealed), || rate(sides))?;
-    sealed.close()?;
+
+    let mut row = compare(pair.rounds, || rate(&encrypted), || rate(pair))?;
+    encrypted.close()?;
     row.raw_method = Some("ours in plaintext".to_owned());
     Ok(vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.6))])
 }

@@ -115,6 +115,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(index) => index + 1,
             Bound::Unbounded => 0,
         };
+
         let end = match range.end_bound() {
             Bound::Included(index) => index + 1,
             Bound::Excluded(index) => *index,
@@ -134,7 +135,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let log = self.lock()?;
-        let (last, purged) = (log.log_state().last(), log.log_state().purged());
+        let last = log.log_state().last();
+        let purged = log.log_state().purged();
         Ok(LogState {
             last_log_id: last.map(|last| last.0),
             last_purged_log_id: purged.map(|purged| purged.0),

@@ -54,6 +54,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 responder.send(reply);
             }
         }
+
         Ok(())
     }
 

@@ -41,8 +41,12 @@ pub(crate) async fn start(dir: PathBuf) -> Result<Box<dyn Group>, AnyError> {
         max_payload_entries: 4_096,
         ..Config::default()
     };
+
     let config = Arc::new(config.validate()?);
-    let (host, mut nodes, mut members) = (host(), Vec::new(), BTreeMap::new());
+    let host = host();
+    let mut nodes = Vec::new();
+    let mut members = BTreeMap::new();
+
     for id in 0..3 {
         let address = format!("{host}:{}", 7431 + id);
         let log = LogStore::open(&dir.join(id.to_string()))?;
@@ -51,6 +55,7 @@ pub(crate) async fn start(dir: PathBuf) -> Result<Box<dyn Group>, AnyError> {
         members.insert(id, BasicNode::new(address));
         nodes.push(node);
     }
+
     let first = nodes.first().ok_or("no node")?;
     first.initialize(members).await?;
     for node in &nodes {

@@ -113,10 +113,12 @@ async fn serve(raft: Raft, stream: TcpStream) -> Result<(), AnyError> {
         let response = raft.vote(decode(reader.next().await)?).await?;
         return Ok(writer.send(encode(&response)?).await?);
     }
+
     let requests = stream::unfold(reader, |mut reader| async {
         let request = decode(reader.next().await).ok()?;
         Some((request, reader))
     });
+
     let mut responses = std::pin::pin!(raft.stream_append(requests));
     while let Some(response) = responses.next().await {
         writer.send(encode(&response?)?).await?;
@@ -154,6 +156,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 }
                 Ok(Sent { writer, count })
             });
+
             let sending = AbortOnDropHandle::new(sending);
             let session = Session { peer: self, reader, sending, sent: None, received: 0 };
             Ok(stream::unfold(Some(session), |session| async { session?.next().await }).boxed())
@@ -170,6 +173,7 @@ impl<'s> Session<'s> {
                 self.peer.idle = Some(Connection { reader: self.reader, writer });
                 return None;
             }
+
             tokio::select! {
                 sent = &mut self.sending, if self.sent.is_none() => match sent {
                     Ok(Ok(sent)) => self.sent = Some(sent),
