@@ -24,7 +24,7 @@ fn chaos_loses_nothing(arguments: &[&str]) -> Value {
 #[test]
 #[ignore = "slow"]
 fn acknowledged_rows_survive_killed_and_stopped_processes() {
-    chaos_loses_nothing(&["--seed", "1"]);
+    chaos_loses_nothing(&["--seed", "3"]);
 }
 
 #[test]
