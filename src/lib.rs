@@ -53,9 +53,13 @@ pub mod archive {
 
 /// Compiles and runs the code of the guide. `outrigger-sim` does so for its first page.
 #[cfg(doctest)]
-#[doc = include_str!("../docs/serving.md")]
+#[doc = include_str!("../docs/embedding/serving.md")]
 struct Serving;
 
 #[cfg(doctest)]
-#[doc = include_str!("../docs/state-on-disk.md")]
-struct StateOnDisk;
+#[doc = include_str!("../docs/embedding/state.md")]
+struct State;
+
+#[cfg(all(doctest, feature = "archive"))]
+#[doc = include_str!("../docs/embedding/groups.md")]
+struct Groups;

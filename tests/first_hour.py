@@ -1,4 +1,4 @@
-"""Types the commands of docs/first-hour.md and the start of docs/backup.md as they are printed.
+"""Types "The first hour" and the first steps of a backup, from docs/operating/, as they are printed.
 
 The desk and each host have their own root directory and network. An unprivileged user with an
 empty environment types every line. `sudo`, `apt`, `systemctl` and `scp` are stand-ins that use the
@@ -108,7 +108,7 @@ def main():
     Path("bin/scp").write_text(SCP)
     Path("bin/scp").chmod(0o755)
     desk, *hosts = map(Machine, NAMES)
-    tutorial = (REPOSITORY / "docs/first-hour.md").read_text()
+    tutorial = section("docs/operating/installation.md", "## The first hour")
     Path("homes/desk/cluster.toml").write_text(PATIENT + "".join(blocks(tutorial, "toml")))
     Path("homes/desk/outrigger_0_all.deb").touch()
 
@@ -122,7 +122,7 @@ def main():
                tolerate=OSError)
 
     for title in ["Start the archive", "Encrypt it"]:
-        assert follow(section("docs/backup.md", f"### {title}"), desk, hosts)
+        assert follow(section("docs/operating/backup.md", f"### {title}"), desk, hosts)
     assert hosts[0].run("outrigger", "ls /backups") == "prod\nsecret\n"
 
 

@@ -1,4 +1,5 @@
-//! What a recorder gets from the nodes of two groups in one process, compared with docs/metrics.md.
+//! What a recorder gets from the nodes of two groups in one process, compared with
+//! docs/embedding/groups.md.
 
 use std::collections::BTreeSet;
 
@@ -71,7 +72,9 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     }
     assert_eq!(value("commit_seconds_count", &single), Some(5.0));
 
-    let table = include_str!("../docs/metrics.md").lines().filter(|line| line.starts_with("| `"));
+    let (_, section) =
+        include_str!("../docs/embedding/groups.md").split_once("\n## Metrics\n").unwrap();
+    let table = section.lines().filter(|line| line.starts_with("| `"));
     let listed: BTreeSet<_> = table.map(|row| row.rsplitn(3, '|').last().unwrap().into()).collect();
     for row in &listed {
         let is_reported = || rows(&recorder.render()).contains(row);

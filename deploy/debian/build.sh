@@ -27,7 +27,9 @@ install -D "$program" "usr/bin/$name"
 # The names of functions stay, for backtraces.
 strip --strip-debug "usr/bin/$name"
 doc=usr/share/doc/$name
-install -D -m 644 -t "$doc" "$root"/docs/*.md "$root/SECURITY.md"
+install -D -m 644 -t "$doc" "$root"/{ARCHITECTURE,SECURITY}.md
+# The pages keep their places, so that the links between them work.
+cp -r --no-preserve=mode "$root/docs" "$doc"
 if [[ $name == outrigger-pg ]]; then
   unit=outrigger-pg.service
   # That package has the user, the certificates and the commands for members.

@@ -1,4 +1,4 @@
-"""Types the commands of docs/postgresql.md as they are printed, on the machines of first_hour.py.
+"""Types the commands of docs/operating/postgresql.md as they are printed, on the machines of first_hour.py.
 
 The servers are Debian's clusters, and `apt` unpacks the real package of `outrigger-pg`. The user is
 root, so `sudo` only changes to other users.
@@ -63,7 +63,7 @@ def follow_the_guide():
     data, start = f"/var/lib/postgresql/{VERSION}/main", f"pg_ctlcluster {VERSION} main start"
     run("db1", f"{CLUSTER}\n{start}")
     run("db2", f"{CLUSTER}\nrm -r {data}; sudo -u postgres pg_basebackup -h db1 -NR -c fast -D {data}; {start}")
-    for line in "".join(blocks((REPOSITORY / "docs/postgresql.md").read_text(), "sh")).splitlines():
+    for line in "".join(blocks((REPOSITORY / "docs/operating/postgresql.md").read_text(), "sh")).splitlines():
         if line.startswith("#"):
             names = re.findall(r"desk|db\d", line)
             continue

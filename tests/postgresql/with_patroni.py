@@ -12,7 +12,7 @@ import yaml
 from failovers import assert_complete
 from lab import PGBIN, PORT, REPOSITORY, Group, Party, Server, Writers, main, run, until
 
-SHARED, LOCAL = re.findall("```yaml\n(.*?)```", (REPOSITORY / "docs/postgresql.md").read_text(), re.S)
+SHARED, LOCAL = re.findall("```yaml\n(.*?)```", (REPOSITORY / "docs/operating/postgresql.md").read_text(), re.S)
 
 
 def start_member(server, etcd, options):

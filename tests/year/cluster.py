@@ -5,10 +5,10 @@ import os
 import re
 from pathlib import Path
 
-from harness import REPOSITORY, add_switch, eventually, execute, run
+from harness import REPOSITORY, add_switch, eventually, execute, run, section
 from machines import Machine
 
-BOOK = REPOSITORY / "docs"
+BOOK = REPOSITORY / "docs/operating"
 
 
 def shape(line):
@@ -22,8 +22,9 @@ class Cluster:
         self.program = program
         self.random = random
 
-        pages = ("first-hour.md", "daily-work.md", "runbook.md")
+        pages = ("daily-work.md", "runbook.md")
         runbook = "".join((BOOK / page).read_text() for page in pages)
+        runbook += section(BOOK / "installation.md", "## The first hour")
         self.known = {shape(line) for line in re.findall(r"^outrigger (.*)", runbook, re.M)}
         run("""mkdir -p bin /run/netns; mount -t tmpfs none /run/netns
             touch hosts; mount --bind hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf""")

@@ -1,4 +1,4 @@
-//! Tests of the failover decision: one for each row of the table in `docs/failover.md`.
+//! Tests of the failover decision: one for each row of the table in `docs/design/failover.md`.
 
 use outrigger_cluster::detect::{DetectOptions, FailureReason, Health, Input};
 use outrigger_cluster::failover::{

@@ -55,9 +55,9 @@ fn names(text: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_test_named_on_the_page_exists() {
-    let page = read("docs/failover.md");
+    let page = read("docs/design/failover.md");
     let mut named = names(&section(&page, "Event, what happens, how long"));
-    let cases = section(&read("docs/failover-warehousepg.md"), "WarehousePG's cases");
+    let cases = section(&read("docs/operating/warehousepg.md"), "WarehousePG's cases");
     named.append(&mut names(&cases));
 
     let there = tests_below(&root().join("crates"));
@@ -76,8 +76,8 @@ fn every_test_named_on_the_page_exists() {
 
 #[test]
 fn every_decision_test_is_named_on_the_page() {
-    let mut named = names(&read("docs/failover.md"));
-    named.append(&mut names(&read("docs/failover-warehousepg.md")));
+    let mut named = names(&read("docs/design/failover.md"));
+    named.append(&mut names(&read("docs/operating/warehousepg.md")));
     let text = read("crates/cluster/tests/failover_decisions.rs");
     let tests = text.split("#[test]").skip(1).filter_map(|rest| {
         rest.split("fn ").nth(1).and_then(|rest| rest.split('(').next()).map(str::to_owned)

@@ -40,8 +40,8 @@ fn the_layout_on_the_wire_stays_as_released() {
 
 #[test]
 fn the_table_of_messages_has_each_kind_once_under_its_name() {
-    // docs/replication.md is the reference for readers of the protocol.
-    let text = include_str!("../../../docs/replication.md");
+    // docs/design/replication.md is the reference for readers of the protocol.
+    let text = include_str!("../../../docs/design/replication.md");
     let table = text.split("### Messages").nth(1).unwrap().split("\n- ").next().unwrap();
     let rows: Vec<(u8, &str)> = table
         .lines()

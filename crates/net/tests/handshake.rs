@@ -1,4 +1,4 @@
-//! Decision tables of the handshake in docs/replication.md: one test for each row.
+//! Decision tables of the handshake in docs/design/replication.md: one test for each row.
 
 use outrigger_net::handshake::{LocalIdentity, Negotiated, check_hello, check_welcome};
 use outrigger_net::message::{

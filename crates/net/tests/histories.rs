@@ -1,5 +1,5 @@
-//! Comparison of log histories: the rows of docs/replication.md, and a model with logs as lists of
-//! blocks, whose common prefix is found block by block.
+//! Comparison of log histories: the rows of docs/design/replication.md, and a model with logs as
+//! lists of blocks, whose common prefix is found block by block.
 
 use outrigger_net::handshake::{Divergence, RebuildReason, Verdict, compare, find_divergence};
 use outrigger_net::message::{History, RebuildRisk};

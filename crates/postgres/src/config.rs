@@ -1,4 +1,4 @@
-//! The file of a node. docs/postgresql.md explains its keys.
+//! The file of a node. docs/operating/postgresql.md explains its keys.
 
 use std::path::{Path, PathBuf};
 

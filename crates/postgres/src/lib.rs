@@ -1,7 +1,7 @@
 //! `outrigger-pg`: a group of nodes that PostgreSQL takes for a synchronous standby, and that keeps
 //! only its log. It is built on the crate `outrigger` alone.
 //!
-//! docs/postgresql.md is the guide, and docs/postgresql-design.md has the safety rules and a map of
+//! docs/operating/postgresql.md is the guide, and also has the safety rules and a map of
 //! the modules.
 #![forbid(unsafe_code)]
 

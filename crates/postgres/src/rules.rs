@@ -1,4 +1,4 @@
-//! The nine safety rules, which docs/postgresql-design.md explains. Tests switch each one off to
+//! The nine safety rules, which docs/operating/postgresql.md explains. Tests switch each one off to
 //! show what it prevents; in the program they always hold.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

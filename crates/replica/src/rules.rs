@@ -1,4 +1,4 @@
-//! Names of the safety rules (docs/failover.md describes them).
+//! Names of the safety rules (docs/design/failover.md describes them).
 //!
 //! Code that enforces a rule names it. A test-only build with the feature `seeded-bugs` can leave
 //! out any single rule at run time ([`Rules::without`]), and the simulator must then find a loss.

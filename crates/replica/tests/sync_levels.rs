@@ -1,5 +1,5 @@
-//! Guarantees of the sync levels: one test for each row of the table in docs/replication.md ("Sync
-//! levels").
+//! Guarantees of the sync levels: one test for each row of the table in docs/design/replication.md
+//! ("Sync levels").
 
 use outrigger_replica::commit_status::{CommitStatus, commit_status};
 use outrigger_replica::core::{Input, SyncLevel};

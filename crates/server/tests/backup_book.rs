@@ -1,11 +1,11 @@
-//! Real processes: every command of `docs/backup.md` and `docs/second-site.md`.
+//! Real processes: every command of `docs/operating/backup.md`.
 
 use outrigger_archive::Time;
 use outrigger_testkit::eventually;
 use tempfile::TempDir;
 
 use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
-use crate::support::runbook::{SECOND_SITE_PAGE, backup_page, situation, situations};
+use crate::support::runbook::{backup_page, situation, situations};
 
 pub(crate) const ARCHIVED: &str = "archive = 'file:///backups/prod'\narchive_interval = '200ms'";
 
@@ -416,10 +416,9 @@ fn a_second_site_and_its_own_archive_survive_the_expansion_of_the_source() {
 #[test]
 fn every_situation_is_tested() {
     let page = backup_page();
-    for (title, commands) in [&page, SECOND_SITE_PAGE].into_iter().flat_map(situations) {
+    for (title, _) in situations(&page) {
         assert!(
-            commands.is_empty()
-                || include_str!("../../../tests/first_hour.py").contains(&format!("{title:?}"))
+            include_str!("../../../tests/first_hour.py").contains(&format!("{title:?}"))
                 || include_str!("backup_book.rs").contains(&format!("situation({title:?})")),
             "{title}"
         );

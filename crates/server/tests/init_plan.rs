@@ -81,7 +81,7 @@ fn four_hosts_of_four_in_spread_are_refused_and_five_are_laid_out() {
 #[test]
 fn the_documentation_shows_what_the_example_prints() {
     let printed = dry_run(&example("one-machine.toml")).ok();
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/installation.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operating/installation.md");
     let docs = std::fs::read_to_string(path).unwrap();
     assert!(docs.contains(&format!("```text\n{printed}```\n")), "{printed}");
 }

@@ -1,4 +1,4 @@
-//! The runbook of `docs/operations.md` on real processes. Each situation is brought about and its
+//! The runbook of `docs/operating/` on real processes. Each situation is brought about and its
 //! commands are run exactly as printed, and at every stage every acknowledged row exists. Refusals
 //! are checked by text and exit code.
 
@@ -628,8 +628,9 @@ const ELSEWHERE: &[(&str, &str)] = &[
 #[test]
 fn every_documented_command_is_tested() {
     let page = page();
-    let reference = include_str!("../../../docs/reference.md");
-    let rows = reference.lines().filter_map(|line| line.strip_prefix("## ")).skip(1);
+    let reference = include_str!("../../../docs/operating/commands.md");
+    let (_, generated) = reference.split_once("\n## Common options\n").unwrap();
+    let rows = generated.lines().filter_map(|line| line.strip_prefix("## "));
     let verb = |row: &str| row.split([' ', '`']).next().unwrap_or_default().to_owned();
     let verbs: BTreeSet<_> = rows.map(verb).collect();
     assert!(verbs.len() > 15, "{verbs:?}");

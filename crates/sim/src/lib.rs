@@ -71,5 +71,5 @@ pub use {
 
 /// Compiles and runs the code of the guide, which needs the simulator and the cluster too.
 #[cfg(all(doctest, feature = "simulators"))]
-#[doc = include_str!("../../../docs/embedding.md")]
+#[doc = include_str!("../../../docs/embedding/guide.md")]
 struct Embedding;

@@ -51,7 +51,7 @@ macro_rules! counters {
     };
 }
 
-// The rows are those of the fault table in docs/failover-tests.md.
+// The rows are those of the fault table in docs/design/testing.md.
 counters! {
     commits [Shard Group] "commits";
     in_doubt [] "writes in doubt";

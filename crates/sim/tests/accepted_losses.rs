@@ -1,5 +1,4 @@
 //! Scripted runs of excluded replicas and of losses that an operator accepts (S10).
-//! docs/failover-tests.md lists them.
 
 use outrigger_replica::core::{Role, SwitchoverRequest};
 use outrigger_replica::rules::{Rule, Rules};

@@ -1,4 +1,4 @@
-//! Scripted runs in which a slot of the control file is corrupt. docs/failover-tests.md lists them.
+//! Scripted runs in which a slot of the control file is corrupt.
 
 use outrigger_replica::control::{ControlError, ControlFile};
 use outrigger_sim::{ShardSim, SimDisk};

@@ -1,5 +1,4 @@
-//! Scripted runs in which a durable block of one replica is corrupt. docs/failover-tests.md lists
-//! them.
+//! Scripted runs in which a durable block of one replica is corrupt.
 
 use outrigger_replica::rules::{Rule, Rules};
 use outrigger_sim::ShardSim;

@@ -1,5 +1,4 @@
 //! Scripted runs of the interleavings from which the safety rules were derived.
-//! docs/failover-tests.md lists them.
 
 use outrigger_replica::rules::{Rule, Rules};
 use outrigger_sim::{Latency, ShardSim};

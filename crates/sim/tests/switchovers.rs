@@ -1,4 +1,4 @@
-//! Scripted runs of switchovers (S9) with a fault at each step. docs/failover-tests.md lists them.
+//! Scripted runs of switchovers (S9) with a fault at each step.
 
 use outrigger_replica::core::SwitchoverRequest;
 use outrigger_replica::rules::{Rule, Rules};

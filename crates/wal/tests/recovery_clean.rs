@@ -1,5 +1,5 @@
 //! The clean-close mark, and files that are not segments. The row ids are those of
-//! docs/recovery.md.
+//! docs/design/recovery.md.
 
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{DiskOp, FileId};

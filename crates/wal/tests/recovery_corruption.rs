@@ -1,5 +1,5 @@
 //! Corruption of bytes that were durable: recovery refuses the log with position and cause, and
-//! changes nothing. The row ids are those of docs/recovery.md.
+//! changes nothing. The row ids are those of docs/design/recovery.md.
 
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{DiskOp, FileId};

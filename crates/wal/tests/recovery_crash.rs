@@ -1,5 +1,5 @@
 //! Recovery with unsynced pages, power cuts and failing operations, and after it was interrupted at
-//! every step. The row ids are those of docs/recovery.md.
+//! every step. The row ids are those of docs/design/recovery.md.
 
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, DiskError, DiskExt, DiskOp, FileId};

@@ -1,5 +1,5 @@
 //! Recovery accepts only bytes that the device has, whatever the page cache shows, and it writes no
-//! more than necessary. The row ids are those of docs/recovery.md.
+//! more than necessary. The row ids are those of docs/design/recovery.md.
 
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};

@@ -1,5 +1,5 @@
 //! Missing segments: recycled ones are not needed, and any other missing segment is corruption. The
-//! row ids are those of docs/recovery.md.
+//! row ids are those of docs/design/recovery.md.
 
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::memory::MemoryDisk;

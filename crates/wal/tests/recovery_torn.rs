@@ -1,5 +1,5 @@
 //! Torn tails in every shape after a crash, and bytes that were not known to be durable. The row
-//! ids are those of docs/recovery.md.
+//! ids are those of docs/design/recovery.md.
 
 use outrigger_wal::disk::FileId;
 use outrigger_wal::disk::memory::MemoryDisk;

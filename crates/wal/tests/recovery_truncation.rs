@@ -1,5 +1,5 @@
 //! Truncation at a divergence point. It works like the removal of a torn tail, but the caller names
-//! the position. The row ids are those of docs/recovery.md.
+//! the position. The row ids are those of docs/design/recovery.md.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! Verification of a directory without its instance, and the listing of its blocks. The row ids are
-//! those of docs/recovery.md.
+//! those of docs/design/recovery.md.
 
 use std::collections::BTreeMap;
 

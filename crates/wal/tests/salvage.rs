@@ -1,5 +1,5 @@
 //! Salvage of corrupt logs: every valid block is found, and blocks of different histories are never
-//! joined. The row ids are those of docs/recovery.md.
+//! joined. The row ids are those of docs/design/recovery.md.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of a test, which may panic")]
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
 //! Reuse of segment files during appends: old blocks in them never pass for blocks of the log, and
-//! a crash at any step loses nothing. The row ids are those of docs/recovery.md.
+//! a crash at any step loses nothing. The row ids are those of docs/design/recovery.md.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

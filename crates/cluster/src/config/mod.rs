@@ -1,7 +1,7 @@
 //! The TOML files of clusters and agents, and those that agents write for their instances.
 //!
 //! An unknown key is an error with its line and the closest known key. The tables of keys in
-//! `docs/settings.md` are compared with [`ConfigFile::keys`] by a test.
+//! `docs/operating/settings.md` are compared with [`ConfigFile::keys`] by a test.
 
 mod agent;
 mod cluster;

@@ -310,16 +310,18 @@ fn the_reference_is_derived_from_the_definitions() {
     };
 
     let mut tables = tables.into_iter().map(|keys| keys.into_iter().map(row).collect::<String>());
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/settings.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/settings.md");
     let page = std::fs::read_to_string(path).unwrap();
 
     let mut derived = String::new();
-    for line in page.split_inclusive('\n').filter(|line| !line.starts_with("| `")) {
+    let (generated, tuning) = page.split_at(page.find("## Tuning\n").unwrap());
+    for line in generated.split_inclusive('\n').filter(|line| !line.starts_with("| `")) {
         derived.push_str(line);
         if line.starts_with("|---") {
             derived.push_str(&tables.next().unwrap());
         }
     }
+    derived.push_str(tuning);
 
     assert_eq!(tables.next(), None);
     if std::env::var_os("UPDATE_DOCS").is_some() {

@@ -1,7 +1,7 @@
 //! Meta part of a frame: the envelope, then the message's fields in the order of their declaration.
 //!
-//! `docs/replication.md` has the tables. Decoding accepts any bytes, and each message has exactly
-//! one encoding. Bytes after the last field are rejected, except in `Hello`, `Welcome` and
+//! `docs/design/replication.md` has the tables. Decoding accepts any bytes, and each message has
+//! exactly one encoding. Bytes after the last field are rejected, except in `Hello`, `Welcome` and
 //! `Refuse`. A newer peer may have extended these before it knows this side's version.
 //! [`super::head`] has the checksums.
 

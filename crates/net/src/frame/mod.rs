@@ -3,7 +3,7 @@
 //! A frame has a head of 32 bytes and a meta part with envelope and message. Only after `Data`
 //! there is a body: whole blocks, exactly as they are on disk. The head contains its own checksum,
 //! the lengths, and the checksum of the meta part. The body has no checksum of its own, because
-//! each block has one. `docs/replication.md` describes the layout.
+//! each block has one. `docs/design/replication.md` describes the layout.
 //!
 //! Decoding accepts any bytes and allocates only within its caps. Every flipped bit in head or meta
 //! part is detected. The body is neither copied when it is sent nor split into new frames when it

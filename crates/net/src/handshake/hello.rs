@@ -1,7 +1,7 @@
 //! Checks of `Hello` and `Welcome` by their receivers.
 //!
-//! The checks follow the decision tables in `docs/replication.md` in their order; the first row
-//! that applies decides. [`super::compare`] compares the log histories.
+//! The checks follow the decision tables in `docs/design/replication.md` in their order; the first
+//! row that applies decides. [`super::compare`] compares the log histories.
 
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 

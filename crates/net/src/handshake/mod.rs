@@ -2,8 +2,8 @@
 //!
 //! All functions are pure. A wrong identity is refused with a reason that both sides can log. A
 //! refusal because of versions or sizes means that the two sides have nothing in common. No verdict
-//! asks a replica to truncate below its commit LSN. `docs/replication.md` has the decision tables,
-//! and each row has a test.
+//! asks a replica to truncate below its commit LSN. `docs/design/replication.md` has the decision
+//! tables, and each row has a test.
 //!
 //! The replica core checks epochs and membership (S0, S2). `Start` carries the running hash at the
 //! divergence point, and the replica compares it.

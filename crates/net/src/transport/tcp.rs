@@ -26,8 +26,8 @@ const PROBES: u32 = 3;
 /// Options of TCP sockets, in addition to `TCP_NODELAY`, which is always set. Zero leaves a value
 /// to the kernel.
 ///
-/// The defaults are for 10 Gbit/s within one data centre. `docs/tuning.md` explains them, and
-/// has values for other links.
+/// The defaults are for 10 Gbit/s within one data centre. `docs/operating/settings.md` explains
+/// them, and has values for other links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TcpOptions {

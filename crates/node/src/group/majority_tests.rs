@@ -328,7 +328,7 @@ async fn the_node_with_the_most_log_is_forced_and_the_other_survivor_serves_besi
 
 #[test]
 fn the_configuration_in_the_guide_is_valid() {
-    let guide = include_str!("../../../../docs/embedding.md");
+    let guide = include_str!("../../../../docs/embedding/guide.md");
     let block = guide.split("```toml").nth(1).and_then(|rest| rest.split("```").next());
     toml::from_str::<NodeConfig>(block.unwrap()).unwrap();
 }

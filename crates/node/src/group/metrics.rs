@@ -1,4 +1,4 @@
-//! The labels and histograms of a node. docs/metrics.md lists all metrics.
+//! The labels and histograms of a node. docs/embedding/groups.md lists all metrics.
 
 use metrics::{Histogram, Label, counter, histogram};
 use outrigger_replica::runtime::{Replica, ReplicaMetrics};

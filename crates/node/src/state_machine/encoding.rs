@@ -2,7 +2,7 @@
 //!
 //! A snapshot outlives the release that wrote it, so it describes itself: fields and variants are
 //! stored by name. Commands and replies are encoded for every write, where CBOR would cost more
-//! than 5 % of the write rate (docs/performance.md).
+//! than 5 % of the write rate (docs/design/performance.md).
 
 use outrigger_replica::store::StoreError;
 use serde::Serialize;

@@ -9,8 +9,8 @@
 //! committed once every in-sync replica holds it durably. A configuration store outside the shard
 //! records which replicas those are.
 //!
-//! Guarantees: the safety rules S0 to S7, S9 and S10 (docs/failover.md). Each one is named where it
-//! is enforced.
+//! Guarantees: the safety rules S0 to S7, S9 and S10 (docs/design/failover.md). Each one is named
+//! where it is enforced.
 //!
 //! [`ReplicaCore`] owns the parts below and routes events between them. Each part has private
 //! fields, decides by these and a few arguments, and returns values or adds actions:

@@ -1,8 +1,8 @@
 //! Replication slots: log that a primary retains for replicas that lack it.
 //!
-//! The pure function [`exceeded_limit`] decides how long; docs/tuning.md shows its table. Log
-//! for a replica that commits wait for is always retained. For any other replica a budget limits
-//! it, so that an absent mirror cannot fill the primary's disk.
+//! The pure function [`exceeded_limit`] decides how long; docs/operating/settings.md shows its
+//! table. Log for a replica that commits wait for is always retained. For any other replica a
+//! budget limits it, so that an absent mirror cannot fill the primary's disk.
 
 use std::collections::BTreeMap;
 

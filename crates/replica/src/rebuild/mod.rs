@@ -6,7 +6,7 @@
 //! that the replica starts as a mirror that is not in sync, and streams the rest. A full rebuild
 //! fetches everything.
 //!
-//! Guarantees (see docs/recovery.md):
+//! Guarantees (see docs/design/recovery.md):
 //! - A replica whose rebuild is not complete never starts.
 //! - The old files are set aside only after the new replica is complete and verified.
 //! - A rebuild that is interrupted at any step can be continued, and reaches the same result.

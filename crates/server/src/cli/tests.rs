@@ -103,14 +103,15 @@ fn the_reference_has_every_command_and_option() {
     const HEAD: &str = "| command or option | meaning |\n|---|---|\n";
     const COMMON: [&str; 4] = ["yes", "dry-run", "json", "timeout"];
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/commands.md");
     let page = std::fs::read_to_string(path).unwrap();
     let root = built();
     let is_common = |option: &Arg| {
         option.get_long().is_some_and(|long| COMMON.contains(&long))
             || root.get_arguments().any(|global| global.to_string() == option.to_string())
     };
-    let mut derived = format!("{}## Common options\n\n{HEAD}", page.split("## ").next().unwrap());
+    let (prose, _) = page.split_once("## Common options\n").unwrap();
+    let mut derived = format!("{prose}## Common options\n\n{HEAD}");
 
     let options = root.find_subcommand("stop").unwrap().get_arguments();
     derived.extend(options.filter(|option| is_common(option)).map(option_row));
@@ -132,7 +133,10 @@ fn the_reference_has_every_command_and_option() {
     if std::env::var_os("UPDATE_DOCS").is_some() {
         return std::fs::write(path, derived).unwrap();
     }
-    assert!(page == derived, "docs/reference.md is outdated; run this test with UPDATE_DOCS=1");
+    assert!(
+        page == derived,
+        "docs/operating/commands.md is outdated; run this test with UPDATE_DOCS=1"
+    );
 }
 
 #[test]

@@ -12,7 +12,7 @@ use super::victim::Kill;
 /// Replicas that missed less than this would not show that recovery sends only what they missed.
 pub(super) const MIN_MISSED_BYTES: u64 = 1 << 20;
 
-/// What a run has found. `docs/demo.md` describes the fields.
+/// What a run has found. `docs/design/performance.md` describes the fields.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Summary {
     pub(super) kill: Kill,

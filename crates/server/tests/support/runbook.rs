@@ -1,4 +1,5 @@
-//! The situations of the book and of `docs/backup.md`, as their tests run them.
+//! The situations of daily work, of the runbook and of `docs/operating/backup.md`, as their tests
+//! run them.
 //!
 //! A situation is a heading; a command is a line of a `sh` block
 //! below it. `# exit N` after a command is the exit code that the page promises (default: 0). A
@@ -25,23 +26,21 @@ pub(crate) struct Situation {
     commands: std::vec::IntoIter<Command>,
 }
 
-/// Returns the pages that have situations as one text, whose headings are one level lower.
+/// Returns the pages that have situations as one text.
 pub(crate) fn page() -> String {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operating");
     let pages = ["daily-work.md", "runbook.md"]
         .map(|name| std::fs::read_to_string(docs.join(name)).expect("the page"));
-    pages.concat().replace("\n## ", "\n### ")
+    pages.concat()
 }
-
-pub(crate) const SECOND_SITE_PAGE: &str = include_str!("../../../../docs/second-site.md");
 
 /// Returns the text of the page about backups.
 pub(crate) fn backup_page() -> String {
-    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/backup.md"))
+    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/backup.md"))
         .expect("the page")
 }
 
-/// Returns the situations of the runbook with their commands.
+/// Returns the situations of the runbook with their commands. A section without any is left out.
 pub(crate) fn situations(page: &str) -> Vec<(String, Vec<Command>)> {
     let (runbook, _) = page.split_once("\n## Reference\n").unwrap_or((page, ""));
     let parts = runbook.split("\n### ").skip(1).map(|part| {
@@ -49,7 +48,7 @@ pub(crate) fn situations(page: &str) -> Vec<(String, Vec<Command>)> {
         let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
         (title.to_owned(), commands(&blocks.collect::<Vec<_>>().concat()))
     });
-    parts.collect()
+    parts.filter(|(_, commands)| !commands.is_empty()).collect()
 }
 
 fn commands(text: &str) -> Vec<Command> {
@@ -73,7 +72,7 @@ fn commands(text: &str) -> Vec<Command> {
 
 /// Returns the situation with this heading.
 pub(crate) fn situation(title: &'static str) -> Situation {
-    let found = [page(), backup_page(), SECOND_SITE_PAGE.to_owned()]
+    let found = [page(), backup_page()]
         .iter()
         .flat_map(|page| situations(page))
         .find(|(heading, _)| heading == title);

@@ -1,6 +1,6 @@
 //! The explorations: with all safety rules, and without each one.
 //!
-//! `steps` explains the bounds, docs/failover-tests.md lists the results.
+//! `steps` explains the bounds, docs/design/testing.md lists the results.
 
 use outrigger_replica::rules::Rule;
 
@@ -115,7 +115,7 @@ pub const fn with_links_down(down: u8) -> (u8, ModelPlan) {
 }
 
 /// Returns the exploration that detects the absence of a rule, or `None` if none is known.
-/// docs/failover-tests.md gives the reasons.
+/// docs/design/testing.md gives the reasons.
 #[must_use]
 pub const fn without_rule(rule: Rule) -> Option<ModelPlan> {
     let steps = 2_500_000;

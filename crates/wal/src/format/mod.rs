@@ -1,4 +1,4 @@
-//! Log format 1: the bytes of a block (tables and reasons are in `docs/format.md`).
+//! Log format 1: the bytes of a block (tables and reasons are in `docs/design/format.md`).
 //!
 //! Decoding never panics, and never allocates by a length that was not verified. Zeros never decode
 //! as valid. A block that is read at another place than its LSN is [`BlockError::Stale`], and a

@@ -1,7 +1,7 @@
 //! Recovery: finds the valid end of a log after a shutdown or crash, and makes the log up to there
 //! durable.
 //!
-//! Guarantees (`docs/recovery.md` has the table of all cases):
+//! Guarantees (`docs/design/recovery.md` has the table of all cases):
 //! - Bytes that were acknowledged as durable are never truncated. If they are corrupt, recovery
 //!   returns [`Error::Corrupt`] and changes nothing.
 //! - All other bytes that do not belong to the chain of blocks are saved to a separate file and

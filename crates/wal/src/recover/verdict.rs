@@ -2,8 +2,8 @@
 //! corruption.
 //!
 //! The verdict is reached before anything is changed. It depends on the chain of blocks, on the
-//! bytes after it, and on the evidence of what was durable. `docs/recovery.md` has the decision
-//! table.
+//! bytes after it, and on the evidence of what was durable. `docs/design/recovery.md` has the
+//! decision table.
 
 use std::sync::atomic::Ordering;
 

@@ -198,7 +198,8 @@ impl EventLog {
             None if self.is_below_floor => {
                 "its catalog lacks changes that the voters have seen under its name, as after its \
                  disk was rolled back or a copy of it ran; activate the standby, or else see \
-                 \"Copies of machines\" in docs/repairs.md for `outrigger rebuild-catalog`"
+                 \"Copies of machines\" in docs/operating/runbook.md for \
+                 `outrigger rebuild-catalog`"
                     .to_owned()
             }
             None => "it does not serve before a majority of the agents has answered it".to_owned(),

@@ -139,7 +139,7 @@ fn metrics_show_a_content_without_primary_and_clusters_without_agents() {
 
 #[test]
 fn the_book_explains_every_metric() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/monitoring.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/monitoring.md");
     let book = std::fs::read_to_string(path).unwrap();
     for (name, help) in include_str!("metrics.txt").lines().filter_map(|line| line.split_once(' '))
     {
