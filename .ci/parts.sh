@@ -1,5 +1,6 @@
 # What .ci/run and .ci/soak share: where things are, timed parts, the demo's proof, the fuzzer.
-# Sourced, not run. Each script sets `bin` to the directory of its executables.
+# Sourced, not run. Each script sets `bin` to the directory of its executables, and `sim` to the
+# simulator.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
@@ -218,16 +219,16 @@ fuzz_all() {
 simulators() {
   local world
   for world in '' --group --archive; do
-    "$bin/outrigger-sim" $world --seeds "$1"
+    "$sim" $world --seeds "$1"
   done
-  "$bin/outrigger-sim" --cluster --seeds "${2:-$1}"
+  "$sim" --cluster --seeds "${2:-$1}"
 }
 
 # The simulator must fail. Another failure (a panic, a wrong option, too few events) proves nothing,
 # so the line that replays a seed is asked for.
 finds_a_seed() {
   local out code=0
-  out=$(limit 600 "$bin/outrigger-sim" "$@" 2>&1) || code=$?
+  out=$(limit 600 "$sim" "$@" 2>&1) || code=$?
   if [[ $code -ne 1 || $out != *'--seed '[0-9]* ]]; then
     tail -n 20 <<<"$out"
     die "$*: NOT FOUND, exit code $code"

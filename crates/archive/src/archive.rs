@@ -133,7 +133,7 @@ impl Archive {
     }
 
     /// Disables a safety rule.
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     #[must_use]
     pub fn without(self, disabled: Option<Rule>) -> Self {
         Self { disabled, ..self }

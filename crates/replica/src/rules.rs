@@ -2,7 +2,8 @@
 //!
 //! Code that enforces a rule names it. A test-only build with the feature `seeded-bugs` can leave
 //! out any single rule at run time ([`Rules::without`]), and the simulator must then find a loss.
-//! Without that feature all rules are enforced, and [`Rules`] has size zero.
+//! Without that feature, or without debug assertions, all rules are enforced and [`Rules`] has size
+//! zero.
 
 use outrigger_wal::recover::CorruptionPolicy;
 
@@ -112,7 +113,7 @@ impl Rule {
 /// The set of enforced rules: all of them, except in the test-only build.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Rules {
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     off: Option<Rule>,
 }
 
@@ -124,7 +125,7 @@ impl Rules {
     }
 
     /// Returns the set of all rules except one.
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     #[must_use]
     pub const fn without(rule: Rule) -> Self {
         Self { off: Some(rule) }
@@ -132,7 +133,7 @@ impl Rules {
 
     /// Returns how recovery treats corrupt blocks.
     pub(crate) fn recovery_test_switch(self) -> CorruptionPolicy {
-        #[cfg(feature = "seeded-bugs")]
+        #[cfg(all(feature = "seeded-bugs", debug_assertions))]
         if !self.enforces(Rule::L5Judge) {
             return CorruptionPolicy::truncate_at_first_corrupt_block();
         }
@@ -142,16 +143,16 @@ impl Rules {
     /// Returns whether `rule` is enforced.
     #[must_use]
     #[cfg_attr(
-        not(feature = "seeded-bugs"),
+        not(all(feature = "seeded-bugs", debug_assertions)),
         expect(clippy::unused_self, reason = "the feature `seeded-bugs` uses it")
     )]
     pub fn enforces(self, rule: Rule) -> bool {
-        #[cfg(feature = "seeded-bugs")]
+        #[cfg(all(feature = "seeded-bugs", debug_assertions))]
         {
             self.off != Some(rule)
         }
 
-        #[cfg(not(feature = "seeded-bugs"))]
+        #[cfg(not(all(feature = "seeded-bugs", debug_assertions)))]
         {
             let _: Rule = rule;
             true

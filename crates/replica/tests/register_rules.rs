@@ -367,7 +367,7 @@ fn the_candidate_with_the_longest_log_is_promoted() {
     assert_eq!(register.candidate(|at| at == A), None, "the primary itself is not a candidate");
 }
 
-#[cfg(feature = "seeded-bugs")]
+#[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
 fn without_s3_a_replica_that_lacks_commits_is_promoted() {
     use outrigger_replica::rules::Rule;

@@ -120,6 +120,12 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> io::Result<ExitCode> {
+    if !cfg!(debug_assertions) && (arguments.rule.is_some() || arguments.bug.is_some()) {
+        return Err(io::Error::other(
+            "a release build has no switches for rules or bugs; build with `--profile simulator`",
+        ));
+    }
+
     let mut out = io::stdout();
     if arguments.archive {
         return archive_suite::run(&mut out, arguments);
@@ -186,16 +192,16 @@ fn find_by_name<T: Copy + std::fmt::Debug>(known: &[T], name: &str) -> io::Resul
     found.ok_or_else(|| io::Error::other(format!("{name} is not one of {known:?}")))
 }
 
-#[cfg(feature = "seeded-bugs")]
+#[cfg(all(feature = "seeded-bugs", debug_assertions))]
 fn rules_without(name: &str) -> io::Result<Rules> {
     let rules = [&Rule::ALL[..], &Rule::VOTERS, &Rule::TAKEOVER, &Rule::COORDINATOR].concat();
     find_by_name(&rules, name).map(Rules::without)
 }
 
-#[cfg(not(feature = "seeded-bugs"))]
+#[cfg(not(all(feature = "seeded-bugs", debug_assertions)))]
 fn rules_without(name: &str) -> io::Result<Rules> {
     Err(io::Error::other(format!(
-        "cannot disable {name} of {:?}; build with the feature seeded-bugs",
+        "cannot disable {name} of {:?}; build with `--profile simulator`",
         Rule::ALL
     )))
 }

@@ -96,7 +96,7 @@ const REQUIRED_EVENTS: [&str; 7] = [
     "stale messages",
 ];
 
-#[cfg(feature = "seeded-bugs")]
+#[cfg(all(feature = "seeded-bugs", debug_assertions))]
 fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     let mut has_undetected_rule = false;
     for rule in Rule::ALL {
@@ -117,10 +117,10 @@ fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Res
     Ok(if has_undetected_rule { ExitCode::from(1) } else { ExitCode::SUCCESS })
 }
 
-#[cfg(not(feature = "seeded-bugs"))]
+#[cfg(not(all(feature = "seeded-bugs", debug_assertions)))]
 fn explore_without_rules(_: &mut impl Write, _: &Arguments) -> io::Result<ExitCode> {
     Err(io::Error::other(format!(
-        "cannot disable any of {:?}; build with the feature seeded-bugs",
+        "cannot disable any of {:?}; build with `--profile simulator`",
         Rule::ALL
     )))
 }

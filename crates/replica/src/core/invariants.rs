@@ -36,6 +36,7 @@ impl ReplicaCore {
         self.check_phase();
         self.check_awaited_writes();
 
+        self.log.check_invariants();
         self.apply_queue.check_invariants();
         if let Some(peers) = self.phase.peers() {
             let is_collecting = matches!(self.phase, Phase::CollectingTails(_));

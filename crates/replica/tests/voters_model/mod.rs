@@ -2,7 +2,7 @@
 //!
 //! Processes crash; messages are lost, duplicated and delayed. `world.rs` says what is abstracted.
 //!
-//! `cargo test --release -p outrigger-replica --features seeded-bugs --test all voters_model --
+//! `cargo test --profile simulator -p outrigger-replica --features seeded-bugs --test all voters_model --
 //! --nocapture` explores several million states and prints their number. A debug build explores
 //! fewer.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
@@ -314,7 +314,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 /// Finds a violation for each missing rule, with as few other events as possible. Two of the
 /// histories are long. Their search starts in the middle, in a state that is reachable with every
 /// rule.
-#[cfg(feature = "seeded-bugs")]
+#[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
 #[cfg_attr(debug_assertions, ignore = "soak: needs a release build")]
 fn every_rule_is_necessary() {
@@ -346,7 +346,7 @@ fn every_rule_is_necessary() {
 }
 
 /// Searches for violations, breadth first.
-#[cfg(feature = "seeded-bugs")]
+#[cfg(all(feature = "seeded-bugs", debug_assertions))]
 fn search(model: CatalogModel) -> (usize, Vec<(&'static str, usize)>) {
     let checker = model
         .checker()

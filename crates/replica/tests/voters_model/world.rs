@@ -243,7 +243,7 @@ impl World {
 
     /// The coordinator proposed to commit alone, one voter accepted, and the coordinator restarted
     /// after a crash. So far with every rule.
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     pub(crate) fn one_voter_holds_a_shrink(rules: Rules) -> Self {
         let mut world = Self::new(Rules::all());
         world.propose(0, false);
@@ -261,7 +261,7 @@ impl World {
 
     /// The coordinator restarts and has read the accepted values. Then the standby is activated and
     /// commits alone. So far with every rule.
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     pub(crate) fn a_start_is_overtaken_by_an_activation(rules: Rules) -> Self {
         let mut world = Self::new(Rules::all());
         world.crash(0);
@@ -288,7 +288,7 @@ impl World {
 
     /// The coordinator has replaced a voter, and commits alone. The old voters have not heard of
     /// it.
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     pub(crate) fn a_voter_was_replaced(rules: Rules) -> Self {
         let mut world = Self::new(rules);
         let deliver_to_new_voters = |world: &mut Self| {
@@ -314,7 +314,7 @@ impl World {
     }
 
     /// Delivers every request once.
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     fn deliver_all_requests(&mut self, rules: Rules) {
         while !self.requests.is_empty() {
             let request = self.requests.remove(0);

@@ -83,7 +83,14 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
     let bucket = Arc::new(Mutex::new(Bucket::new(sim)));
     let open = |is_faulty| {
         let client = Client { sim: Arc::clone(sim), bucket: Arc::clone(&bucket), is_faulty };
-        Archive::new(Arc::new(client), None).without(disabled)
+        let archive = Archive::new(Arc::new(client), None);
+        match disabled {
+            None => archive,
+            #[cfg(debug_assertions)]
+            rule => archive.without(rule),
+            #[cfg(not(debug_assertions))]
+            Some(rule) => panic!("a release build cannot switch {rule:?} off"),
+        }
     };
     let archive = open(true);
     let shard = Mutex::new(Shard::new(sim));

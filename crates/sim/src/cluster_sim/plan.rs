@@ -251,7 +251,7 @@ impl ClusterPlan {
 
     /// Returns the enforced safety rules.
     pub(super) fn rules(&self) -> Rules {
-        #[cfg(feature = "seeded-bugs")]
+        #[cfg(all(feature = "seeded-bugs", debug_assertions))]
         {
             use outrigger_replica::rules::Rule;
             match self.bug {

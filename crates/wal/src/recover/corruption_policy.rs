@@ -6,14 +6,14 @@
 /// Rule that decides where a log with corrupt blocks ends.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct CorruptionPolicy {
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     truncates_at_first_corrupt_block: bool,
 }
 
 impl CorruptionPolicy {
     /// Seeded bug: the log ends at the first block with a wrong checksum, even if that block was
     /// durable.
-    #[cfg(feature = "seeded-bugs")]
+    #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     #[must_use]
     pub const fn truncate_at_first_corrupt_block() -> Self {
         Self { truncates_at_first_corrupt_block: true }
@@ -21,16 +21,16 @@ impl CorruptionPolicy {
 
     /// Returns whether the evidence of durability decides.
     #[cfg_attr(
-        not(feature = "seeded-bugs"),
+        not(all(feature = "seeded-bugs", debug_assertions)),
         expect(clippy::unused_self, reason = "`self` is used only with the feature `seeded-bugs`")
     )]
     pub(super) const fn uses_evidence(self) -> bool {
-        #[cfg(feature = "seeded-bugs")]
+        #[cfg(all(feature = "seeded-bugs", debug_assertions))]
         {
             !self.truncates_at_first_corrupt_block
         }
 
-        #[cfg(not(feature = "seeded-bugs"))]
+        #[cfg(not(all(feature = "seeded-bugs", debug_assertions)))]
         {
             true
         }

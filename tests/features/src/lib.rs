@@ -1,0 +1,1 @@
+//! This package has no code. Its manifest lets the demo and the tests share one build.
