@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+use outrigger_node::{CertificateAuthority, Subject};
 use outrigger_testkit::{TIMEOUT, eventually};
 
 use crate::support::Group;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger::{Node, NodeConfig, StateMachine};
-use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+use outrigger_node::{CertificateAuthority, Subject};
 use outrigger_testkit::{TIMEOUT, eventually};
 use serde::{Deserialize, Serialize};
 

@@ -8,9 +8,8 @@
 //! fourth the length of the first slot.
 
 use bytes::Bytes;
-use outrigger_replica::control::{ControlError, ControlFile, MAX_EPOCHS};
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId};
+use outrigger_replica::{ControlError, ControlFile, MAX_EPOCHS};
+use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, MemoryDisk};
 
 /// Magic, version, body length, generation, checksum.
 const HEADER_BYTES: usize = 26;

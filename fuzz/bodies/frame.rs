@@ -4,10 +4,10 @@
 //! must survive its encoding. Buffers must not grow beyond the limits.
 
 use bytes::BytesMut;
-use outrigger_net::frame::{
-    Frame, FrameDecoder, HEAD_BYTES, Limits, MAGIC, body_bytes, encode, split_blocks,
+use outrigger_net::{
+    FRAME_HEAD_BYTES, FRAME_MAGIC, Frame, FrameDecoder, FrameLimits, Message, body_bytes,
+    encode_frame, split_blocks,
 };
-use outrigger_net::message::Message;
 use outrigger_wal::LogId;
 use tokio_util::codec::Decoder;
 
@@ -19,7 +19,7 @@ pub(crate) fn run(data: &[u8]) {
         return;
     };
 
-    let limits = if mode & 1 == 1 { Limits::open(1024 * 1024) } else { Limits::GREETING };
+    let limits = if mode & 1 == 1 { FrameLimits::open(1024 * 1024) } else { FrameLimits::GREETING };
     let wrapped;
     let stream = if mode & 2 == 2 {
         wrapped = with_head(rest);
@@ -39,7 +39,7 @@ pub(crate) fn run(data: &[u8]) {
     }
 }
 
-fn decode_all(stream: &[u8], limits: Limits, piece: usize) -> Vec<Frame> {
+fn decode_all(stream: &[u8], limits: FrameLimits, piece: usize) -> Vec<Frame> {
     let mut decoder = FrameDecoder::new(limits);
     let mut buffer = BytesMut::new();
     let mut frames = Vec::new();
@@ -65,10 +65,10 @@ fn decode_all(stream: &[u8], limits: Limits, piece: usize) -> Vec<Frame> {
 
 fn assert_survives_encoding(frame: &Frame) {
     assert_eq!(body_bytes(&frame.message), frame.body.len() as u64);
-    let mut bytes = BytesMut::from(&encode(&frame.envelope, &frame.message).unwrap()[..]);
+    let mut bytes = BytesMut::from(&encode_frame(&frame.envelope, &frame.message).unwrap()[..]);
     bytes.extend_from_slice(&frame.body);
 
-    let again = FrameDecoder::new(Limits::open(u32::MAX)).decode(&mut bytes).unwrap().unwrap();
+    let again = FrameDecoder::new(FrameLimits::open(u32::MAX)).decode(&mut bytes).unwrap().unwrap();
     assert_eq!(&again, frame, "a decoded frame does not survive its encoding");
     assert!(bytes.is_empty());
 
@@ -86,8 +86,8 @@ fn with_head(rest: &[u8]) -> Vec<u8> {
         return Vec::new();
     };
 
-    let mut head = [0; HEAD_BYTES];
-    head[..4].copy_from_slice(&MAGIC);
+    let mut head = [0; FRAME_HEAD_BYTES];
+    head[..4].copy_from_slice(&FRAME_MAGIC);
     head[4] = 1;
     head[6] = *kind;
     head[8..12].copy_from_slice(&u32::try_from(meta.len()).unwrap().to_le_bytes());

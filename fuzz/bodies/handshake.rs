@@ -4,10 +4,10 @@
 //! reason. Histories are generated as epochs produce them, so their divergence point is known. The
 //! verdict must name that point or none, and never one below the commit LSN of the replica.
 
-use outrigger_net::handshake::{
-    LocalIdentity, Negotiated, RebuildReason, Verdict, check_hello, check_welcome, compare,
+use outrigger_net::{
+    Capabilities, Envelope, History, LocalIdentity, Message, Negotiated, RebuildReason,
+    RefusalReason, Role, Verdict, check_hello, check_welcome, compare_histories,
 };
-use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, RunningHash, ShardId};
 
@@ -20,7 +20,7 @@ pub(crate) fn run(input: &[u8]) {
     // A peer can also send arbitrary histories.
     let mine = any_history(&mut input);
     let theirs = any_history(&mut input);
-    if let Some(at) = continues_at(&compare(&mine, &theirs)) {
+    if let Some(at) = continues_at(&compare_histories(&mine, &theirs)) {
         assert!(at >= theirs.commit && at <= mine.end.min(theirs.end));
     }
 }
@@ -207,7 +207,7 @@ fn check_histories(input: &mut Input<'_>) {
 
     let mine = mine.history(input);
     let theirs = theirs.history(input);
-    let verdict = compare(&mine, &theirs);
+    let verdict = compare_histories(&mine, &theirs);
     match verdict {
         Verdict::Continue { at } => assert_eq!((at, theirs.end), (divergence, divergence)),
         Verdict::Truncate { to } => assert!(to == divergence && to < theirs.end && to < mine.end),

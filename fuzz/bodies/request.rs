@@ -2,11 +2,10 @@
 //! may panic, and what was decoded must survive another encoding.
 
 use bytes::Bytes;
-use outrigger_cluster::agent::AgentRequest;
-use outrigger_cluster::machine_rpc::MachineRequest;
+use outrigger_cluster::{AgentRequest, MachineRequest};
 use outrigger_net::rpc::{Call, Encoding};
-use outrigger_replica::config::voters::VoterRequest;
-use outrigger_replica::transfer::TransferRequest;
+use outrigger_replica::TransferRequest;
+use outrigger_replica::voters::VoterRequest;
 
 /// Runs the target once.
 pub(crate) fn run(data: &[u8]) {

@@ -8,12 +8,11 @@
 //! the fixed header fields, bit 1 the lengths and the payload's checksum, bit 2 the header's
 //! checksum. Bit 3 gives the page the name of the next segment.
 
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId};
+use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, MemoryDisk};
 use outrigger_wal::format::{Block, HEADER_BYTES, MAGIC, Seal, SegmentHead};
-use outrigger_wal::recover::{RecoverOptions, recover};
-use outrigger_wal::verify::{VerifyOptions, verify};
-use outrigger_wal::{Error, LogId, Lsn, RunningHash};
+use outrigger_wal::{
+    Error, LogId, Lsn, RecoverOptions, RunningHash, VerifyOptions, recover, verify,
+};
 
 const PAGE: usize = 4096;
 /// The directory is opened only up to this segment size, because scanning larger segments takes too

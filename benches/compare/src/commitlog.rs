@@ -9,7 +9,7 @@ use spacetimedb_paths::FromPathUnchecked;
 use spacetimedb_paths::server::CommitLogDir;
 use spacetimedb_sats::buffer::BufWriter;
 
-use crate::engine::{Engine, AnyError, Purpose};
+use crate::engine::{AnyError, Engine, Purpose};
 
 #[derive(Clone)]
 struct Raw(Vec<u8>);

@@ -16,9 +16,9 @@ mod turns;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
 use cases::CASES;
-use engine::{ENGINES, AnyError, Kind};
+use clap::Parser;
+use engine::{AnyError, ENGINES, Kind};
 use turns::{Table, measure};
 
 /// Measures durable appends, bulk writes and scans of several engines in turns.
@@ -56,9 +56,15 @@ fn run(args: &Args) -> Result<(), AnyError> {
     let wanted =
         |kind: &&Kind| args.engines.is_empty() || args.engines.iter().any(|name| name == kind.name);
     let peers: Vec<&Kind> = ENGINES.iter().filter(wanted).collect();
-    if let Some(name) = args.engines.iter().find(|name| ENGINES.iter().all(|kind| kind.name != **name)) {
+    if let Some(name) =
+        args.engines.iter().find(|name| ENGINES.iter().all(|kind| kind.name != **name))
+    {
         let names: Vec<_> = ENGINES.iter().map(|kind| kind.name).collect();
-        return Err(format!("--engines: unknown engine {name}; the engines are {}", names.join(", ")).into());
+        return Err(format!(
+            "--engines: unknown engine {name}; the engines are {}",
+            names.join(", ")
+        )
+        .into());
     }
 
     let directory = tempfile::Builder::new()
@@ -66,7 +72,10 @@ fn run(args: &Args) -> Result<(), AnyError> {
         .tempdir_in(args.dir.clone().unwrap_or_else(std::env::temp_dir))?;
 
     let mut table = Table::new(args.rounds);
-    for case in &CASES { if args.only.as_ref().is_some_and(|only| !case.name.contains(only)) { continue; }
+    for case in &CASES {
+        if args.only.as_ref().is_some_and(|only| !case.name.contains(only)) {
+            continue;
+        }
         let results = measure(case, &peers, args.rounds, directory.path())?;
         if args.json {
             eprintln!("{}", case.name);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use okaywal::{Configuration, Entry, EntryId, LogManager, SegmentReader, WriteAheadLog};
 
-use crate::engine::{Engine, AnyError, Purpose};
+use crate::engine::{AnyError, Engine, Purpose};
 
 /// The size of an entry in a bulk write.
 const ENTRY_BYTES: u64 = 16 << 20;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use protobuf::well_known_types::BytesValue;
 use raft_engine::{Config, Engine as Log, LogBatch, MessageExt, ReadableSize};
 
-use crate::engine::{Engine, AnyError, Purpose};
+use crate::engine::{AnyError, Engine, Purpose};
 
 /// The maximum number of callers.
 const GROUPS: usize = 256;

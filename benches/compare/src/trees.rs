@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use fjall::{Keyspace, KeyspaceCreateOptions, PersistMode};
 use redb::{ReadableDatabase, ReadableTable, TableDefinition};
 
-use crate::engine::{Engine, AnyError, Purpose};
+use crate::engine::{AnyError, Engine, Purpose};
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 

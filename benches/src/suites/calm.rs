@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use outrigger_node::process;
+use outrigger_node::build_runtime;
 use outrigger_testkit::{Error, Load, WritePath};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -44,7 +44,7 @@ struct Report {
 
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
-    let report = process::runtime()?.block_on(interrupts.run_until_interrupted(async {
+    let report = build_runtime()?.block_on(interrupts.run_until_interrupted(async {
         let cluster = cluster::start(cluster::spec(&options.common.dir, 4, 64 << 20)?).await?;
         let before = cluster::versions(&cluster.state().await?);
         let mut load = Load::start(REQUEST_TIMEOUT)?;

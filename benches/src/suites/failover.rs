@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::Role;
-use outrigger_node::process;
+use outrigger_node::build_runtime;
 use outrigger_testkit::{
     Ack, Cluster, ClusterSpec, Error, Load, Namespaces, WritePath, ensure, find_shard,
     longest_pause, retry, signal, switched_shards,
@@ -85,7 +85,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let isolated_by = if namespaces.is_some() { "namespaces" } else { "sigstop" };
     let spec =
         ClusterSpec { namespaces, ..cluster::spec(&options.common.dir, HOSTS, SEGMENT_BYTES)? };
-    let report = process::runtime()?.block_on(async {
+    let report = build_runtime()?.block_on(async {
         let mut run = Run::start(spec, options.writers).await?;
         let mut acked = 0;
         for round in 0..options.runs {
@@ -150,7 +150,7 @@ pub(super) fn switchover_pauses(
     changes: u32,
     interrupts: &InterruptFlag,
 ) -> Result<(Vec<f64>, u64), Error> {
-    process::runtime()?.block_on(interrupts.run_until_interrupted(async {
+    build_runtime()?.block_on(interrupts.run_until_interrupted(async {
         let mut run = Run::start(cluster::spec(dir, HOSTS, SEGMENT_BYTES)?, 1).await?;
         for change in 0..changes {
             run.kill(change, Role::Primary).await?;

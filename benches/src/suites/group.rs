@@ -10,14 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
-use outrigger_kv::store::MemoryStore;
-use outrigger_kv::store::{ClientId, Op, Write};
-use outrigger_node::group::NodeRole::{self, Mirror, Primary};
-use outrigger_node::group::{Node, NodeConfig, NodeStatus};
-use outrigger_node::process;
-use outrigger_node::state_machine::StateMachine;
-use outrigger_replica::config::LocalCluster;
-use outrigger_replica::runtime::Replica;
+use outrigger_kv::{ClientId, MemoryStore, Op, Write};
+use outrigger_node::NodeRole::{self, Mirror, Primary};
+use outrigger_node::{Node, NodeConfig, NodeStatus, StateMachine, build_runtime};
+use outrigger_replica::{LocalCluster, Replica};
 use outrigger_testkit::{Error, Process, error_at, signal};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -121,7 +117,7 @@ fn transfer(number: u64) -> Command {
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
     let scratch = ScratchDir::new(&options.common.dir)?;
-    let runtime = process::runtime()?;
+    let runtime = build_runtime()?;
     let mut table =
         ResultTable::new("group", "Replica".to_owned(), options.rounds, options.common.json);
     let measured = runtime.block_on(interrupts.run_until_interrupted(async {
@@ -452,5 +448,5 @@ pub(crate) fn run_node(options: &NodeOptions) -> Result<Verdict, Error> {
     if let Ok(address) = address.parse() {
         announce(address)?;
     }
-    Err(Error::from(process::runtime()?.block_on(node.failed())))
+    Err(Error::from(build_runtime()?.block_on(node.failed())))
 }

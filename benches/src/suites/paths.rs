@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use outrigger_node::process;
+use outrigger_node::build_runtime;
 use outrigger_testkit::{
     Ack, Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, longest_pause,
 };
@@ -91,7 +91,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
     let networks = Namespaces::new(2)?;
     let spec = cluster::spec(&options.common.dir, HOSTS, 4 << 20)?;
-    let report = process::runtime()?.block_on(async {
+    let report = build_runtime()?.block_on(async {
         let mut cluster =
             cluster::start(ClusterSpec { namespaces: Some(networks), ..spec }).await?;
         let result = run_outages(options, &mut cluster, &interrupts).await;

@@ -8,10 +8,9 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::StateStore;
+use outrigger_replica::{Replica, StateStore};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
+use outrigger_wal::disk::{PlainDisk, PlainOptions};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
@@ -94,8 +93,8 @@ struct Shared {
 ///
 /// ```no_run
 /// # use outrigger_archive::*;
-/// # fn run(replica: outrigger_replica::runtime::Replica, archive: Archive,
-/// #        store: std::sync::Arc<dyn outrigger_replica::store::StateStore>)
+/// # fn run(replica: outrigger_replica::Replica, archive: Archive,
+/// #        store: std::sync::Arc<dyn outrigger_replica::StateStore>)
 /// #        -> Result<(), ArchiveError> {
 /// let archiver = Archiver::start(&replica, store, archive, ArchiveOptions::default())?;
 /// let newest = archiver.status().restorable_until;

@@ -13,7 +13,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::read_key;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
@@ -68,7 +68,7 @@ impl Keys {
         let invalid = |cause: &dyn std::fmt::Display| {
             ArchiveError::Config(format!("the key file {}: {cause}", file.display()))
         };
-        let text = private::read_key(file).map_err(|cause| invalid(&cause))?;
+        let text = read_key(file).map_err(|cause| invalid(&cause))?;
         let keys: Option<Vec<_>> =
             String::from_utf8_lossy(&text).split_whitespace().map(Key::parse).collect();
         match keys {

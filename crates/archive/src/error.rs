@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 
 pub(crate) type Result<T> = std::result::Result<T, ArchiveError>;
 

@@ -10,8 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::runtime::{PendingCommit, ReadLevel, ReadToken, Replica};
-use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_replica::{PendingCommit, ReadLevel, ReadToken, Replica, StateStore, StoreError};
 use outrigger_wal::format::{Block, RecordFlag};
 use outrigger_wal::{ClusterId, Epoch};
 use parking_lot::{Condvar, Mutex};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::check_key;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ArchiveError, Result};
@@ -80,7 +80,7 @@ impl Location {
         if path.is_relative() {
             return Err(invalid(" needs an absolute path".to_owned()));
         }
-        private::check_key(path).map_err(|cause| invalid(format!(": {cause}")))
+        check_key(path).map_err(|cause| invalid(format!(": {cause}")))
     }
 }
 

@@ -5,12 +5,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use outrigger_replica::control::Identity;
-use outrigger_replica::runtime::{ReadLevel, Replica, RetainReason};
-use outrigger_replica::store::StateStore;
+use outrigger_replica::{Identity, ReadLevel, Replica, RetainReason, StateStore};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::plain::PlainDisk;
-use outrigger_wal::disk::{DiskExt, FileId};
+use outrigger_wal::disk::{DiskExt, FileId, PlainDisk};
 use outrigger_wal::format::{Block, BlockError};
 
 use crate::error::{ArchiveError, Result};

@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes};
-use outrigger_replica::store::files::is_safe_name;
-use outrigger_replica::store::{KeyRange, Pair, StateStore};
+use outrigger_replica::{KeyRange, Pair, StateStore, is_safe_name};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,7 +1,6 @@
 //! The interface to the replica that is archived.
 
-use outrigger_replica::control::Identity;
-use outrigger_replica::store::StateStore;
+use outrigger_replica::{Identity, StateStore};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Block;
 

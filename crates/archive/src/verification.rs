@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use outrigger_replica::store::{KeyRange, StateHash};
-use outrigger_wal::disk::plain::remove_all;
+use outrigger_replica::{KeyRange, StateHash};
+use outrigger_wal::disk::remove_all;
 
 use crate::archive::{Archive, ObjectRef, name_hash};
 use crate::cluster_manifest::RestorePoint;

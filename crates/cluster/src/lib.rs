@@ -1,38 +1,109 @@
 //! A cluster of many shards with the redundancy and failover of WarehousePG.
 //!
-//! A [`coordinator`] keeps the configuration of every shard in its [`catalog`], [`detect`]s failed
-//! instances and decides on their [`failover`]. An [`agent`] on each host starts and watches the
-//! instances that [`placement`] has put there. These modules are step functions without I/O, clock
-//! or randomness, and run under the simulator. [`daemon`] has the processes around them.
+//! A [`Coordinator`] keeps the configuration of every shard in its [`Catalog`], learns of failed
+//! instances from a [`Detector`], and decides on their failover. An [`Agent`] on each host starts
+//! and watches the instances that [`placement`] has put there. These are step functions without
+//! I/O, clock or randomness, and run under the simulator. [`run_coordinator`], [`run_agent`] and
+//! [`run_instance`] are the processes around them.
 //!
 //! To serve the shards with your own state machine, see [`ClusterInstance`]. A server that also
-//! routes its clients and moves rows between shards builds on [`service`].
+//! routes its clients and moves rows between shards supplies an [`Application`] and a
+//! [`ClientRouter`].
 //!
 //! The in-sync set and its configuration store follow Kafka's ISR and PacificA.
 #![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
 pub mod admin;
-pub mod admin_rpc;
-pub mod agent;
-pub mod agent_rpc;
-pub mod archive;
-pub mod catalog;
-pub mod catalog_recovery;
-mod cluster_instance;
-pub mod comparison;
-pub mod config;
-pub mod coordinator;
-pub mod daemon;
-pub mod detect;
-pub mod failover;
-pub mod heartbeat;
-pub mod machine_rpc;
+mod agent;
+mod archive;
+mod catalog;
+mod client;
+mod config;
+mod coordinator;
+mod daemon;
+mod failover;
 pub mod placement;
-pub mod service;
-pub mod settings;
+mod service;
 
-pub use cluster_instance::ClusterInstance;
+pub use agent::{
+    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ControlState,
+    DataDirState, ExitCause, InstanceInventory, InstanceSpec, InstanceStatus, LastUpload,
+    NetworkView, ProcessState, ResolvedAddress, StoredCatalogBackup,
+};
+pub use archive::restore::{
+    HostJob, HostProgress, RESTORE_COMMAND, RestoreProgress, RestoreRequest, ask_restore,
+    run_restore,
+};
+pub use archive::{
+    ArchiveReport, ArchiveSettings, FollowSettings, Relay, ShardReport, VerificationReport,
+    unarchived,
+};
+pub use catalog::addresses::{addresses_in_use, readdressed};
+pub use catalog::state::SegmentStatus;
+pub use catalog::tables::{
+    ClusterRunState, ClusterSpec, Dbid, DesiredState, HistoryEntry, Host, Instance, MAX_HISTORY,
+    MAX_ROW_TEXT_BYTES, Rebuild, STATUS_ROW_PREFIX,
+};
+pub use catalog::{
+    Catalog, CatalogBackup, CatalogError, CatalogState, Change, ChangeOutcome, MoveProgress,
+    Operation, PartitionMap, Record, ShardEntry, Ticket,
+};
+pub use client::admin_rpc::{ask_coordinator, ask_coordinator_once, locate_shard};
+pub use client::agent_rpc::{AgentTarget, ask_agent, read_voters};
+pub use client::comparison::compare_replicas;
+pub use client::machine_rpc::{
+    MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
+};
+pub use config::settings::{
+    AutoRejoin, ClusterSettings, CoordinatorFailover, LAYOUT, MirroringPolicy, RESTORED_EPOCH,
+    RESTORED_SHARDS, listed_settings, setting_number, settings_table,
+};
+pub use config::{
+    AgentConfig, ClusterConfig, ConfigFile, InstanceConfig, InvalidValue, Key,
+    describe_archive_error, key_help, read_config,
+};
+pub use coordinator::catalog_recovery::{
+    CatalogRecoveryError, CatalogRecoveryPlan, ClusterInventory, CoordinatorTarget, Force,
+    HostInventory, QuorumState, RecoveredShard, RecoveryCaveat, newest_backup,
+    plan_catalog_recovery,
+};
+pub use coordinator::{
+    Action, AlarmKind, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Counters,
+    Event, Input,
+};
+pub use daemon::agent::run_agent;
+pub use daemon::cluster_instance::ClusterInstance;
+pub use daemon::coordinator::run_coordinator;
+pub use daemon::exit_report::{ExitReport, is_child_of_agent, requested_exit_report};
+pub use daemon::instance::{run_instance, short_id};
+pub use daemon::monitoring::{
+    ClusterReport, HISTORY_ENTRIES, Unhealthy, cluster_report, process_health,
+};
+pub use daemon::rebuild::run_rebuild;
+pub use daemon::signals::{Signals, Stop, die_with};
+pub use daemon::{INIT_VARIABLE, StartMode};
+pub use failover::detect::{
+    DetectOptions, Detector, DetectorAction, DetectorCounters, DetectorInput, DiskVerdict,
+    FailureReason, Health, Observation,
+};
+pub use failover::heartbeat::{
+    DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
+    HeartbeatRequest, InstancePhase, ReplicaProgress,
+};
+pub use failover::{
+    CatalogTrust, Decision, Mirrors, PrimaryChange, ReplicaFault, ReplicaView, ShardView,
+    SwitchoverAnswer, decide_failover,
+};
+pub use service::application::{
+    Application, ApplicationRequests, ClientRouter, OnListening, OpenApplication, StartRouter,
+};
+pub use service::client_port::{ClientPort, RoutedRequests};
+pub use service::partition_map_writer::PartitionMapWriter;
+pub use service::routing_table::{
+    MoveConditions, PrimaryRoute, RoutingTable, RoutingTablePublisher,
+};
+pub use service::usage::{Usage, record_commit};
 
 /// The `tracing` target of the cluster's events: failovers, replicas that leave and return, and
 /// activations.

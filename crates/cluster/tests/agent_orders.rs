@@ -1,13 +1,13 @@
 //! Tests of the agent: which orders it executes, how often, and from whom.
 
 use bytes::Bytes;
-use outrigger_cluster::agent::{
-    Action, Agent, AgentRequest, AgentResponse, AgentState, ControlState, DataDirState, ExitCause,
-    Input, InstanceInventory, InstanceSpec, ProcessState, StoredCatalogBackup,
+use outrigger_cluster::{
+    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ControlState,
+    DataDirState, Dbid, DesiredState, ExitCause, InstanceInventory, InstanceSpec, ProcessState,
+    Rebuild, StoredCatalogBackup,
 };
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::Denial;
+use outrigger_replica::Denial;
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use crate::support::{self, CLUSTER};
@@ -71,34 +71,34 @@ impl Host {
         host
     }
 
-    fn take(&mut self, actions: Vec<Action>) {
+    fn take(&mut self, actions: Vec<AgentAction>) {
         for action in actions {
             match action {
-                Action::Save { number, state } => self.unsaved.push((number, state)),
-                Action::Start { dbid, spec } => {
+                AgentAction::Save { number, state } => self.unsaved.push((number, state)),
+                AgentAction::Start { dbid, spec } => {
                     self.asked.push(format!("start {dbid} {:?}", spec.desired_state));
                 }
-                Action::StartAgain { dbid } => self.asked.push(format!("pause {dbid}")),
-                Action::Stop { dbid } => self.asked.push(format!("stop {dbid}")),
-                Action::Remove { dbid, .. } => self.asked.push(format!("remove {dbid}")),
-                Action::CheckDataDirs { op, specs } => {
+                AgentAction::StartAgain { dbid } => self.asked.push(format!("pause {dbid}")),
+                AgentAction::Stop { dbid } => self.asked.push(format!("stop {dbid}")),
+                AgentAction::Remove { dbid, .. } => self.asked.push(format!("remove {dbid}")),
+                AgentAction::CheckDataDirs { op, specs } => {
                     let unusable =
                         specs.iter().map(|(dbid, _)| (*dbid, "gone".to_owned())).collect();
-                    self.step(Input::DataDirsChecked { op, unusable });
+                    self.step(AgentInput::DataDirsChecked { op, unusable });
                 }
-                Action::InspectDataDirs { op, specs } => {
+                AgentAction::InspectDataDirs { op, specs } => {
                     let nothing = |(dbid, _)| (dbid, DataDirState::Empty);
-                    self.step(Input::DataDirsInspected {
+                    self.step(AgentInput::DataDirsInspected {
                         op,
                         data: specs.into_iter().map(nothing).collect(),
                     });
                 }
-                Action::Respond { op, response } => self.responses.push((op, response)),
+                AgentAction::Respond { op, response } => self.responses.push((op, response)),
             }
         }
     }
 
-    fn step(&mut self, event: Input) {
+    fn step(&mut self, event: AgentInput) {
         let mut out = Vec::new();
         self.agent.step(event, &mut out);
         self.take(out);
@@ -108,14 +108,14 @@ impl Host {
         while !self.unsaved.is_empty() {
             let (number, state) = self.unsaved.remove(0);
             self.disk = AgentState::decode(&state.encode().unwrap()).unwrap();
-            self.step(Input::Saved { number });
+            self.step(AgentInput::Saved { number });
         }
     }
 
     fn ask_unsaved(&mut self, request: AgentRequest) -> u64 {
         self.op += 1;
         let request = AgentRequest::decode(&request.encode().unwrap()).unwrap();
-        self.step(Input::Request { op: self.op, request });
+        self.step(AgentInput::Request { op: self.op, request });
         self.op
     }
 
@@ -143,8 +143,8 @@ impl Host {
     }
 }
 
-fn exited(cause: ExitCause) -> Input {
-    Input::Exited { dbid: ONE, cause, text: "signal 9".to_owned() }
+fn exited(cause: ExitCause) -> AgentInput {
+    AgentInput::Exited { dbid: ONE, cause, text: "signal 9".to_owned() }
 }
 
 #[test]
@@ -158,11 +158,11 @@ fn a_process_is_restarted_once_and_only_by_the_newest_coordinator() {
 
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     host.ask(restart(2));
     assert_eq!(host.asked(), ["start 2 Up"]);
 
-    for event in [exited(ExitCause::Completed), Input::Started { dbid: ONE, pid: 78 }] {
+    for event in [exited(ExitCause::Completed), AgentInput::Started { dbid: ONE, pid: 78 }] {
         host.ask(restart(3));
         host.ask(restart(3));
         host.step(event);
@@ -177,8 +177,8 @@ fn the_reason_of_an_exit_outlasts_the_next_start() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
     host.step(exited(ExitCause::Interrupted));
-    host.step(Input::StartAgain { dbid: ONE });
-    host.step(Input::Started { dbid: ONE, pid: 78 });
+    host.step(AgentInput::StartAgain { dbid: ONE });
+    host.step(AgentInput::Started { dbid: ONE, pid: 78 });
     let AgentResponse::Status { instances, .. } = host.agent.status() else { panic!("no status") };
     assert_eq!(instances[0].last_exit.as_deref(), Some("signal 9"));
 }
@@ -206,7 +206,7 @@ fn a_repeated_order_is_executed_once() {
     assert_eq!(host.want(3, DesiredState::New, 1), Some(AgentResponse::Accepted { number: 7 }));
     assert_eq!(host.asked(), ["start 2 New"]);
 
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     for _ in 0..3 {
         assert_eq!(host.want(3, DesiredState::New, 1), Some(AgentResponse::Accepted { number: 7 }));
     }
@@ -218,18 +218,18 @@ fn a_repeated_order_is_executed_once() {
 fn an_exited_instance_is_started_again_after_a_pause_or_by_the_next_order() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     host.step(exited(ExitCause::Interrupted));
     host.save();
     host.want(3, DesiredState::Up, 1);
     assert_eq!(host.asked(), ["start 2 Up", "pause 2"]);
 
-    host.step(Input::StartAgain { dbid: ONE });
+    host.step(AgentInput::StartAgain { dbid: ONE });
     assert_eq!(host.asked(), ["start 2 Up"]);
-    host.step(Input::StartAgain { dbid: ONE });
+    host.step(AgentInput::StartAgain { dbid: ONE });
     assert!(host.asked().is_empty(), "it is starting already");
 
-    host.step(Input::Started { dbid: ONE, pid: 78 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 78 });
     host.step(exited(ExitCause::Interrupted));
     assert_eq!(host.asked(), ["pause 2"]);
     assert_eq!(
@@ -243,7 +243,7 @@ fn an_exited_instance_is_started_again_after_a_pause_or_by_the_next_order() {
     // It is stopped, and its pause ends later.
     host.step(exited(ExitCause::Interrupted));
     host.want(3, DesiredState::Down, 2);
-    host.step(Input::StartAgain { dbid: ONE });
+    host.step(AgentInput::StartAgain { dbid: ONE });
     assert_eq!(host.asked(), ["pause 2"]);
 }
 
@@ -251,7 +251,7 @@ fn an_exited_instance_is_started_again_after_a_pause_or_by_the_next_order() {
 fn a_late_order_with_a_lower_number_is_ignored() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 4);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     host.asked();
     assert_eq!(host.want(3, DesiredState::Down, 3), Some(AgentResponse::Accepted { number: 7 }));
     assert!(host.asked().is_empty());
@@ -261,7 +261,7 @@ fn a_late_order_with_a_lower_number_is_ignored() {
 fn a_dbid_is_reused_only_after_its_instance_was_removed() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 9);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
 
     let other = InstanceSpec { instance: InstanceId(0xB), ..order(DesiredState::New, 1) };
     let want = |host: &mut Host| host.ask(want_all(3, vec![(ONE, other.clone())]));
@@ -271,7 +271,7 @@ fn a_dbid_is_reused_only_after_its_instance_was_removed() {
 
     host.want(3, DesiredState::Removed, 10);
     host.step(exited(ExitCause::Completed));
-    host.step(Input::Removed { dbid: ONE });
+    host.step(AgentInput::Removed { dbid: ONE });
     host.save();
     host.asked();
     want(&mut host);
@@ -335,7 +335,7 @@ fn orders_are_durable_before_they_are_confirmed_or_executed() {
 fn a_restarted_agent_resumes_from_its_saved_state() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     host.save();
 
     // The instance survived; it is recognized and not started again.
@@ -372,7 +372,7 @@ fn a_durable_order_is_executed_after_a_restart() {
 fn a_running_instance_is_stopped_for_a_rebuild_and_started_afterwards() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     host.save();
     host.asked();
     host.want(3, DesiredState::Rebuild(Rebuild::Full), 2);
@@ -382,13 +382,13 @@ fn a_running_instance_is_stopped_for_a_rebuild_and_started_afterwards() {
     host.save();
     assert_eq!(host.asked(), ["start 2 Rebuild(Full)"]);
 
-    host.step(Input::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
+    host.step(AgentInput::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
     assert_eq!(host.process(), ProcessState::Rebuilding { done_bytes: 5, total_bytes: 10 });
     host.step(exited(ExitCause::Completed));
     host.save();
     assert_eq!(host.asked(), ["start 2 Up"]);
 
-    host.step(Input::Started { dbid: ONE, pid: 78 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 78 });
     host.save();
     assert_eq!(host.process(), ProcessState::Running { pid: 78 });
 }
@@ -399,7 +399,7 @@ fn a_failed_rebuild_does_not_start_the_instance() {
     host.want(3, DesiredState::Rebuild(Rebuild::Full), 1);
     assert_eq!(host.asked(), ["start 2 Rebuild(Full)"]);
 
-    host.step(Input::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
+    host.step(AgentInput::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
     host.step(exited(ExitCause::Interrupted));
     host.save();
     assert!(host.asked().is_empty());
@@ -410,12 +410,12 @@ fn a_failed_rebuild_does_not_start_the_instance() {
 fn a_removed_instance_is_stopped_and_deleted_once() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     host.save();
     host.want(3, DesiredState::Removed, 2);
     host.step(exited(ExitCause::Completed));
     host.save();
-    host.step(Input::Removed { dbid: ONE });
+    host.step(AgentInput::Removed { dbid: ONE });
     host.save();
     host.want(3, DesiredState::Removed, 2);
     assert_eq!(host.asked(), ["start 2 Up", "stop 2", "remove 2"]);
@@ -439,7 +439,7 @@ fn an_interrupted_removal_is_finished_after_a_restart() {
     host.save();
     assert_eq!(host.asked(), ["remove 2"]);
 
-    host.step(Input::Removed { dbid: ONE });
+    host.step(AgentInput::Removed { dbid: ONE });
     assert_eq!(host.process(), ProcessState::Removed);
 }
 
@@ -454,7 +454,7 @@ fn a_watcher_is_notified_only_of_changes() {
     };
 
     assert_eq!(host.ask(AgentRequest::Watch { known_generation: generation }), None);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     let (_, response) = host.responses.pop().unwrap();
     let AgentResponse::Status { generation: later, instances, .. } = response else { panic!() };
 
@@ -491,7 +491,7 @@ fn a_removed_standby_never_touches_the_directory_of_its_successor() {
     };
     let mut host = Host::claimed();
     host.ask(want_all(3, vec![(ONE, standby(DesiredState::Removed, 0xA))]));
-    host.step(Input::Removed { dbid: ONE });
+    host.step(AgentInput::Removed { dbid: ONE });
     host.ask(want_all(3, vec![(Dbid(9), standby(DesiredState::Up, 0xB))]));
     assert_eq!(host.asked(), ["remove 2", "start 9 Up"]);
     host.ask(AgentRequest::SetRunning { dbid: ONE, up: true });
@@ -509,7 +509,7 @@ fn a_removed_standby_never_touches_the_directory_of_its_successor() {
 fn only_data_directories_of_stopped_instances_are_checked() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     host.save();
     assert_eq!(
         host.ask(AgentRequest::CheckDataDirs),
@@ -583,7 +583,7 @@ fn a_stopped_coordinator_can_be_forgotten_and_its_dbid_reused() {
     };
 
     host.ask(want_all(3, catalog(1, DesiredState::Up, 7)));
-    host.step(Input::Started { dbid: Dbid(1), pid: 5 });
+    host.step(AgentInput::Started { dbid: Dbid(1), pid: 5 });
     host.save();
     host.want(3, DesiredState::Up, 1);
     assert!(
@@ -592,7 +592,7 @@ fn a_stopped_coordinator_can_be_forgotten_and_its_dbid_reused() {
     );
     assert!(matches!(host.ask(forget(4, ONE)), Some(AgentResponse::Denied(_))), "it has data");
 
-    host.step(Input::Exited {
+    host.step(AgentInput::Exited {
         dbid: Dbid(1),
         cause: ExitCause::Interrupted,
         text: "signal 9".to_owned(),
@@ -633,7 +633,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     let config = support::pair();
     let accepted = ControlState {
         last_upload: None,
-        identity: outrigger_replica::control::Identity {
+        identity: outrigger_replica::Identity {
             cluster: CLUSTER,
             shard: ShardId(0),
             instance: InstanceId(0xA),
@@ -693,7 +693,7 @@ fn a_running_rebuild_is_stopped_for_the_next_order() {
     for next in [DesiredState::Down, DesiredState::Removed, DesiredState::Rebuild(Rebuild::Full)] {
         let mut host = Host::claimed();
         host.want(3, DesiredState::Rebuild(Rebuild::Full), 1);
-        host.step(Input::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
+        host.step(AgentInput::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
         host.save();
         assert_eq!(host.asked(), ["start 2 Rebuild(Full)"]);
         host.want(3, next, 2);

@@ -2,11 +2,9 @@
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{ArchiveRequest, ClusterSpec, LossPolicy, Request, Task};
-use outrigger_cluster::agent::AgentRequest;
-use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_net::message::Role;
-use outrigger_net::peer_identity::PeerIdentity;
+use outrigger_cluster::{AgentRequest, Dbid};
 use outrigger_net::rpc::{Call, Encoding, Principal, Service};
+use outrigger_net::{PeerIdentity, Role};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 const PRINCIPALS: [(Principal, char); 4] = [

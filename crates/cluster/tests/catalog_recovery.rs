@@ -5,24 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_cluster::agent::{
-    ControlState, DataDirState, InstanceInventory, InstanceSpec, ProcessState, StoredCatalogBackup,
-};
-use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
-use outrigger_cluster::catalog::{CatalogBackup, CatalogError, CatalogState, Change, PartitionMap};
-use outrigger_cluster::catalog_recovery::{
-    CatalogRecoveryError, CatalogRecoveryPlan, Caveat, ClusterInventory, CoordinatorTarget, Force,
-    HostInventory, QuorumState, plan,
-};
 use outrigger_cluster::placement::Role;
-use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_cluster::{
+    CatalogBackup, CatalogError, CatalogRecoveryError, CatalogRecoveryPlan, CatalogState, Change,
+    ClusterInventory, ClusterRunState, ControlState, CoordinatorTarget, DataDirState, Dbid,
+    DesiredState, Force, Host, HostInventory, Instance, InstanceInventory, InstanceSpec,
+    PartitionMap, ProcessState, QuorumState, RecoveryCaveat, StoredCatalogBackup,
+    plan_catalog_recovery,
 };
-use outrigger_replica::control::Identity;
-use outrigger_replica::rules::Rules;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_net::rpc::Encoding;
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{Identity, Rules};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 use proptest::prelude::*;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
@@ -219,11 +213,11 @@ fn target() -> CoordinatorTarget {
 }
 
 fn planned(found: &ClusterInventory) -> CatalogRecoveryPlan {
-    plan(found, &target(), Force::No).unwrap()
+    plan_catalog_recovery(found, &target(), Force::No).unwrap()
 }
 
 fn recovery_error(found: &ClusterInventory) -> CatalogRecoveryError {
-    plan(found, &target(), Force::No).unwrap_err()
+    plan_catalog_recovery(found, &target(), Force::No).unwrap_err()
 }
 
 /// Changes what its agent reports of an instance.
@@ -291,9 +285,9 @@ fn the_newest_configuration_that_a_replica_accepted_is_recorded_unchanged() {
     assert_eq!(plan.state.instances[&Dbid(1)].instance, FRESH);
 
     let expected = [
-        Caveat::BackupAge { host: "h3".to_owned(), epoch: 5 },
-        Caveat::NoStandby,
-        Caveat::HistoryLost,
+        RecoveryCaveat::BackupAge { host: "h3".to_owned(), epoch: 5 },
+        RecoveryCaveat::NoStandby,
+        RecoveryCaveat::HistoryLost,
     ];
     assert_eq!(plan.caveats, expected);
 }
@@ -323,7 +317,7 @@ fn the_new_coordinator_reuses_the_location_and_dbid_of_the_old_one() {
 }
 
 fn plan_at(found: &ClusterInventory, voter: &CoordinatorTarget) -> CatalogRecoveryPlan {
-    plan(found, voter, Force::No).unwrap()
+    plan_catalog_recovery(found, voter, Force::No).unwrap()
 }
 
 #[test]
@@ -334,7 +328,7 @@ fn a_coordinator_without_a_usable_location_is_refused() {
             data_dir: dir.map(str::to_owned),
             instance: FRESH,
         };
-        plan(found, &voter, Force::No).unwrap_err()
+        plan_catalog_recovery(found, &voter, Force::No).unwrap_err()
     };
 
     let all = inventory();
@@ -370,13 +364,13 @@ fn a_replica_that_does_not_report_is_listed() {
     let mut away = inventory();
     make_unreachable(&mut away, "h3");
     let plan = planned(&away);
-    assert!(
-        plan.caveats
-            .contains(&Caveat::AgentUnreachable { host: "h3".into(), reason: "no answer".into() })
-    );
+    assert!(plan.caveats.contains(&RecoveryCaveat::AgentUnreachable {
+        host: "h3".into(),
+        reason: "no answer".into()
+    }));
 
     let listed = plan.caveats.iter().find_map(|doubt| match doubt {
-        Caveat::MissingReports { shard, missing } => Some((*shard, missing[0].0)),
+        RecoveryCaveat::MissingReports { shard, missing } => Some((*shard, missing[0].0)),
         _ => None,
     });
     assert_eq!(listed, Some((ShardId(1), Dbid(5))));
@@ -387,7 +381,7 @@ fn a_replica_that_does_not_report_is_listed() {
         let mut lost = inventory();
         change(&mut lost, 5, |at| at.data = data);
         let doubts = planned(&lost).caveats;
-        assert!(doubts.iter().any(|doubt| matches!(doubt, Caveat::MissingReports { .. })));
+        assert!(doubts.iter().any(|doubt| matches!(doubt, RecoveryCaveat::MissingReports { .. })));
     }
 }
 
@@ -419,7 +413,7 @@ fn a_shard_that_never_held_a_row_is_left_out() {
     }
 
     let plan = planned(&fresh);
-    assert!(plan.caveats.contains(&Caveat::NeverCreated { shard: ShardId(1) }));
+    assert!(plan.caveats.contains(&RecoveryCaveat::NeverCreated { shard: ShardId(1) }));
     assert!(plan.state.instances.values().all(|row| row.shard != ShardId(1)));
 }
 
@@ -471,8 +465,11 @@ fn an_existing_catalog_blocks_the_recovery_unless_forced() {
     );
     assert!(refusal.to_string().contains("outrigger activate-standby --standby 10.0.0.3:5432"));
 
-    let plan = plan(&standby, &target(), Force::Yes).unwrap();
-    assert!(plan.caveats.contains(&Caveat::CatalogAbandoned { host: "h3".into(), dbid: Dbid(6) }));
+    let plan = plan_catalog_recovery(&standby, &target(), Force::Yes).unwrap();
+    assert!(
+        plan.caveats
+            .contains(&RecoveryCaveat::CatalogAbandoned { host: "h3".into(), dbid: Dbid(6) })
+    );
     assert_eq!(plan.old_replicas.len(), 2);
 }
 
@@ -490,7 +487,7 @@ fn a_coordinator_running_without_data_blocks_the_recovery_unless_forced() {
     change(&mut runs, 1, |at| at.process = ProcessState::Running { pid: 5 });
     assert!(matches!(recovery_error(&runs), CatalogRecoveryError::CatalogRunning { .. }));
 
-    let plan = plan(&runs, &target(), Force::Yes).unwrap();
+    let plan = plan_catalog_recovery(&runs, &target(), Force::Yes).unwrap();
     assert_eq!(
         plan.old_replicas,
         [("h1".to_owned(), Dbid(1), true)],
@@ -504,8 +501,8 @@ fn a_recovery_without_a_voter_majority_needs_force() {
     let mut few = inventory();
     few.voters.answered = 1;
     assert_eq!(recovery_error(&few), CatalogRecoveryError::NoMajority { answered: 1, voters: 3 });
-    let plan = plan(&few, &target(), Force::Yes).unwrap();
-    assert!(plan.caveats.contains(&Caveat::MissingVoters { answered: 1, voters: 3 }));
+    let plan = plan_catalog_recovery(&few, &target(), Force::Yes).unwrap();
+    assert!(plan.caveats.contains(&RecoveryCaveat::MissingVoters { answered: 1, voters: 3 }));
 }
 
 #[test]
@@ -518,7 +515,7 @@ fn a_coordinator_unknown_to_the_voters_needs_force_and_a_higher_epoch() {
         CatalogRecoveryError::UnknownCoordinator { reported: 1_000_005, promised: 5 }
     );
 
-    let plan = plan(&forced, &target(), Force::Yes).unwrap();
+    let plan = plan_catalog_recovery(&forced, &target(), Force::Yes).unwrap();
     assert_eq!(plan.highest_epoch, 1_000_005);
 }
 
@@ -584,7 +581,7 @@ fn an_instance_outside_every_configuration_is_listed() {
     let mut found = inventory();
     found.hosts.iter_mut().for_each(|host| host.backup = stored_backup(&state, 5, 11));
     let doubts = planned(&found).caveats;
-    assert!(doubts.contains(&Caveat::NotAReplica { dbid: Dbid(8), shard: ShardId(0) }));
+    assert!(doubts.contains(&RecoveryCaveat::NotAReplica { dbid: Dbid(8), shard: ShardId(0) }));
 }
 
 #[test]

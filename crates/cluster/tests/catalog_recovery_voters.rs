@@ -1,11 +1,11 @@
 //! Replacing the coordinator at the voters, as the recovery of a lost catalog does.
 
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::config::voters::{
+use outrigger_net::ConfigVersion;
+use outrigger_replica::Rules;
+use outrigger_replica::voters::{
     Acceptor, CatalogReplacement, Ineligibility, PaxosProposer, ProposerAction, ProposerIdentity,
     RegisterValue, VoterList,
 };
-use outrigger_replica::rules::Rules;
 use outrigger_wal::{Epoch, InstanceId};
 
 use crate::catalog_recovery::{CLUSTER, COORDINATOR, FRESH, inventory};

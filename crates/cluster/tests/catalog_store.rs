@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_cluster::catalog::{Catalog, CatalogError, Change};
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::config::register::{Conflict, DurableReport, Initiator};
-use outrigger_replica::rules::Rules;
-use outrigger_replica::store::{KeyRange, Pair, StateStore, StoreError};
+use outrigger_cluster::{Catalog, CatalogError, Change};
+use outrigger_net::ConfigVersion;
+use outrigger_replica::{
+    Conflict, DurableReport, Initiator, KeyRange, MemorySlots, Pair, Rules, StateStore, StoreError,
+};
 use outrigger_wal::format::RecordFlag;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, ShardId};
 use proptest::prelude::*;
@@ -18,16 +17,16 @@ use crate::support::{
     A, B, C, CLUSTER, Log, SHARD, catalog, create, log_record, next, pair, replica,
 };
 
-fn swap(seen: u64, new: outrigger_net::shard_config::ShardConfig, proposer: Initiator) -> Change {
+fn swap(seen: u64, new: outrigger_net::ShardConfig, proposer: Initiator) -> Change {
     let seen = ConfigVersion(seen);
     Change::SwapConfig { shard: SHARD, seen, new, proposer, reports: Vec::new() }
 }
 
-fn new_epoch(nonce: u128) -> outrigger_net::shard_config::ShardConfig {
+fn new_epoch(nonce: u128) -> outrigger_net::ShardConfig {
     next(&pair(), |new| new.epoch = Epoch { number: 2, nonce })
 }
 
-fn recorded(catalog: &Catalog) -> outrigger_net::shard_config::ShardConfig {
+fn recorded(catalog: &Catalog) -> outrigger_net::ShardConfig {
     catalog.read(|state| state.shards[&SHARD].register.config().cloned().unwrap())
 }
 
@@ -47,7 +46,7 @@ fn sample_log() -> Log {
             shard: ShardId(7),
             log: LogId(7),
             segment_bytes: 1 << 26,
-            config: outrigger_replica::config::register::first_config(InstanceId(7), vec![]),
+            config: outrigger_replica::first_config(InstanceId(7), vec![]),
         },
     );
     log
@@ -124,7 +123,7 @@ fn invalid_changes_are_refused_and_change_nothing() {
         shard: ShardId(shard),
         log: LogId(1),
         segment_bytes,
-        config: outrigger_replica::config::register::first_config(instance, vec![]),
+        config: outrigger_replica::first_config(instance, vec![]),
     };
 
     log.change(20, Change::CreateCluster { cluster: outrigger_wal::ClusterId(2) });
@@ -339,7 +338,7 @@ proptest! {
         let slots = MemorySlots::default();
         let mut store = catalog(&slots);
         let mut log = Log::default();
-        let trio = outrigger_net::shard_config::ShardConfig {
+        let trio = outrigger_net::ShardConfig {
             replicas: vec![replica(A, true, 0), replica(B, true, 0), replica(C, true, 0)],
             ..pair()
         };

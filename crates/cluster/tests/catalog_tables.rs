@@ -3,18 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, Host, Instance, MAX_HISTORY,
-};
-use outrigger_cluster::catalog::{
-    Catalog, CatalogError, CatalogState, Change, MoveProgress, PartitionMap,
-};
 use outrigger_cluster::placement::Role;
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::rules::Rules;
-use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_cluster::{
+    Catalog, CatalogError, CatalogState, Change, ClusterRunState, Dbid, DesiredState, Host,
+    Instance, MAX_HISTORY, MoveProgress, PartitionMap,
+};
+use outrigger_net::ConfigVersion;
+use outrigger_replica::{Initiator, KeyRange, MemorySlots, Rules, StateStore};
 use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use crate::support::{A, B, Log, SHARD, catalog, create, next, pair};

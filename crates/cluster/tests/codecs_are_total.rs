@@ -8,24 +8,18 @@ use outrigger_cluster::admin::{
     Incident, InstanceCondition, InstanceState, LossPolicy, RecoverMode, ReplicaState, Request,
     ShardCondition, ShardLocation, ShardState, Subject, Task, VoteState, VoteStatus,
 };
-use outrigger_cluster::agent::{ExitCause, ProcessState};
-use outrigger_cluster::catalog::state::SegmentStatus;
-use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, Rebuild,
-};
-use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
 use outrigger_cluster::placement::Role;
-use outrigger_net::codec::CodecError;
-use outrigger_net::rpc::{Encoding, VERSION};
-use outrigger_net::shard_config::{
-    AcceptedDataLoss as AcceptedLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind,
-    ShardConfig,
+use outrigger_cluster::{
+    Catalog, Change, ClusterRunState, Dbid, DesiredState, ExitCause, HistoryEntry, Host, Instance,
+    ProcessState, Rebuild, Record, SegmentStatus, Ticket,
 };
-use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, MemorySlots};
-use outrigger_replica::config::register::{DurableReport, Initiator};
-use outrigger_replica::rules::Rules;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_net::rpc::{Encoding, VERSION};
+use outrigger_net::{
+    AcceptedDataLoss as AcceptedLoss, CodecError, ConfigVersion, MinInSync, ReplicaInfo,
+    ReplicaKind, ShardConfig,
+};
+use outrigger_replica::{DualSlotFile, DurableReport, FileKind, Initiator, MemorySlots, Rules};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 use proptest::collection::vec;
 use proptest::prelude::*;
 

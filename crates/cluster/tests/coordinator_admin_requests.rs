@@ -1,13 +1,10 @@
 //! Tests of the coordinator's service for operators, clients and new instances.
 
 use outrigger_cluster::admin::{Answer, LossPolicy, Request};
-use outrigger_cluster::coordinator::{CATALOG, Input};
-use outrigger_cluster::placement;
-use outrigger_net::message::{Envelope, Message, Role};
+use outrigger_cluster::{CATALOG, Input, placement};
 use outrigger_net::rpc::{Encoding, Service};
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::config::Denial;
-use outrigger_replica::core::LinkId;
+use outrigger_net::{ConfigVersion, Envelope, Message, Role};
+use outrigger_replica::{Denial, LinkId};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
 
 use crate::support::{
@@ -122,7 +119,7 @@ fn promotion_without_a_candidate_is_refused() {
 
     let unknown = Request::Promote { shard: ShardId(8), loss: LossPolicy::None };
     assert!(world.denied(&unknown).contains("no content 8"));
-    let single = outrigger_replica::config::register::first_config(A, vec!["a:1".to_owned()]);
+    let single = outrigger_replica::first_config(A, vec!["a:1".to_owned()]);
     let mut world = World::new(vec![create(single)]);
     assert!(world.denied(&PROMOTE).contains("no other replica"));
 }
@@ -214,7 +211,7 @@ fn an_operator_of_another_cluster_is_refused() {
     let mut world = World::with_pair();
     let foreign = Envelope { cluster: ClusterId(7), ..world.envelope(OPERATOR) };
     world.frame(OPERATOR, foreign, support::hello(Role::Operator, InstanceId::default()));
-    assert_eq!(world.refusal(OPERATOR), Some(outrigger_net::message::RefusalReason::WrongCluster));
+    assert_eq!(world.refusal(OPERATOR), Some(outrigger_net::RefusalReason::WrongCluster));
 }
 
 #[test]
@@ -226,7 +223,7 @@ fn a_request_that_failed_to_append_is_refused_with_the_cause() {
     world.waiting.clear();
 
     let ticket = world.out.iter().find_map(|out| match out {
-        outrigger_cluster::coordinator::Action::Append { ticket, .. } => Some(*ticket),
+        outrigger_cluster::Action::Append { ticket, .. } => Some(*ticket),
         _ => None,
     });
     world

@@ -1,10 +1,8 @@
 //! Tests of creating a cluster, and of sending orders to agents until they confirm them.
 
 use outrigger_cluster::admin::Request;
-use outrigger_cluster::agent::AgentResponse;
-use outrigger_cluster::catalog::tables::{ClusterRunState, DesiredState};
-use outrigger_cluster::coordinator::{Action, Event, Input};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
+use outrigger_cluster::{Action, AgentResponse, ClusterRunState, DesiredState, Event, Input};
 use outrigger_wal::InstanceId;
 
 use crate::support;

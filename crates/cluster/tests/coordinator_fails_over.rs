@@ -1,14 +1,10 @@
 //! Tests of failover by the coordinator: when it must act, and when it must not.
 
 use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
-use outrigger_cluster::catalog::Change;
-use outrigger_cluster::coordinator::{Action, Input};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_net::message::{Envelope, Message, Role};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::Denial;
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::core::LinkId;
+use outrigger_cluster::{Action, Change, Input};
+use outrigger_net::{ConfigVersion, Envelope, Message, Role, ShardConfig};
+use outrigger_replica::{Denial, Initiator, LinkId};
 use outrigger_wal::{Lsn, ShardId};
 
 use crate::support::fleet::{Fleet, cluster_spec, dbid_of, instance_of, loss_in, own};
@@ -130,7 +126,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
     fleet.applies = true;
 
     let log = fleet.world.log.records.clone();
-    outrigger_replica::store::StateStore::apply(&*fleet.world.catalog, &log).unwrap();
+    outrigger_replica::StateStore::apply(&*fleet.world.catalog, &log).unwrap();
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
@@ -199,7 +195,7 @@ fn a_double_fault_heals_when_the_primary_returns() {
     assert!(
         fleet.orders.iter().all(|(dbid, wanted, _)| {
             *dbid != dbid_of(0, Primary)
-                || !matches!(wanted, outrigger_cluster::catalog::tables::DesiredState::Rebuild(_))
+                || !matches!(wanted, outrigger_cluster::DesiredState::Rebuild(_))
         }),
         "the last replica is never rebuilt: {:?}",
         fleet.orders

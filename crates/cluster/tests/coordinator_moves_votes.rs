@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use outrigger_cluster::admin::Request;
-use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::coordinator::{Action, Input};
 use outrigger_cluster::placement::Role::Mirror;
+use outrigger_cluster::{Action, AgentRequest, AgentResponse, Input};
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
+use outrigger_replica::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
 
 use crate::support::CLUSTER;
 use crate::support::fleet::{Fleet, host, instance_of, loss_in, own};

@@ -4,11 +4,9 @@ use outrigger_cluster::admin::{
     ClusterSpec, LossPolicy, OperationId, Outcome, RecoverMode, Replacement, ReplicaPlan, Request,
     Task,
 };
-use outrigger_cluster::agent::{ExitCause, ProcessState};
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance};
-use outrigger_cluster::coordinator::Input;
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_net::message::Message;
+use outrigger_cluster::{Dbid, DesiredState, ExitCause, Input, Instance, ProcessState};
+use outrigger_net::Message;
 use outrigger_wal::{InstanceId, ShardId};
 
 use crate::support::fleet::{Fleet, dbid_of, host, instance_of, row};

@@ -1,11 +1,9 @@
 //! Instances that run while a disk or a channel fails, and recoveries that race with their past.
 
 use outrigger_cluster::admin::{RecoverMode, Request, Task};
-use outrigger_cluster::coordinator::Action;
-use outrigger_cluster::detect::DiskVerdict;
-use outrigger_cluster::heartbeat::FlappingReplica;
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_net::message::Message;
+use outrigger_cluster::{Action, DiskVerdict, FlappingReplica};
+use outrigger_net::Message;
 use outrigger_net::rpc::Encoding;
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};

@@ -2,13 +2,10 @@
 //! standby.
 
 use outrigger_cluster::admin::{RecoverMode, Request, Task};
-use outrigger_cluster::agent::{ExitCause, ProcessState};
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
-use outrigger_cluster::coordinator::{CATALOG, Input};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{InstanceId, ShardId};
+use outrigger_cluster::{CATALOG, Dbid, DesiredState, ExitCause, Input, ProcessState, Rebuild};
+use outrigger_net::{ReplicaInfo, ShardConfig};
+use outrigger_wal::{DurableMark, InstanceId, ShardId};
 use proptest::prelude::*;
 
 use crate::support::fleet::{Fleet, STANDBY, catalog_row, dbid_of, host, instance_of, row};
@@ -371,7 +368,7 @@ proptest! {
     }
 }
 
-fn third_replica() -> (Dbid, outrigger_cluster::catalog::tables::Instance) {
+fn third_replica() -> (Dbid, outrigger_cluster::Instance) {
     let mut third = row(0, Mirror, "sdw3");
     third.instance = InstanceId(0x3333);
     third.data_dir = "/data/third".to_owned();

@@ -1,13 +1,11 @@
 //! Tests of the coordinator's service for instances: configurations, compare-and-swap, durability
 //! reports and refusals.
 
-use outrigger_cluster::coordinator::{Action, Event, Input};
-use outrigger_net::message::{Envelope, Message, RefusalReason, Role, SessionId};
+use outrigger_cluster::{Action, Event, Input};
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::LinkId;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, LogId, Lsn, ShardId};
+use outrigger_net::{Envelope, Message, RefusalReason, Role, SessionId, ShardConfig};
+use outrigger_replica::LinkId;
+use outrigger_wal::{ClusterId, DurableMark, Epoch, LogId, Lsn, ShardId};
 
 use crate::support::{A, B, C, SHARD, World, create, epoch, hello, next, pair};
 
@@ -326,7 +324,7 @@ fn the_coordinator_serves_only_while_its_own_replica_is_primary() {
 
 #[test]
 fn a_coordinator_over_the_catalog_of_another_cluster_does_not_serve() {
-    let founded = outrigger_cluster::catalog::Change::CreateCluster { cluster: ClusterId(0xBAD) };
+    let founded = outrigger_cluster::Change::CreateCluster { cluster: ClusterId(0xBAD) };
     let mut world = World::not_serving(vec![founded, create(pair())]);
     world.step(Input::Serving(Some(epoch(3))));
     assert_eq!((world.alarms(), world.coordinator.serving()), (1, None));

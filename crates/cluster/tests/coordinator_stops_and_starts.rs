@@ -1,10 +1,8 @@
 //! Tests of stopping, starting and rebalancing a cluster, as a whole or host by host.
 
 use outrigger_cluster::admin::{LossPolicy, Request, ShardCondition, Task};
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState};
-use outrigger_cluster::coordinator::{Action, Input};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
+use outrigger_cluster::{Action, ClusterRunState, Dbid, DesiredState, Input, ProcessState};
 use outrigger_wal::ShardId;
 
 use crate::support::OPERATOR;

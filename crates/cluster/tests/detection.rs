@@ -1,8 +1,10 @@
 //! Tests of the failure detector: heartbeats, refused connections, lost connections and reports of
 //! agents.
 
-use outrigger_cluster::detect::{Action, DetectOptions, Detector, FailureReason, Health, Input};
-use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+use outrigger_cluster::{
+    DetectOptions, Detector, DetectorAction, DetectorInput, FailureReason, Health, Heartbeat,
+    InstancePhase, ReplicaProgress,
+};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros, ShardId};
 use proptest::prelude::*;
 
@@ -36,7 +38,7 @@ fn a_responding_instance_is_up_and_probed_each_interval() {
 fn an_exited_process_is_reported_by_its_agent_at_once() {
     let mut world = World::of(2);
     world.set(0, Answers::Silent);
-    world.tell(Input::Exited { instance: A, incarnation: Some(1) });
+    world.tell(DetectorInput::Exited { instance: A, incarnation: Some(1) });
     assert_eq!(reason(world.health(A)), FailureReason::Exited);
     assert_eq!(world.changes.len(), 1);
 }
@@ -46,7 +48,7 @@ fn a_lost_connection_and_one_refusal_prove_a_death() {
     let mut world = World::of(2);
     let began = world.now;
     world.set(0, Answers::Refuses);
-    world.tell(Input::Disconnected { instance: A });
+    world.tell(DetectorInput::Disconnected { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
 
     world.run(2);
@@ -67,14 +69,14 @@ fn two_refusals_prove_a_death_and_the_second_probe_follows_at_once() {
 #[test]
 fn one_refusal_only_raises_suspicion() {
     let mut world = World::of(2);
-    world.tell(Input::ConnectionRefused { instance: A });
+    world.tell(DetectorInput::ConnectionRefused { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
 
     world.run(10);
     assert_eq!(world.health(A), Health::Up);
 
     // A second refusal long afterwards counts as a first one.
-    world.tell(Input::ConnectionRefused { instance: A });
+    world.tell(DetectorInput::ConnectionRefused { instance: A });
     world.run(10);
     assert_eq!(world.health(A), Health::Up);
     assert!(world.dead().is_empty());
@@ -92,7 +94,7 @@ fn more_retries_take_more_refusals() {
         let mut world = World::with(1, options(retries));
         for refusal in 0..=retries {
             assert!(!world.health(A).is_dead(), "{refusal} of {retries}");
-            world.tell(Input::ConnectionRefused { instance: A });
+            world.tell(DetectorInput::ConnectionRefused { instance: A });
         }
         assert_eq!(reason(world.health(A)), FailureReason::Refused);
     }
@@ -102,10 +104,10 @@ fn more_retries_take_more_refusals() {
 fn a_process_that_has_connected_is_not_dead_for_the_exit_of_the_one_before() {
     let mut world = World::of(2);
     world.set(0, Answers::Refuses);
-    world.tell(Input::Exited { instance: A, incarnation: None });
+    world.tell(DetectorInput::Exited { instance: A, incarnation: None });
     world.run(200);
     world.up(0, 2);
-    world.tell(Input::Connected { instance: A });
+    world.tell(DetectorInput::Connected { instance: A });
     assert!(!world.health(A).is_dead(), "{:?}", world.health(A));
 }
 
@@ -115,7 +117,7 @@ fn a_silent_instance_is_asked_as_soon_as_it_connects() {
     world.set(0, Answers::Silent);
     world.run(1_020);
     world.up(0, 2);
-    world.tell(Input::Connected { instance: A });
+    world.tell(DetectorInput::Connected { instance: A });
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
 
     world.run(1);
@@ -125,7 +127,7 @@ fn a_silent_instance_is_asked_as_soon_as_it_connects() {
 #[test]
 fn a_lost_connection_alone_proves_nothing() {
     let mut world = World::of(2);
-    world.tell(Input::Disconnected { instance: A });
+    world.tell(DetectorInput::Disconnected { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
     // It is probed at once, and responds.
     world.run(1);
@@ -139,13 +141,16 @@ fn an_answer_from_before_the_connection_was_lost_clears_no_suspicion() {
     world.run(100);
 
     let last = *world.asked[&A].last().unwrap();
-    world.tell(Input::Disconnected { instance: A });
+    world.tell(DetectorInput::Disconnected { instance: A });
 
     // The heartbeat was sent before the process died.
-    world.tell(Input::Heartbeat { from: A, heartbeat: Heartbeat { counter: last, ..beat(A, 1) } });
+    world.tell(DetectorInput::Heartbeat {
+        from: A,
+        heartbeat: Heartbeat { counter: last, ..beat(A, 1) },
+    });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
 
-    world.tell(Input::ConnectionRefused { instance: A });
+    world.tell(DetectorInput::ConnectionRefused { instance: A });
     assert_eq!(reason(world.health(A)), FailureReason::Refused);
 }
 
@@ -242,7 +247,7 @@ fn late_and_duplicate_heartbeats_have_no_effect() {
 
     for _ in 0..5 {
         world.run(100);
-        world.tell(Input::Heartbeat {
+        world.tell(DetectorInput::Heartbeat {
             from: A,
             heartbeat: Heartbeat { counter: old, ..beat(A, 1) },
         });
@@ -295,7 +300,7 @@ fn an_unsolicited_heartbeat_is_refused_and_counted() {
     let mut world = World::of(1);
     world.set(0, Answers::Silent);
     world.run(400);
-    world.tell(Input::Heartbeat {
+    world.tell(DetectorInput::Heartbeat {
         from: A,
         heartbeat: Heartbeat { counter: 1 << 40, ..beat(A, 1) },
     });
@@ -347,8 +352,11 @@ fn a_late_heartbeat_of_an_exited_process_is_ignored() {
     world.run(100);
 
     let last = *world.asked[&A].last().unwrap();
-    world.tell(Input::Exited { instance: A, incarnation: Some(1) });
-    world.tell(Input::Heartbeat { from: A, heartbeat: Heartbeat { counter: last, ..beat(A, 1) } });
+    world.tell(DetectorInput::Exited { instance: A, incarnation: Some(1) });
+    world.tell(DetectorInput::Heartbeat {
+        from: A,
+        heartbeat: Heartbeat { counter: last, ..beat(A, 1) },
+    });
     assert_eq!(reason(world.health(A)), FailureReason::Exited);
     assert_eq!((world.detector.counters().late, world.strangers.len()), (1, 0));
 
@@ -363,14 +371,14 @@ fn an_exit_report_of_an_earlier_process_is_ignored() {
     let mut world = World::of(1);
     world.up(0, 2);
     world.run(100);
-    world.tell(Input::Exited { instance: A, incarnation: Some(1) });
+    world.tell(DetectorInput::Exited { instance: A, incarnation: Some(1) });
     assert_eq!(world.health(A), Health::Up);
 }
 
 #[test]
 fn an_exit_without_an_incarnation_counts_until_the_next_heartbeat() {
     let mut world = World::of(1);
-    world.tell(Input::Exited { instance: A, incarnation: None });
+    world.tell(DetectorInput::Exited { instance: A, incarnation: None });
     assert_eq!(reason(world.health(A)), FailureReason::Exited);
     world.run(101);
     assert_eq!(world.health(A), Health::Up);
@@ -570,7 +578,7 @@ fn a_process_that_never_started_is_reported_by_its_agent() {
     let mut world = World::of(1);
     world.set(2, Answers::Refuses);
     world.watch(InstanceId(2));
-    world.tell(Input::Exited { instance: InstanceId(2), incarnation: None });
+    world.tell(DetectorInput::Exited { instance: InstanceId(2), incarnation: None });
     assert_eq!(reason(world.health(InstanceId(2))), FailureReason::Exited);
 }
 
@@ -578,14 +586,14 @@ fn a_process_that_never_started_is_reported_by_its_agent() {
 fn a_lost_agent_proves_nothing() {
     let mut world = World::of(2);
     world.asked.clear();
-    world.tell(Input::AgentDisconnected { instance: A });
+    world.tell(DetectorInput::AgentDisconnected { instance: A });
     assert_eq!((world.asked[&A].len(), world.health(A)), (1, Health::Up));
 }
 
 #[test]
 fn an_unwatched_instance_is_neither_probed_nor_judged() {
     let mut world = World::of(2);
-    world.tell(Input::Unwatch { instance: A });
+    world.tell(DetectorInput::Unwatch { instance: A });
     world.set(0, Answers::Silent);
     world.asked.clear();
     world.run(5_000);
@@ -598,9 +606,12 @@ fn a_heartbeat_of_an_earlier_watch_does_not_count() {
     let mut world = World::of(1);
     let old = *world.asked[&A].last().unwrap();
     world.set(0, Answers::Silent);
-    world.tell(Input::Unwatch { instance: A });
+    world.tell(DetectorInput::Unwatch { instance: A });
     world.watch(A);
-    world.tell(Input::Heartbeat { from: A, heartbeat: Heartbeat { counter: old, ..beat(A, 1) } });
+    world.tell(DetectorInput::Heartbeat {
+        from: A,
+        heartbeat: Heartbeat { counter: old, ..beat(A, 1) },
+    });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
     assert_eq!((world.detector.counters().late, world.strangers.len()), (1, 0));
 }
@@ -617,7 +628,7 @@ fn a_detector_without_instances_sends_nothing() {
     // As in WarehousePG without segments, where FTS is inactive.
     let mut detector = Detector::new(CLUSTER, DetectOptions::default(), Micros(0));
     let mut out = Vec::new();
-    detector.step(Micros(5), Input::Tick, &mut out);
+    detector.step(Micros(5), DetectorInput::Tick, &mut out);
     assert_eq!((out.len(), detector.deadline()), (0, None));
 }
 
@@ -645,20 +656,20 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..80)
 }
 
-fn event(kind: u8, instance: u128, counter: u64, incarnation: u64) -> Input {
+fn event(kind: u8, instance: u128, counter: u64, incarnation: u64) -> DetectorInput {
     let instance = InstanceId(instance);
     let named = Heartbeat { counter, ..beat(instance, incarnation) };
     let reading = Heartbeat { counter, ..recovering(instance, incarnation, Some(counter)) };
     match kind {
-        0 | 1 => Input::Watch { instance, shard: shard_of(instance) },
-        2 => Input::Unwatch { instance },
-        3 => Input::Heartbeat { from: instance, heartbeat: named },
-        4 => Input::Heartbeat { from: instance, heartbeat: reading },
-        5 => Input::ConnectionRefused { instance },
-        6 => Input::Disconnected { instance },
-        7 => Input::Connected { instance },
-        8 => Input::Exited { instance, incarnation: incarnation.checked_sub(1) },
-        _ => Input::AgentDisconnected { instance },
+        0 | 1 => DetectorInput::Watch { instance, shard: shard_of(instance) },
+        2 => DetectorInput::Unwatch { instance },
+        3 => DetectorInput::Heartbeat { from: instance, heartbeat: named },
+        4 => DetectorInput::Heartbeat { from: instance, heartbeat: reading },
+        5 => DetectorInput::ConnectionRefused { instance },
+        6 => DetectorInput::Disconnected { instance },
+        7 => DetectorInput::Connected { instance },
+        8 => DetectorInput::Exited { instance, incarnation: incarnation.checked_sub(1) },
+        _ => DetectorInput::AgentDisconnected { instance },
     }
 }
 
@@ -677,19 +688,19 @@ proptest! {
             let event = match step {
                 Step::Pass(micros) => {
                     now = now.plus(micros);
-                    Input::Tick
+                    DetectorInput::Tick
                 }
                 Step::Event(kind, instance, counter, incarnation) => {
                     event(kind, instance, counter, incarnation)
                 }
             };
-            if let Input::Unwatch { instance } = event {
+            if let DetectorInput::Unwatch { instance } = event {
                 changes.remove(&instance);
             }
             detector.step(now, event, &mut out);
             prop_assert!(detector.deadline().is_none_or(|due| due > now));
             for out in out {
-                let Action::HealthChanged { instance, health, .. } = out else { continue };
+                let DetectorAction::HealthChanged { instance, health, .. } = out else { continue };
                 let before = changes.insert(instance, health);
                 prop_assert!(before.is_none_or(|before| !before.is_same_state(&health)));
                 let known = detector.observation(instance).unwrap();

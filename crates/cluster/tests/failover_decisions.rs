@@ -1,12 +1,10 @@
 //! Tests of the failover decision: one for each row of the table in `docs/design/failover.md`.
 
-use outrigger_cluster::detect::{DetectOptions, FailureReason, Health, Input};
-use outrigger_cluster::failover::{
-    CatalogTrust, Decision, Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer,
-    decide,
+use outrigger_cluster::{
+    CatalogTrust, Decision, DetectOptions, DetectorInput, FailureReason, Health, Heartbeat,
+    Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer, decide_failover,
 };
-use outrigger_cluster::heartbeat::Heartbeat;
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 use proptest::prelude::*;
 
@@ -89,8 +87,8 @@ impl Case {
             now: NOW,
         };
 
-        let decision = decide(&shard_view, &DetectOptions::default());
-        assert_eq!(decision, decide(&shard_view, &DetectOptions::default()));
+        let decision = decide_failover(&shard_view, &DetectOptions::default());
+        assert_eq!(decision, decide_failover(&shard_view, &DetectOptions::default()));
         decision
     }
 }
@@ -454,7 +452,7 @@ fn decided(world: &World, config: &ShardConfig) -> Decision {
         catalog_trust: CatalogTrust::Verified,
         now: Micros(world.now),
     };
-    decide(&shard_view, world.detector.options())
+    decide_failover(&shard_view, world.detector.options())
 }
 
 /// Shard n: instance 2n is the primary, and 2n + 1 is in sync.
@@ -484,7 +482,7 @@ fn a_killed_primary_is_failed_over_within_one_interval() {
         let mut world = World::of(2);
         world.set(0, Answers::Refuses);
         if line {
-            world.tell(Input::Disconnected { instance: InstanceId(0) });
+            world.tell(DetectorInput::Disconnected { instance: InstanceId(0) });
         }
 
         let (took, decision) = until_decided(&mut world, &shard(0), 1_000);
@@ -657,7 +655,7 @@ proptest! {
         let isolated = all[0].health == UP && all[0].isolated_micros >= 1_000_000;
         let stands = if idle || isolated { dead(FailureReason::NotServing) } else { all[0].health };
         let primary = watched[0].then_some(stands);
-        match decide(&shard_view, &DetectOptions::default()) {
+        match decide_failover(&shard_view, &DetectOptions::default()) {
             Decision::Promote { to } => {
                 let replica = replicas.iter().find(|replica| replica.instance == to).unwrap();
                 prop_assert!(to != A && config.is_in_sync(to) && !replica.below_floor && proved);

@@ -3,12 +3,11 @@
 #[path = "../../../fuzz/bodies/heartbeat.rs"]
 mod body;
 
-use outrigger_cluster::heartbeat::{
+use outrigger_cluster::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
-    HeartbeatRequest, InstancePhase, ReplicaProgress,
+    HeartbeatRequest, InstancePhase, ReplicaProgress, Usage,
 };
-use outrigger_cluster::service::usage::Usage;
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use proptest::prelude::*;
 

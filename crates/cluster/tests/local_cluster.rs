@@ -4,9 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_replica::config::LocalCluster;
-use outrigger_replica::runtime::{Replica, ReplicaError};
-use outrigger_replica::store::PairStore;
+use outrigger_replica::{LocalCluster, PairStore, Replica, ReplicaError};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

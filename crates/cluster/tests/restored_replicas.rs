@@ -5,12 +5,10 @@
 //! promoted.
 
 use outrigger_cluster::admin::{CaveatKind, RecoverMode, Request, Task};
-use outrigger_cluster::agent::ExitCause;
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
-use outrigger_cluster::placement;
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_net::message::{Envelope, Message, Role, SessionId};
-use outrigger_replica::core::LinkId;
+use outrigger_cluster::{Dbid, DesiredState, ExitCause, placement};
+use outrigger_net::{Envelope, Message, Role, SessionId};
+use outrigger_replica::LinkId;
 use outrigger_wal::{Epoch, Lsn, ShardId};
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};

@@ -19,12 +19,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::store::{ClientId, Op, Rows, Write};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::register::first_config;
-use outrigger_replica::control::Identity;
-use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica, ReplicaOptions};
+use outrigger_kv::{ClientId, LsmOptions, LsmStore, Op, Rows, Write};
+use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_replica::{ConfigSink, ConfigStore, Identity, Replica, ReplicaOptions, first_config};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId, Wal, WalOptions};
 
 type Failure = Box<dyn Error + Send + Sync>;

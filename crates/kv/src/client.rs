@@ -29,9 +29,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcError, Service};
-use outrigger_net::transport::Backoff;
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::runtime::{ReadToken, SyncLevel};
+use outrigger_net::{Backoff, Tls};
+use outrigger_replica::{ReadToken, SyncLevel};
 use outrigger_wal::format::record_frame_bytes;
 use outrigger_wal::{Epoch, Lsn};
 use parking_lot::Mutex;

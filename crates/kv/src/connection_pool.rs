@@ -8,11 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_cluster::service::routing_table::{PrimaryRoute, RoutingTable};
-use outrigger_net::message::Role;
+use outrigger_cluster::{PrimaryRoute, RoutingTable};
 use outrigger_net::rpc::{RpcConnection, RpcError, RpcTarget};
-use outrigger_net::transport::first_success;
-use outrigger_net::transport::tls::Tls;
+use outrigger_net::{Role, Tls, first_success};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::timeout;

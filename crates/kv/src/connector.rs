@@ -8,11 +8,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use outrigger_cluster::admin::ShardLocation;
-use outrigger_cluster::admin_rpc::locate_shard;
-use outrigger_net::message::Role;
+use outrigger_cluster::locate_shard;
 use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget, Service};
-use outrigger_net::transport::first_success;
-use outrigger_net::transport::tls::Tls;
+use outrigger_net::{Role, Tls, first_success};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};

@@ -10,13 +10,12 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
+use outrigger_net::CodecError;
 use serde::de::{self, DeserializeOwned, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::protocol::MAX_ROWS;
-
 pub(crate) const VERSION: u8 = 3;
+pub(crate) const MAX_LIST_ITEMS: usize = 4096;
 const MAX_TEXT_BYTES: usize = 1024;
 
 #[expect(clippy::expect_used, reason = "postcard refuses only sequences of unknown length")]
@@ -41,7 +40,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     }
 }
 
-/// For `deserialize_with` on every list. It reads at most [`MAX_ROWS`] items, and allocates only for
+/// For `deserialize_with` on every list. It reads at most [`MAX_LIST_ITEMS`] items, and allocates only for
 /// those that are really there.
 ///
 /// An item of two bytes can take 64 in memory, so the size of a message is not enough of a limit.
@@ -59,14 +58,14 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
     type Value = Vec<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a list of at most {MAX_ROWS} items")
+        write!(f, "a list of at most {MAX_LIST_ITEMS} items")
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Vec<T>, A::Error> {
         let mut items = Vec::new();
         while let Some(item) = sequence.next_element()? {
-            if items.len() == MAX_ROWS {
-                return Err(de::Error::invalid_length(MAX_ROWS + 1, &self));
+            if items.len() == MAX_LIST_ITEMS {
+                return Err(de::Error::invalid_length(MAX_LIST_ITEMS + 1, &self));
             }
             items.push(item);
         }

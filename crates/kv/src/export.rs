@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// Returns a row as JSON. A field that is not UTF-8 is named `key_base64` or `value_base64`.
 #[must_use]
-pub fn to_json(key: &[u8], value: &[u8]) -> Value {
+pub fn row_to_json(key: &[u8], value: &[u8]) -> Value {
     let field = |(name, bytes): (&str, &[u8])| match str::from_utf8(bytes) {
         Ok(text) => (name.to_owned(), text.to_owned()),
         Err(_) => (format!("{name}_base64"), BASE64_STANDARD.encode(bytes)),
@@ -19,19 +19,19 @@ pub fn to_json(key: &[u8], value: &[u8]) -> Value {
 
 /// Returns the line of a row, without its end.
 #[must_use]
-pub fn to_line(key: &[u8], value: &[u8]) -> String {
+pub fn to_export_line(key: &[u8], value: &[u8]) -> String {
     // A byte order mark counts as special, because many programs drop it when they read text.
     let is_special = |character: char| character.is_control() || character == '\u{FEFF}';
     let plain = |bytes| str::from_utf8(bytes).ok().filter(|text| !text.contains(is_special));
     match plain(key).zip(plain(value)) {
         Some((key, value)) => format!("{key}\t{value}"),
-        None => to_json(key, value).to_string(),
+        None => row_to_json(key, value).to_string(),
     }
 }
 
 /// Returns the key and the value in a line of either form.
 #[must_use]
-pub fn parse_line(line: &str) -> Option<(Bytes, Bytes)> {
+pub fn parse_export_line(line: &str) -> Option<(Bytes, Bytes)> {
     if let Some((key, value)) = line.split_once('\t') {
         if value.contains('\t') {
             return None;

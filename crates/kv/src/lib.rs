@@ -4,37 +4,53 @@
 #![forbid(unsafe_code)]
 
 mod admission;
-pub mod buckets;
-pub mod client;
+mod buckets;
+mod client;
 mod connection_pool;
-pub mod connector;
+mod connector;
 mod encoding;
-pub mod export;
-pub mod lsm;
+mod export;
+mod lsm;
 mod migration;
 mod promotion_queue;
-pub mod protocol;
+mod protocol;
 mod range_reads;
 mod router;
 mod routes;
 mod service;
-pub mod store;
+mod store;
+
+pub use buckets::{
+    BUCKETS, Bucket, BucketAssignment, BucketMove, Buckets, BucketsError, MapVersion, MoveState,
+    MoveStep, bucket_of,
+};
+pub use client::{Client, ClientError, ClientOptions, MAX_OPEN_WRITES, PendingWrite, WriteAck};
+pub use connector::Route;
+pub use export::{parse_export_line, row_to_json, to_export_line};
+pub use lsm::{LsmOptions, LsmStore};
+pub use protocol::{
+    Answer, BucketOwners, BucketSet, Change, CommitPosition, MAX_BODY_BYTES, MAX_KEY_BYTES,
+    MAX_ROWS, MAX_VALUE_BYTES, PAGE_BYTES, ReadConsistency, ReplicaJoin, Request, Status, Token,
+    Truncation,
+};
+pub use store::{
+    BucketOwnership, ClientId, FOLLOW_MARKS, MemoryStore, MoveToken, Op, Ownership,
+    OwnershipChange, OwnershipError, OwnershipVersion, Rows, SCAN_BYTES, SessionLimits, Write,
+    WriteError, WriteStatus, row_key, row_range,
+};
 
 use std::path::Path;
 use std::sync::Arc;
 
-use lsm::{LsmOptions, LsmStore};
 use migration::Mover;
-use outrigger_cluster::config::InstanceConfig;
-use outrigger_cluster::service::application::{Application, ClientRouter};
-use outrigger_cluster::service::partition_map_writer::PartitionMapWriter;
-use outrigger_cluster::service::routing_table::RoutingTable;
-use outrigger_node::rebuild::OpenStore;
-use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_cluster::{
+    Application, ClientRouter, InstanceConfig, PartitionMapWriter, RoutingTable,
+};
+use outrigger_node::OpenStore;
+use outrigger_replica::{StateStore, StoreError};
 use router::{Router, RouterOptions, RouterRequests};
 use routes::RouteReceiver;
 use service::Service;
-use store::Rows;
 use tokio::sync::watch;
 
 fn store_options(config: &InstanceConfig) -> LsmOptions {
@@ -52,7 +68,7 @@ pub fn open_application(
 ) -> Result<Application, StoreError> {
     let store = Arc::new(LsmStore::open(directory, store_options(config))?);
     let requests = Service::new(Arc::clone(&store) as Arc<dyn Rows>);
-    Ok(Application { store, requests, follow_marks: Some(store::FOLLOW_MARKS) })
+    Ok(Application { store, requests, follow_marks: Some(FOLLOW_MARKS) })
 }
 
 /// Returns a function that opens the store of an instance with this configuration.
@@ -74,7 +90,7 @@ pub fn open_store(directory: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
 pub fn start_router(
     tables: watch::Receiver<Arc<RoutingTable>>,
     map_writer: PartitionMapWriter,
-    tls: Option<outrigger_net::transport::tls::Tls>,
+    tls: Option<outrigger_net::Tls>,
 ) -> ClientRouter {
     let routes = RouteReceiver::new(tables);
     let mover = Mover::new(routes.clone(), map_writer, tls.clone());

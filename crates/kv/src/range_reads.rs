@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 

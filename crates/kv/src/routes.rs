@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use outrigger_cluster::service::routing_table::RoutingTable;
+use outrigger_cluster::RoutingTable;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

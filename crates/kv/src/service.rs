@@ -18,12 +18,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::service::application::ApplicationRequests;
-use outrigger_cluster::service::usage::record_commit;
+use outrigger_cluster::{ApplicationRequests, record_commit};
 use outrigger_net::rpc::{ClientHandle, RequestHandler, Service as ServiceNumber, Services};
-use outrigger_replica::core::Role;
-use outrigger_replica::runtime::{
-    CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, Status as ReplicaStatus,
+use outrigger_replica::{
+    CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, Role, Status as ReplicaStatus,
     SyncLevel,
 };
 use outrigger_wal::Lsn;
@@ -605,10 +603,7 @@ pub(crate) fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
 #[cfg(test)]
 mod tests {
     use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcTarget};
-    use outrigger_replica::config::LocalCluster;
-    use outrigger_replica::runtime::ClientService;
-    use outrigger_replica::store::StateStore;
-    use outrigger_replica::store::StoreError;
+    use outrigger_replica::{ClientService, LocalCluster, StateStore, StoreError};
     use outrigger_testkit::eventually_async;
     use outrigger_wal::format::MIN_SEGMENT_BYTES;
     use outrigger_wal::{ClusterId, ShardId};
@@ -687,7 +682,7 @@ mod tests {
                 cluster: ClusterId(7),
                 shard: ShardId(0),
                 instance: self.replica.instance(),
-                role: outrigger_net::message::Role::Client,
+                role: outrigger_net::Role::Client,
             };
             self.runtime.block_on(RpcConnection::connect(&target, None)).unwrap()
         }
@@ -721,7 +716,7 @@ mod tests {
         let instance = TestInstance::open();
         let own = instance.replica.serving_epoch().unwrap();
         let epoch = outrigger_wal::Epoch { nonce: own.nonce ^ 1, ..own };
-        let write = outrigger_replica::runtime::ReadToken { epoch, end: Lsn(9000) };
+        let write = outrigger_replica::ReadToken { epoch, end: Lsn(9000) };
         let consistency = ReadConsistency::Token(crate::protocol::Token { shard: 0, write });
         let read = Request::Read { key: Bytes::new(), consistency, timeout_millis: u32::MAX };
         let answer = instance.request(&instance.connect(), &read);

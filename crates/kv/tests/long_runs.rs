@@ -3,9 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::store::{ClientId, MemoryStore, Op, Rows, SessionLimits, Write};
-use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_kv::{ClientId, LsmOptions, LsmStore, MemoryStore, Op, Rows, SessionLimits, Write};
+use outrigger_replica::{KeyRange, StateStore};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::store::{
-    ClientId, MAX_KEY_BYTES, MemoryStore, Op, Rows, SessionLimits, Write, WriteStatus,
+use outrigger_kv::{
+    ClientId, LsmOptions, LsmStore, MAX_KEY_BYTES, MemoryStore, Op, Rows, SessionLimits, Write,
+    WriteStatus,
 };
-use outrigger_replica::store::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{KeyRange, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use tempfile::TempDir;

@@ -2,7 +2,7 @@
 //! memtable. It then makes checkpoints on its own, in the middle of runs, and compacts all the
 //! time.
 
-use outrigger_kv::lsm::LsmOptions;
+use outrigger_kv::LsmOptions;
 use outrigger_replica::conformance::{self, StoreFactory};
 
 use crate::store_support::{Lsm, Memory};

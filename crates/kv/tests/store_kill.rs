@@ -6,9 +6,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::store::MemoryStore;
-use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_kv::{LsmOptions, LsmStore, MemoryStore};
+use outrigger_replica::{KeyRange, StateStore};
 use outrigger_testkit::Process;
 use outrigger_wal::format::Record;
 

@@ -6,8 +6,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use outrigger_wal::format::EpochEntry;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
 
 use crate::shard_config::{
     AcceptedDataLoss, ConfigVersion, Copies, MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_REPLICAS,
@@ -90,13 +89,6 @@ impl<'a> FieldReader<'a> {
     #[must_use]
     pub fn from_bytes(source: &'a Bytes) -> Self {
         Self { rest: source, source: Some(source) }
-    }
-
-    /// Reads a leading version byte, which must be `known`.
-    pub fn versioned(bytes: &'a [u8], known: u8) -> Result<Self, CodecError> {
-        let mut take = Self::new(bytes);
-        take.expect_version(known)?;
-        Ok(take)
     }
 
     /// Reads a version byte, which must be `known`.
@@ -331,12 +323,6 @@ impl FieldWriter {
     #[must_use]
     pub const fn new(bytes: BytesMut) -> Self {
         Self { bytes, error: None }
-    }
-
-    /// Creates a writer that begins with a version byte.
-    #[must_use]
-    pub fn versioned(version: u8) -> Self {
-        Self::with_head(&[version])
     }
 
     /// Creates a writer that begins with these bytes.

@@ -10,9 +10,7 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use outrigger_net::frame::{Limits, encode};
-//! use outrigger_net::message::{Envelope, Message};
-//! use outrigger_net::transport::Connection;
+//! use outrigger_net::{Connection, Envelope, FrameLimits, Message, encode_frame};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), outrigger_net::Error> {
@@ -40,34 +38,54 @@
 //! They pass blocks exactly as they are on disk. To stream a log to a mirror, start with the crate
 //! `outrigger-replica`, which drives them for you.
 //!
-//! [`Connection`]: crate::transport::Connection
-//! [`dial`]: crate::transport::dial()
-//! [`Listener`]: crate::transport::Listener
-//! [`Message`]: crate::message::Message
-//! [`Outbox`]: crate::transport::Outbox
-//! [`PeerEvent`]: crate::transport::PeerEvent
-//! [`Receiver`]: crate::receiver::Receiver
 //! [`RpcClient`]: crate::rpc::RpcClient
-//! [`Sender`]: crate::sender::Sender
 //! [`Services`]: crate::rpc::Services
 #![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
-pub mod codec;
+mod codec;
 mod error;
-pub mod frame;
-pub mod handshake;
+mod frame;
+mod handshake;
 
-#[doc(hidden)]
-pub mod log_limit;
-pub mod message;
-pub mod path_monitor;
-pub mod peer_identity;
-pub mod receiver;
+mod log_limit;
+mod message;
+mod path_monitor;
+mod peer_identity;
+mod receiver;
 pub mod rpc;
-pub mod sender;
+mod sender;
 mod service;
-pub mod shard_config;
-pub mod transport;
+mod shard_config;
+mod transport;
 
+pub use codec::{CodecError, FieldReader, FieldWriter, truncated};
 pub use error::Error;
+pub use frame::{
+    FRAME_HEAD_BYTES, FRAME_MAGIC, FRAME_VERSION, Frame, FrameDecoder, FrameLimits, MAX_ADDRESSES,
+    MAX_BODY_BYTES, MAX_EPOCHS, MAX_GREETING_BYTES, MAX_REPLICAS, body_bytes, encode_frame,
+    encode_response, split_blocks,
+};
+pub use handshake::{
+    Divergence, LocalIdentity, Negotiated, RebuildReason, Verdict, check_hello, check_welcome,
+    compare_histories, find_divergence, naming,
+};
+#[doc(hidden)]
+pub use log_limit::LogLimit;
+pub use message::{
+    Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
+};
+pub use path_monitor::{PathAction, PathMonitor, PathOptions};
+pub use peer_identity::{MAX_NAME_BYTES, PeerIdentity, agent_id, is_valid_name};
+pub use receiver::{Receiver, ReceiverStage};
+pub use sender::{AckError, Sender, SenderStage, WelcomeOutcome};
+pub use shard_config::{
+    AcceptedDataLoss, ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
+pub use transport::tls::{Credentials, SecureStream, Tls, certificate_uri};
+pub use transport::{
+    Backoff, Connection, ConnectionId, Dialer, LastReceived, Listener, OnEvent, Outbox, OutboxFull,
+    PeerEvent, Reader, ReceivePermit, Resolver, Side, TcpOptions, TransportConfig,
+    TransportCounters, Writer, backoff_micros, connect_to_any, connect_to_any_with, dial,
+    first_success, join_address, run_connection, run_tcp_connection, split_address,
+};

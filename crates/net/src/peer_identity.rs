@@ -40,7 +40,7 @@ pub fn agent_id(host: &str) -> InstanceId {
 /// An authenticated party.
 ///
 /// ```
-/// use outrigger_net::peer_identity::PeerIdentity;
+/// use outrigger_net::PeerIdentity;
 /// let agent = PeerIdentity::from_uri("outrigger:host:h1", Some("outrigger:host:h1"));
 /// assert_eq!(agent, Ok(PeerIdentity::Host("h1".to_owned())));
 /// // A host signs only itself and its instances.

@@ -14,7 +14,7 @@ use crate::message::{Message, SessionId};
 
 /// State of the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stage {
+pub enum ReceiverStage {
     /// The epoch is being persisted and writes in flight are finishing; then the log history is
     /// sent.
     Handshake,
@@ -33,7 +33,7 @@ pub struct Receiver {
     primary: InstanceId,
     session: SessionId,
     epoch: Epoch,
-    stage: Stage,
+    stage: ReceiverStage,
     last_ack: Acked,
 }
 
@@ -53,7 +53,7 @@ impl Receiver {
             primary,
             session,
             epoch,
-            stage: Stage::Handshake,
+            stage: ReceiverStage::Handshake,
             last_ack: Acked { received: Lsn::ZERO, durable: Lsn::ZERO, applied: Lsn::ZERO },
         }
     }
@@ -78,7 +78,7 @@ impl Receiver {
 
     /// Returns the state of the stream.
     #[must_use]
-    pub const fn stage(&self) -> Stage {
+    pub const fn stage(&self) -> ReceiverStage {
         self.stage
     }
 
@@ -89,7 +89,7 @@ impl Receiver {
     }
 
     /// Sets the state of the stream.
-    pub const fn set_stage(&mut self, stage: Stage) {
+    pub const fn set_stage(&mut self, stage: ReceiverStage) {
         self.stage = stage;
     }
 
@@ -117,7 +117,7 @@ impl Receiver {
         applied: Lsn,
         force: bool,
     ) -> Option<Message> {
-        if self.stage != Stage::Streaming {
+        if self.stage != ReceiverStage::Streaming {
             return None;
         }
 

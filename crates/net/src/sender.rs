@@ -13,12 +13,12 @@ use std::collections::VecDeque;
 use outrigger_wal::format::Block;
 use outrigger_wal::{InstanceId, Lsn, Micros, RunningHash};
 
-use crate::handshake::{Verdict, compare, find_divergence};
+use crate::handshake::{Verdict, compare_histories, find_divergence};
 use crate::message::{History, Message, RebuildRisk, SessionId};
 
 /// State of the stream to one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stage {
+pub enum SenderStage {
     /// The `Hello` was sent; the answer is outstanding.
     Probing,
     /// The `Start` was sent; the replica truncates its log if necessary.
@@ -82,7 +82,7 @@ pub enum WelcomeOutcome {
 pub struct Sender {
     peer: InstanceId,
     session: SessionId,
-    stage: Stage,
+    stage: SenderStage,
     next: Lsn,
     received: Lsn,
     durable: Lsn,
@@ -116,7 +116,7 @@ impl Sender {
         Self {
             peer,
             session,
-            stage: Stage::Probing,
+            stage: SenderStage::Probing,
             next: Lsn::ZERO,
             received: Lsn::ZERO,
             durable: Lsn::ZERO,
@@ -148,7 +148,7 @@ impl Sender {
 
     /// Returns the state of the stream.
     #[must_use]
-    pub const fn stage(&self) -> Stage {
+    pub const fn stage(&self) -> SenderStage {
         self.stage
     }
 
@@ -214,11 +214,11 @@ impl Sender {
 
     /// Compares the replica's log history with the primary's, and returns the next step.
     pub fn on_welcome(&mut self, primary: &History, replica: &History) -> WelcomeOutcome {
-        let at = match compare(primary, replica) {
+        let at = match compare_histories(primary, replica) {
             Verdict::Continue { at } => at,
             Verdict::Truncate { to } | Verdict::ReplicaAhead { at: to } => to,
             Verdict::NeedsBaseBackup { reason } => {
-                self.stage = Stage::NeedsBaseBackup;
+                self.stage = SenderStage::NeedsBaseBackup;
                 let text = match find_divergence(primary, replica) {
                     Some(divergence) => format!("{reason}; {divergence}"),
                     None => reason.to_string(),
@@ -228,14 +228,14 @@ impl Sender {
             }
         };
 
-        self.stage = Stage::Starting;
+        self.stage = SenderStage::Starting;
         self.next = at;
         WelcomeOutcome::Start(at)
     }
 
     /// Marks the replica as needing a base backup.
     pub const fn require_base_backup(&mut self) {
-        self.stage = Stage::NeedsBaseBackup;
+        self.stage = SenderStage::NeedsBaseBackup;
     }
 
     /// Starts the stream: the replica is ready at `at`.
@@ -243,11 +243,11 @@ impl Sender {
     /// # Errors
     /// [`AckError::BeyondSent`] if the replica is ready at another LSN than it was told.
     pub fn on_ready(&mut self, at: Lsn) -> Result<(), AckError> {
-        if self.stage != Stage::Starting || at != self.next {
+        if self.stage != SenderStage::Starting || at != self.next {
             return Err(AckError::BeyondSent { durable: at, sent: self.next });
         }
 
-        self.stage = Stage::Streaming;
+        self.stage = SenderStage::Streaming;
         self.stream_start = at;
 
         // The replica has compared the running hash before it answered, so its log up to here
@@ -261,7 +261,7 @@ impl Sender {
     /// sent now.
     #[must_use]
     pub const fn next_read(&self, end: Lsn) -> Option<(Lsn, u64)> {
-        let streaming = matches!(self.stage, Stage::Streaming);
+        let streaming = matches!(self.stage, SenderStage::Streaming);
         if !streaming || self.is_reading || self.next.0 >= end.0 {
             return None;
         }
@@ -321,7 +321,7 @@ impl Sender {
         delay_micros: u64,
         quiet_micros: u64,
     ) -> Option<Message> {
-        if !matches!(self.stage, Stage::Streaming) {
+        if !matches!(self.stage, SenderStage::Streaming) {
             return None;
         }
 
@@ -357,7 +357,7 @@ impl Sender {
         checked: bool,
     ) -> Result<(), AckError> {
         if checked {
-            if self.stage != Stage::Streaming {
+            if self.stage != SenderStage::Streaming {
                 return Err(AckError::BeforeStreaming);
             }
             if durable > self.next || received > self.next {

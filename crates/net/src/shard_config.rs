@@ -4,15 +4,14 @@
 //! a relative of Kafka's ISR and of PacificA: a record is committed when every replica in the set
 //! holds it durably, and the set is not below its floor.
 
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
 /// Largest number of replicas in a configuration.
 pub const MAX_REPLICAS: usize = 64;
 /// Largest number of addresses of one replica.
 pub const MAX_ADDRESSES: usize = 16;
 /// Longest address in bytes.
-pub const MAX_ADDRESS_BYTES: usize = 255;
+pub(crate) const MAX_ADDRESS_BYTES: usize = 255;
 
 /// Version of a shard's configuration; each change adds one.
 #[derive(

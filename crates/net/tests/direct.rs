@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use bytes::Bytes;
-use outrigger_net::message::Message;
-use outrigger_net::transport::{Outbox, Side, TransportConfig, run_tcp};
+use outrigger_net::{Message, Outbox, Side, TransportConfig, run_tcp_connection};
 use outrigger_testkit::eventually;
 use outrigger_wal::Lsn;
 use tokio::net::{TcpListener, TcpStream};
@@ -16,7 +15,8 @@ use crate::samples;
 fn spawn(stream: TcpStream, side: Side) -> Events {
     let (on_event, events) = events();
     tokio::spawn(async move {
-        run_tcp(stream, "peer".into(), side, &TransportConfig::default(), &on_event).await;
+        run_tcp_connection(stream, "peer".into(), side, &TransportConfig::default(), &on_event)
+            .await;
     });
     events
 }
@@ -90,7 +90,7 @@ async fn a_partly_written_frame_is_finished_first() {
     raw.set_nonblocking(false).unwrap();
 
     let outbox = events.connected().await;
-    outbox.open(outrigger_net::frame::Limits::REQUESTS);
+    outbox.open(outrigger_net::FrameLimits::REQUESTS);
     let body = |n: u64| vec![Bytes::from(vec![u8::try_from(n % 251).unwrap(); 3_333])];
 
     let mut sent = 0;

@@ -2,13 +2,11 @@
 //! caps.
 
 use bytes::{Bytes, BytesMut};
-use outrigger_net::Error;
-use outrigger_net::frame::{
-    Frame, FrameDecoder, HEAD_BYTES, Limits, MAX_BODY_BYTES, MAX_EPOCHS, MAX_GREETING_BYTES,
-    encode, encode_response, split_blocks,
-};
-use outrigger_net::message::{Message, RefusalReason};
 use outrigger_net::rpc::Service;
+use outrigger_net::{
+    Error, FRAME_HEAD_BYTES, Frame, FrameDecoder, FrameLimits, MAX_BODY_BYTES, MAX_EPOCHS,
+    MAX_GREETING_BYTES, Message, RefusalReason, encode_frame, encode_response, split_blocks,
+};
 use outrigger_wal::format::BlockError;
 use outrigger_wal::{LogId, Lsn};
 use tokio_util::codec::Decoder;
@@ -16,7 +14,7 @@ use tokio_util::codec::Decoder;
 use crate::samples::{self, LOG, MAX_BLOCK_BYTES, blocks, data, envelope, on_wire};
 
 fn open() -> FrameDecoder {
-    FrameDecoder::new(Limits::open(MAX_BLOCK_BYTES))
+    FrameDecoder::new(FrameLimits::open(MAX_BLOCK_BYTES))
 }
 
 fn decode_one(bytes: &[u8]) -> Result<Option<Frame>, Error> {
@@ -52,7 +50,7 @@ fn large_responses_are_encoded_and_decoded_without_copying() {
                 .unwrap();
         let message = Message::Response { op: 7, body: body.clone() };
         let wire = BytesMut::from(&[head, after.concat().into()].concat()[..]);
-        assert_eq!(wire, encode(&envelope(), &message).unwrap(), "{len}");
+        assert_eq!(wire, encode_frame(&envelope(), &message).unwrap(), "{len}");
         let apart = after.iter().any(|piece| piece.as_ptr() == body.as_ptr());
         assert_eq!(apart, len >= 16 * 1024, "{len}");
 
@@ -70,7 +68,7 @@ fn large_responses_are_encoded_and_decoded_without_copying() {
 #[test]
 fn every_bit_flip_in_a_head_or_meta_part_is_detected() {
     for (name, message, _) in samples::all() {
-        let good = encode(&envelope(), &message).unwrap();
+        let good = encode_frame(&envelope(), &message).unwrap();
         for bit in 0..good.len() * 8 {
             let mut bad = good.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
@@ -121,12 +119,12 @@ fn nothing_is_reserved_for_a_length_above_its_cap() {
         wire[at..at + 4].copy_from_slice(&u32::MAX.to_le_bytes());
 
         let mut buffer = BytesMut::with_capacity(64);
-        buffer.extend_from_slice(&wire[..HEAD_BYTES]);
+        buffer.extend_from_slice(&wire[..FRAME_HEAD_BYTES]);
         assert!(matches!(open().decode(&mut buffer), Err(Error::HeadChecksum)), "{what}");
 
         reseal(&mut wire);
         let mut buffer = BytesMut::with_capacity(64);
-        buffer.extend_from_slice(&wire[..HEAD_BYTES]);
+        buffer.extend_from_slice(&wire[..FRAME_HEAD_BYTES]);
 
         let error = open().decode(&mut buffer).unwrap_err();
         assert!(matches!(error, Error::TooLong { len: 0xFFFF_FFFF, .. }), "{what}: {error}");
@@ -137,7 +135,7 @@ fn nothing_is_reserved_for_a_length_above_its_cap() {
 #[test]
 fn a_body_is_allocated_only_if_its_length_matches_the_message() {
     let (message, _) = data(Lsn(0), &blocks(Lsn(0), &[100]));
-    let mut wire = encode(&envelope(), &message).unwrap().to_vec();
+    let mut wire = encode_frame(&envelope(), &message).unwrap().to_vec();
     wire[12..16].copy_from_slice(&MAX_BODY_BYTES.to_le_bytes());
     reseal(&mut wire);
     let mut buffer = BytesMut::with_capacity(4096);
@@ -154,7 +152,7 @@ fn a_body_is_allocated_only_if_its_length_matches_the_message() {
 #[test]
 fn only_greetings_are_accepted_before_the_handshake() {
     for (name, message, body) in samples::all() {
-        let mut decoder = FrameDecoder::new(Limits::GREETING);
+        let mut decoder = FrameDecoder::new(FrameLimits::GREETING);
         let decoded = decoder.decode(&mut BytesMut::from(&on_wire(&message, &body)[..]));
         let greets = matches!(
             message,
@@ -174,14 +172,14 @@ fn only_greetings_are_accepted_before_the_handshake() {
 fn an_overlong_greeting_is_refused_unread() {
     let wire = on_wire(&samples::hello(MAX_EPOCHS as u64), &[]);
     assert!(wire.len() < MAX_GREETING_BYTES as usize / 2);
-    let mut decoder = FrameDecoder::new(Limits::GREETING);
+    let mut decoder = FrameDecoder::new(FrameLimits::GREETING);
     assert!(decoder.decode(&mut BytesMut::from(&wire[..])).unwrap().is_some());
 
     let mut long = wire;
     long[8..12].copy_from_slice(&MAX_GREETING_BYTES.to_le_bytes());
     reseal(&mut long);
-    let mut decoder = FrameDecoder::new(Limits::GREETING);
-    let error = decoder.decode(&mut BytesMut::from(&long[..HEAD_BYTES])).unwrap_err();
+    let mut decoder = FrameDecoder::new(FrameLimits::GREETING);
+    let error = decoder.decode(&mut BytesMut::from(&long[..FRAME_HEAD_BYTES])).unwrap_err();
     assert!(matches!(error, Error::TooLong { .. }), "{error}");
 }
 
@@ -190,10 +188,10 @@ fn greetings_of_a_newer_peer_may_be_longer_and_other_messages_may_not() {
     for (message, taken) in [(samples::hello(1), true), (Message::Ready { at: Lsn(0) }, false)] {
         let mut wire = on_wire(&message, &[]);
         wire.push(0xEE);
-        let meta_len = u32::try_from(wire.len() - HEAD_BYTES).unwrap();
+        let meta_len = u32::try_from(wire.len() - FRAME_HEAD_BYTES).unwrap();
         wire[8..12].copy_from_slice(&meta_len.to_le_bytes());
 
-        let crc = crc32fast::hash(&wire[HEAD_BYTES..]);
+        let crc = crc32fast::hash(&wire[FRAME_HEAD_BYTES..]);
         wire[16..20].copy_from_slice(&crc.to_le_bytes());
         reseal(&mut wire);
         assert_eq!(decode_one(&wire).is_ok(), taken, "{message:?}");
@@ -232,23 +230,23 @@ fn messages_above_a_cap_are_not_encoded() {
     let mut config = samples::config();
     config.replicas[0].addresses[0] = "h".repeat(256);
     let too_long = Message::ConfigUpdate { op: 1, config: Some(config.clone()) };
-    assert!(matches!(encode(&envelope(), &too_long), Err(Error::TooLong { .. })));
+    assert!(matches!(encode_frame(&envelope(), &too_long), Err(Error::TooLong { .. })));
 
     config.replicas[0].addresses = vec!["h".into(); 17];
     let too_many = Message::ConfigUpdate { op: 1, config: Some(config.clone()) };
-    assert!(matches!(encode(&envelope(), &too_many), Err(Error::TooLong { .. })));
+    assert!(matches!(encode_frame(&envelope(), &too_many), Err(Error::TooLong { .. })));
 
     config.replicas = vec![config.replicas[1].clone(); 65];
     let too_many = Message::ConfigUpdate { op: 1, config: Some(config) };
-    assert!(matches!(encode(&envelope(), &too_many), Err(Error::TooLong { .. })));
+    assert!(matches!(encode_frame(&envelope(), &too_many), Err(Error::TooLong { .. })));
 
     let body = Bytes::from(vec![0; 1024 * 1024]);
     let large = Message::Request { op: 1, service: Service::Rows, body };
-    assert!(matches!(encode(&envelope(), &large), Err(Error::TooLong { .. })));
+    assert!(matches!(encode_frame(&envelope(), &large), Err(Error::TooLong { .. })));
 
     let lens = vec![(96, 96); 65_537];
     let many = Message::Data { start: Lsn(0), commit: Lsn(0), retain_from: Lsn(0), lens };
-    assert!(matches!(encode(&envelope(), &many), Err(Error::TooLong { .. })));
+    assert!(matches!(encode_frame(&envelope(), &many), Err(Error::TooLong { .. })));
 }
 
 fn split(start: u64, lens: &[(u32, u32)], body: &[u8], log: LogId) -> Result<usize, Error> {

@@ -1,13 +1,12 @@
 //! Decision tables of the handshake in docs/design/replication.md: one test for each row.
 
-use outrigger_net::handshake::{LocalIdentity, Negotiated, check_hello, check_welcome};
-use outrigger_net::message::{
-    Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
+use outrigger_net::{
+    Capabilities, Envelope, History, LocalIdentity, Message, Negotiated, RefusalReason, Role,
+    SessionId, check_hello, check_welcome,
 };
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
-use crate::samples;
-use crate::samples::{LOG, MAX_BLOCK_BYTES, capabilities, envelope};
+use crate::samples::{self, LOG, MAX_BLOCK_BYTES, capabilities, envelope};
 
 const PRIMARY: InstanceId = InstanceId(1);
 const REPLICA: InstanceId = InstanceId(2);

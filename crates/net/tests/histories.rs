@@ -1,8 +1,9 @@
 //! Comparison of log histories: the rows of docs/design/replication.md, and a model with logs as
 //! lists of blocks, whose common prefix is found block by block.
 
-use outrigger_net::handshake::{Divergence, RebuildReason, Verdict, compare, find_divergence};
-use outrigger_net::message::{History, RebuildRisk};
+use outrigger_net::{
+    Divergence, History, RebuildReason, RebuildRisk, Verdict, compare_histories, find_divergence,
+};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
 use proptest::prelude::*;
@@ -29,16 +30,22 @@ fn needs_base_backup(reason: RebuildReason) -> Verdict {
 #[test]
 fn an_empty_replica_starts_at_zero_unless_the_log_was_recycled() {
     let mut primary = history(&[(1, 7, 1)], 10);
-    assert_eq!(compare(&primary, &History::default()), Verdict::Continue { at: Lsn::ZERO });
-    assert_eq!(compare(&History::default(), &History::default()), Verdict::Continue { at: lsn(0) });
+    assert_eq!(
+        compare_histories(&primary, &History::default()),
+        Verdict::Continue { at: Lsn::ZERO }
+    );
+    assert_eq!(
+        compare_histories(&History::default(), &History::default()),
+        Verdict::Continue { at: lsn(0) }
+    );
     primary.start = lsn(2);
     let reason = RebuildReason::Recycled { divergence: Lsn::ZERO, start: lsn(2) };
-    assert_eq!(compare(&primary, &History::default()), needs_base_backup(reason));
+    assert_eq!(compare_histories(&primary, &History::default()), needs_base_backup(reason));
 }
 
 #[test]
 fn a_rebuild_is_free_of_risk_only_if_the_replica_is_known_to_be_behind() {
-    let risk = |primary: &History, replica: &History| match compare(primary, replica) {
+    let risk = |primary: &History, replica: &History| match compare_histories(primary, replica) {
         Verdict::NeedsBaseBackup { reason } => reason.risk(primary, replica),
         verdict => panic!("{verdict:?}"),
     };
@@ -58,10 +65,10 @@ fn a_rebuild_is_free_of_risk_only_if_the_replica_is_known_to_be_behind() {
 fn a_partial_first_segment_is_truncated_and_resent() {
     let primary = history(&[(1, 7, 1)], 10);
     let mut replica = history(&[], 1);
-    assert_eq!(compare(&primary, &replica), Verdict::Truncate { to: Lsn::ZERO });
+    assert_eq!(compare_histories(&primary, &replica), Verdict::Truncate { to: Lsn::ZERO });
     replica.commit = lsn(1);
     let reason = RebuildReason::BelowCommit { divergence: Lsn::ZERO, commit: lsn(1) };
-    assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
+    assert_eq!(compare_histories(&primary, &replica), needs_base_backup(reason));
 }
 
 #[test]
@@ -69,7 +76,10 @@ fn a_lagging_replica_continues_at_its_end() {
     let primary = history(&[(1, 7, 1), (2, 8, 5)], 10);
     for end in 2..=10 {
         let epochs: &[_] = if end > 5 { &[(1, 7, 1), (2, 8, 5)] } else { &[(1, 7, 1)] };
-        assert_eq!(compare(&primary, &history(epochs, end)), Verdict::Continue { at: lsn(end) });
+        assert_eq!(
+            compare_histories(&primary, &history(epochs, end)),
+            Verdict::Continue { at: lsn(end) }
+        );
     }
 }
 
@@ -77,23 +87,23 @@ fn a_lagging_replica_continues_at_its_end() {
 fn an_old_primary_truncates_to_the_divergence_point() {
     let primary = history(&[(1, 7, 1), (2, 8, 5)], 10);
     let replica = history(&[(1, 7, 1)], 9);
-    assert_eq!(compare(&primary, &replica), Verdict::Truncate { to: lsn(5) });
+    assert_eq!(compare_histories(&primary, &replica), Verdict::Truncate { to: lsn(5) });
 }
 
 #[test]
 fn equal_epoch_numbers_with_different_nonces_diverge() {
     let primary = history(&[(1, 7, 1), (2, 8, 5)], 10);
     let replica = history(&[(1, 7, 1), (2, 9, 5)], 10);
-    assert_eq!(compare(&primary, &replica), Verdict::Truncate { to: lsn(5) });
+    assert_eq!(compare_histories(&primary, &replica), Verdict::Truncate { to: lsn(5) });
     let replica = history(&[(1, 7, 1), (2, 9, 4)], 10);
-    assert_eq!(compare(&primary, &replica), Verdict::Truncate { to: lsn(4) });
+    assert_eq!(compare_histories(&primary, &replica), Verdict::Truncate { to: lsn(4) });
 }
 
 #[test]
 fn a_replica_with_a_longer_common_log_is_ahead() {
     let primary = history(&[(1, 7, 1)], 6);
     let replica = history(&[(1, 7, 1), (2, 8, 8)], 10);
-    assert_eq!(compare(&primary, &replica), Verdict::ReplicaAhead { at: lsn(6) });
+    assert_eq!(compare_histories(&primary, &replica), Verdict::ReplicaAhead { at: lsn(6) });
 }
 
 #[test]
@@ -103,21 +113,21 @@ fn no_truncation_below_the_commit_lsn_or_either_start() {
     replica.commit = lsn(6);
 
     let reason = RebuildReason::BelowCommit { divergence: lsn(5), commit: lsn(6) };
-    assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
+    assert_eq!(compare_histories(&primary, &replica), needs_base_backup(reason));
     assert!(reason.is_alarm() && reason.to_string().contains("ALARM"));
 
     replica.commit = lsn(5);
     replica.start = lsn(6);
     let reason = RebuildReason::BeforeReplicaStart { divergence: lsn(5), start: lsn(6) };
-    assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
+    assert_eq!(compare_histories(&primary, &replica), needs_base_backup(reason));
 
     replica.start = lsn(5);
     primary.start = lsn(5);
-    assert_eq!(compare(&primary, &replica), Verdict::Truncate { to: lsn(5) });
+    assert_eq!(compare_histories(&primary, &replica), Verdict::Truncate { to: lsn(5) });
 
     primary.start = lsn(6);
     let reason = RebuildReason::Recycled { divergence: lsn(5), start: lsn(6) };
-    assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
+    assert_eq!(compare_histories(&primary, &replica), needs_base_backup(reason));
 }
 
 /// An administrator has promoted both replicas by force, each without the other, and both took
@@ -132,7 +142,7 @@ fn two_promoted_logs_report_where_they_diverge() {
     replica.commit = lsn(12);
 
     let reason = RebuildReason::BelowCommit { divergence: lsn(5), commit: lsn(12) };
-    assert_eq!(compare(&primary, &replica), needs_base_backup(reason));
+    assert_eq!(compare_histories(&primary, &replica), needs_base_backup(reason));
     let divergence =
         Divergence { at: lsn(5), primary_epoch: Some(one), replica_epoch: Some(other) };
     assert_eq!(find_divergence(&primary, &replica), Some(divergence));
@@ -159,11 +169,11 @@ fn two_promoted_logs_report_where_they_diverge() {
 fn equal_ends_need_equal_hashes() {
     let primary = history(&[(1, 7, 1)], 6);
     let mut replica = primary.clone();
-    assert_eq!(compare(&primary, &replica), Verdict::Continue { at: lsn(6) });
+    assert_eq!(compare_histories(&primary, &replica), Verdict::Continue { at: lsn(6) });
 
     replica.hash = RunningHash(1);
     assert_eq!(
-        compare(&primary, &replica),
+        compare_histories(&primary, &replica),
         needs_base_backup(RebuildReason::HashMismatch { at: lsn(6) })
     );
 }
@@ -172,10 +182,16 @@ fn equal_ends_need_equal_hashes() {
 fn without_a_common_epoch_a_base_backup_is_needed() {
     let primary = history(&[(5, 7, 20), (6, 8, 25)], 30);
     let replica = history(&[(1, 7, 1), (2, 8, 5)], 10);
-    assert_eq!(compare(&primary, &replica), needs_base_backup(RebuildReason::NoCommonEpoch));
+    assert_eq!(
+        compare_histories(&primary, &replica),
+        needs_base_backup(RebuildReason::NoCommonEpoch)
+    );
     // The same epoch with another start is another epoch.
     let replica = history(&[(5, 7, 19)], 30);
-    assert_eq!(compare(&primary, &replica), needs_base_backup(RebuildReason::NoCommonEpoch));
+    assert_eq!(
+        compare_histories(&primary, &replica),
+        needs_base_backup(RebuildReason::NoCommonEpoch)
+    );
 }
 
 #[test]
@@ -191,8 +207,14 @@ fn malformed_epoch_tables_are_rejected() {
         history(&[(0, 0, 1)], 6),
         reversed,
     ] {
-        assert_eq!(compare(&primary, &replica), needs_base_backup(RebuildReason::MalformedHistory));
-        assert_eq!(compare(&replica, &primary), needs_base_backup(RebuildReason::MalformedHistory));
+        assert_eq!(
+            compare_histories(&primary, &replica),
+            needs_base_backup(RebuildReason::MalformedHistory)
+        );
+        assert_eq!(
+            compare_histories(&replica, &primary),
+            needs_base_backup(RebuildReason::MalformedHistory)
+        );
     }
 }
 
@@ -369,7 +391,7 @@ proptest! {
         let logs = build_logs(&ops);
         for primary in &logs {
             for replica in &logs {
-                let verdict = compare(&primary.history(), &replica.history());
+                let verdict = compare_histories(&primary.history(), &replica.history());
                 let expected = expected_verdict(primary, replica);
                 prop_assert_eq!(verdict, expected, "{:?} {:?}", primary, replica);
                 if let Some(divergence) = find_divergence(&primary.history(), &replica.history()) {
@@ -387,7 +409,7 @@ proptest! {
         for primary in &logs {
             for replica in &logs {
                 let (Verdict::Continue { at } | Verdict::Truncate { to: at }) =
-                    compare(&primary.history(), &replica.history()) else { continue };
+                    compare_histories(&primary.history(), &replica.history()) else { continue };
                 let at = usize::try_from(at.0 / PAGE_BYTES).unwrap();
                 prop_assert!(at >= replica.commit && at >= primary.start);
                 let mut followed = replica.blocks[..at].to_vec();
@@ -412,7 +434,7 @@ proptest! {
         let logs = build_logs(&ops);
         for primary in &logs {
             for replica in &logs {
-                let verdict = compare(&newest(primary, keep_mine), &newest(replica, keep_theirs));
+                let verdict = compare_histories(&newest(primary, keep_mine), &newest(replica, keep_theirs));
                 prop_assert!(
                     verdict == expected_verdict(primary, replica)
                         || verdict == needs_base_backup(RebuildReason::NoCommonEpoch)

@@ -6,11 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::Error;
-use outrigger_net::message::{Capabilities, History, Message, Role};
-use outrigger_net::peer_identity::PeerIdentity;
-use outrigger_net::transport::tls::{Credentials, Tls};
-use outrigger_net::transport::{Dialer, Listener, PeerEvent, Side, TransportConfig, dial, run_tcp};
+use outrigger_net::{
+    Capabilities, Credentials, Dialer, Error, History, Listener, Message, PeerEvent, PeerIdentity,
+    Role, Side, Tls, TransportConfig, dial, run_tcp_connection,
+};
 use outrigger_wal::{InstanceId, LogId, Lsn};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -444,7 +443,7 @@ async fn run_tcp_reports_a_failed_tls_handshake() {
     let (listener, _acceptor) = listen(&TransportConfig::default()).await;
     let (on_event, mut events) = events();
     let stream = TcpStream::connect(listener.local_addr()).await.unwrap();
-    assert!(!run_tcp(stream, "b".into(), Side::Dialled, &a, &on_event).await);
+    assert!(!run_tcp_connection(stream, "b".into(), Side::Dialled, &a, &on_event).await);
     assert!(events.try_next().is_none());
 }
 

@@ -8,12 +8,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::Error;
-use outrigger_net::frame::split_blocks;
-use outrigger_net::message::{Message, RefusalReason};
 use outrigger_net::rpc::Service;
-use outrigger_net::transport::{
-    Connection, Outbox, OutboxFull, PeerEvent, Side, TransportConfig, run,
+use outrigger_net::{
+    Connection, Error, Message, Outbox, OutboxFull, PeerEvent, RefusalReason, Side,
+    TransportConfig, run_connection, split_blocks,
 };
 use outrigger_wal::Lsn;
 use tokio::io::{
@@ -29,7 +27,7 @@ fn spawn(io: DuplexStream, side: Side, settings: &TransportConfig) -> (JoinHandl
     let (on_event, events) = events();
     let settings = settings.clone();
     let task = tokio::spawn(async move {
-        run(io, "pipe".into(), side, &settings, &on_event).await;
+        run_connection(io, "pipe".into(), side, &settings, &on_event).await;
     });
     (task, events)
 }
@@ -479,8 +477,15 @@ async fn one_write_carries_all_that_is_queued_up_to_256_kib() {
             outbox.try_send(head(&commit(11)), vec![Bytes::from(vec![0; 300 * 1024])]).unwrap();
             outbox.close();
         }
-    }) as outrigger_net::transport::OnEvent;
-    run(io.clone(), "script".into(), Side::Dialled, &TransportConfig::default(), &on_event).await;
+    }) as outrigger_net::OnEvent;
+    run_connection(
+        io.clone(),
+        "script".into(),
+        Side::Dialled,
+        &TransportConfig::default(),
+        &on_event,
+    )
+    .await;
 
     let writes = io.writes.lock().unwrap().clone();
     let sizes: Vec<_> = writes.iter().map(|(_, bytes)| *bytes).collect();

@@ -12,12 +12,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use outrigger_net::ConnectionId;
 use outrigger_net::rpc::{ClientHandle, Reply, Services};
-use outrigger_net::transport::ConnectionId;
-use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::StateStore;
-use outrigger_replica::transfer::{
-    ReplicaSource, TransferRequest, TransferResponse, TransferServer,
+use outrigger_replica::{
+    Replica, ReplicaSource, StateStore, TransferRequest, TransferResponse, TransferServer,
 };
 use outrigger_wal::Micros;
 use parking_lot::Mutex;
@@ -68,7 +66,7 @@ impl RequestDispatcher {
     pub(crate) fn add_to(self: &Arc<Self>, services: Services) -> Arc<Services> {
         let dispatcher = Arc::clone(self);
         let queue = move |request, reply| dispatcher.queue(request, reply);
-        Arc::new(crate::release::serve(services).serve(queue))
+        Arc::new(crate::release::serve_release(services).serve(queue))
     }
 
     fn queue(&self, request: TransferRequest, reply: Reply<TransferRequest>) {

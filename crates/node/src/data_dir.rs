@@ -5,11 +5,9 @@
 
 use std::path::Path;
 
-use outrigger_replica::control::{ControlError, Identity};
-use outrigger_replica::runtime::{Replica, ReplicaError};
+use outrigger_replica::{ControlError, Identity, Replica, ReplicaError};
 use outrigger_wal::InstanceId;
-use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::disk::plain;
+use outrigger_wal::disk::{DirLock, make_dir, remove_all};
 
 use crate::error::Error;
 use crate::ownership::{self, INIT_MARKER, OWNER_MARKER};
@@ -24,7 +22,7 @@ const PARTIAL_ENTRIES: [&str; 3] = ["wal", "store", "control-new"];
 ///
 /// # Errors
 /// The directory holds other files, is in use, or cannot be created or read.
-pub fn create(dir: &Path, identity: Identity) -> Result<(), Error> {
+pub fn create_data_dir(dir: &Path, identity: Identity) -> Result<(), Error> {
     if prepare(dir, identity.instance)? {
         Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
     }
@@ -37,7 +35,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
 
     // Not even the lock file is written into a directory of unrelated files.
-    ownership::check_available(dir, ownership::owner(dir))?;
+    ownership::check_available(dir, ownership::directory_owner(dir))?;
     let _lock = DirLock::acquire(dir)?;
     let marker_id = ownership::read_marker(dir, INIT_MARKER);
     if marker_id.is_some() && has_control_file(dir)? {
@@ -58,7 +56,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
         ));
     }
 
-    for entry in ownership::entries(dir).map_err(unreadable)? {
+    for entry in ownership::directory_entries(dir).map_err(unreadable)? {
         let name = entry.file_name();
         let unfinished = marker_id.is_some() && PARTIAL_ENTRIES.iter().any(|ours| name == *ours);
         if !unfinished && !ownership::is_without_data(&entry) {
@@ -71,7 +69,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     }
 
     if marker_id.is_none() {
-        ownership::write_marker(dir, INIT_MARKER, wanted)?;
+        ownership::write_owner_marker(dir, INIT_MARKER, wanted)?;
         return Ok(true);
     }
 
@@ -83,14 +81,14 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
 
 /// Durably removes a file or a directory, if it exists. The caller must know that it owns it.
 pub fn remove_entry(path: &Path) -> Result<(), Error> {
-    plain::remove_all(path)
+    remove_all(path)
         .map_err(|cause| Error::system("cannot remove a file", cause, "check its owner and disk"))
 }
 
 /// Creates a directory with mode 0700, and its parents, durably. Existing directories are left as
 /// they are.
 pub fn create_dir(dir: &Path) -> Result<(), Error> {
-    plain::make_dir(dir).map_err(|error| {
+    make_dir(dir).map_err(|error| {
         Error::system(
             "the directory cannot be created",
             error,
@@ -101,10 +99,10 @@ pub fn create_dir(dir: &Path) -> Result<(), Error> {
 
 /// Replaces the marker of an unfinished `--init` by that of the owner. The caller must hold the
 /// lock of the directory.
-pub fn finish(dir: &Path) -> Result<(), Error> {
-    if let Some(owner) = ownership::owner(dir)
+pub fn finish_data_dir(dir: &Path) -> Result<(), Error> {
+    if let Some(owner) = ownership::directory_owner(dir)
         && ownership::read_marker(dir, OWNER_MARKER) != Some(owner)
-        && let Err(error) = ownership::write_marker(dir, OWNER_MARKER, owner)
+        && let Err(error) = ownership::write_owner_marker(dir, OWNER_MARKER, owner)
     {
         // The control file is proof enough to start, as on a full disk.
         tracing::warn!(%error, "the directory has no marker of its owner; the next start retries");

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use outrigger_wal::disk::probe::Probe;
+use outrigger_wal::disk::Probe;
 
 use crate::error::Error;
 
@@ -140,7 +140,7 @@ mod tests {
     use outrigger_testkit::eventually;
 
     use super::*;
-    use outrigger_wal::disk::probe::PROBE_NAME;
+    use outrigger_wal::disk::PROBE_NAME;
 
     fn prober(dirs: &[&Path]) -> DirectoryProber {
         let dirs = dirs.iter().map(|dir| (*dir).to_owned()).collect();

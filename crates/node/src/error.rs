@@ -4,13 +4,9 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use outrigger_replica::config;
-use outrigger_replica::control::ControlError;
-use outrigger_replica::runtime::ReplicaError;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::{ConfigError, ControlError, ReplicaError, StoreError};
 use outrigger_wal::Error as LogError;
-use outrigger_wal::disk::DiskError;
-use outrigger_wal::disk::lock::LockError;
+use outrigger_wal::disk::{DiskError, LockError};
 
 /// Why an operation failed.
 ///
@@ -144,9 +140,9 @@ impl Error {
     }
 
     /// A file with two slots cannot be used. `advice` applies if it is corrupt.
-    pub fn slots(dir: &Path, error: config::Error, advice: &str) -> Self {
+    pub fn slots(dir: &Path, error: ConfigError, advice: &str) -> Self {
         match error {
-            config::Error::Corrupt { .. } | config::Error::Malformed { .. } => {
+            ConfigError::Corrupt { .. } | ConfigError::Malformed { .. } => {
                 Self::path(dir, error, advice)
             }
             error => Self::at(dir, error),
@@ -204,8 +200,8 @@ impl From<LockError> for Error {
     }
 }
 
-impl From<config::Error> for Error {
-    fn from(error: config::Error) -> Self {
+impl From<ConfigError> for Error {
+    fn from(error: ConfigError) -> Self {
         Self::new(ErrorKind::InvalidData, error)
     }
 }

@@ -10,21 +10,18 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_net::rpc::{ConnectionHandler, Services};
-use outrigger_net::transport::TcpOptions;
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::{Event, Role};
-use outrigger_replica::runtime::{
-    ClientService, ConfigStore, Replica, ReplicaError, ReplicaOptions, Status,
+use outrigger_net::{TcpOptions, Tls};
+use outrigger_replica::{
+    ClientService, ConfigStore, Event, Identity, Replica, ReplicaError, ReplicaOptions, Role,
+    StateStore, Status,
 };
-use outrigger_replica::store::StateStore;
-use outrigger_wal::disk::lock::DirLock;
+use outrigger_wal::disk::DirLock;
 use parking_lot::Mutex;
 
 use crate::backup_service::{BackupThread, RequestDispatcher};
 use crate::disk_probe::DiskProbe;
 use crate::error::{Error, ErrorKind};
-use crate::process::{replica_error, runtime};
+use crate::process::{build_runtime, replica_error};
 use crate::release;
 use crate::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};
 use crate::settings::ReplicaSettings;
@@ -74,9 +71,9 @@ impl LockedReplica {
     /// It is in use, holds no replica, or was used by a newer release.
     pub fn lock(dir: &Path, settings: ReplicaSettings) -> Result<Self, Error> {
         let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
-        release::check(dir)?;
+        release::check_release(dir)?;
         let identity = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
-        release::record(dir);
+        release::record_release(dir);
 
         let probed = vec![dir.to_owned(), dir.join("wal")];
         let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
@@ -202,7 +199,7 @@ fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<DirLo
     );
 
     let lock = DirLock::acquire(dir)?;
-    runtime()?.block_on(repair_offline(dir, &[], tls)).map_err(|cause| {
+    build_runtime()?.block_on(repair_offline(dir, &[], tls)).map_err(|cause| {
         let cause = format!("{corruption}; it could not be repaired: {cause}");
         Error::path(dir, cause, "start the other replicas, then this one again")
             .with_kind(ErrorKind::CorruptLog)

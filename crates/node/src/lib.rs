@@ -1,27 +1,61 @@
 //! Runs a replica inside a server process.
 //!
-//! A [`group::Node`] replicates a [`state_machine`] and fails over by itself. The processes of a
-//! cluster run their replicas in the same [`host`]. Embedders use this crate through `outrigger`.
+//! A [`Node`] replicates a [`StateMachine`] and fails over by itself. The processes of a
+//! cluster run their replicas in the same [`ReplicaHost`]. Embedders use this crate through
+//! `outrigger`.
 #![forbid(unsafe_code)]
 
 mod backup_service;
-pub mod data_dir;
+mod data_dir;
 mod disk_probe;
 mod error;
-pub mod group;
-pub mod host;
-pub mod identity;
-pub mod ownership;
-pub mod process;
-pub mod rebuild;
-pub mod release;
+mod group;
+mod host;
+mod identity;
+mod ownership;
+mod process;
+mod rebuild;
+mod release;
 mod repair_worker;
-pub mod sessions;
-pub mod set_aside;
+mod sessions;
+mod set_aside;
 pub mod settings;
-pub mod state_machine;
+mod state_machine;
 mod store_check;
-pub mod voter_client;
-pub mod voter_host;
+mod voter_client;
+mod voter_host;
 
+pub use data_dir::{create_data_dir, create_dir, finish_data_dir, random, remove_entry};
 pub use error::{Error, ErrorKind};
+#[cfg(feature = "archive")]
+pub use group::Restore;
+#[cfg(feature = "admin")]
+pub use group::admin::{GroupState, NodeReport};
+pub use group::{
+    ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, NodeRole, NodeStatus, PrimaryGuard,
+    WriteError,
+};
+pub use host::{HANG_LIMIT, LockedReplica, ProbeAge, ReplicaHost, ReplicaParts, Unhealthy};
+#[cfg(feature = "tls")]
+pub use identity::dev_ca::{CertificateAuthority, Subject};
+pub use identity::{Certificates, ProcessKind, check_exposure};
+#[cfg(feature = "tls")]
+pub use identity::{EXPIRY_WARNING, Expiry, credentials};
+pub use ownership::{
+    OWNER_MARKER, Removal, check_available, directory_entries, directory_owner, is_without_data,
+    remove_owned, write_owner_marker,
+};
+pub use process::{build_runtime, replica_error, spawn_thread};
+pub use rebuild::{
+    OnProgress, OpenStore, RebuildOptions, RebuildProgress, claim_directory, rebuild,
+    settle_interrupted_rebuild,
+};
+pub use release::{Release, ReleaseRequest, check_release, record_release, serve_release};
+pub use sessions::{Known, SessionLimits, Sessions, WriteName};
+pub use set_aside::remove_when_in_sync;
+pub use state_machine::{
+    ApplyContext, Comparison, MachineStore, OnDisk, OnDiskStateMachine, OnDiskStore, Pairs,
+    ReplicatedState, Replies, StateMachine, copy_through_snapshot, write_locally,
+};
+pub use voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterConnection, VoterEvent};
+pub use voter_host::{VoterHost, vote_slots};

@@ -9,11 +9,11 @@ use std::fs::{self, DirEntry, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-use outrigger_replica::runtime::Replica;
+use outrigger_replica::Replica;
 use outrigger_wal::InstanceId;
-use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
-use outrigger_wal::disk::probe::PROBE_NAME;
-use outrigger_wal::disk::{Dir, FileId, plain, private};
+use outrigger_wal::disk::{
+    Dir, DirLock, FileId, LOCK_NAME, PROBE_NAME, create_private, make_dir, remove_all,
+};
 use rustix::fs::CWD;
 
 use crate::error::Error;
@@ -50,7 +50,7 @@ pub(crate) const ENTRIES: [&str; 17] = [
 ];
 
 /// Returns the instance that a directory belongs to, if anything proves that.
-pub fn owner(dir: &Path) -> Option<InstanceId> {
+pub fn directory_owner(dir: &Path) -> Option<InstanceId> {
     // Reading a control file opens the log's disk, which is not done in any other directory.
     let has_control = (0..2).any(|slot| dir.join(FileId::Control(slot).name()).is_file());
     if has_control && let Ok(identity) = Replica::read_identity(dir) {
@@ -71,10 +71,10 @@ pub(crate) fn read_marker(dir: &Path, name: &str) -> Option<InstanceId> {
 }
 
 /// Writes a marker durably.
-pub fn write_marker(dir: &Path, name: &str, instance: InstanceId) -> Result<(), Error> {
+pub fn write_owner_marker(dir: &Path, name: &str, instance: InstanceId) -> Result<(), Error> {
     let path = dir.join(name);
     let write = || {
-        let mut file = private::create(&path)?;
+        let mut file = create_private(&path)?;
         file.write_all(format!("{instance}\n").as_bytes())?;
         file.sync_all()?;
         File::open(dir)?.sync_all()
@@ -101,13 +101,13 @@ pub fn is_without_data(entry: &DirEntry) -> bool {
 /// # Errors
 /// The directory holds anything else, or cannot be read.
 pub fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), Error> {
-    let owner = owner(dir);
+    let owner = directory_owner(dir);
     if owner.is_some() && owner == instance {
         return Ok(());
     }
 
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
-    for entry in entries(dir).map_err(unreadable)? {
+    for entry in directory_entries(dir).map_err(unreadable)? {
         let name = entry.file_name();
         let is_restore = name == RESTORED_DIR && has_restore_begun(&entry.path());
         let is_being_created = name == INIT_MARKER && owner.is_some();
@@ -128,14 +128,14 @@ pub fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), E
 }
 
 /// Lists a directory; one that does not exist is empty.
-pub fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
+pub fn directory_entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         listing => listing?.collect(),
     }
 }
 
-/// What [`remove`] has found.
+/// What [`remove_owned`] has found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Removal {
     /// The directory is gone, or has no data left.
@@ -148,22 +148,22 @@ pub enum Removal {
 ///
 /// # Errors
 /// A process uses the directory, or a file cannot be removed. The call can be repeated.
-pub fn remove(dir: &Path, instance: InstanceId) -> Result<Removal, Error> {
+pub fn remove_owned(dir: &Path, instance: InstanceId) -> Result<Removal, Error> {
     let failed = |cause| Error::file("cannot be removed", dir, cause);
-    if owner(dir) == Some(instance) {
+    if directory_owner(dir) == Some(instance) {
         let _lock = DirLock::acquire(dir)?;
         crate::set_aside::preserve_kept(dir)?;
         remove_log_dir(&dir.join("wal"), Dir::Log).map_err(failed)?;
 
         for name in ENTRIES {
-            plain::remove_all(&dir.join(name)).map_err(io::Error::other).map_err(failed)?;
+            remove_all(&dir.join(name)).map_err(io::Error::other).map_err(failed)?;
         }
 
         // This fails for a mount point, a link, and a directory with other files, which all stay.
         fs::remove_dir(dir).ok();
     }
 
-    let is_empty = entries(dir).map_err(failed)?.iter().all(is_without_data);
+    let is_empty = directory_entries(dir).map_err(failed)?.iter().all(is_without_data);
     Ok(if is_empty { Removal::Complete } else { Removal::OtherFilesRemain })
 }
 
@@ -174,7 +174,7 @@ fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
         return Ok(());
     }
 
-    for entry in entries(path)? {
+    for entry in directory_entries(path)? {
         let name = entry.file_name();
         if kind == Dir::Log && name == "saved" {
             remove_log_dir(&entry.path(), Dir::Saved)?;
@@ -205,10 +205,12 @@ pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
         return Ok(());
     }
 
-    for entry in entries(&log).map_err(|cause| Error::file("cannot be read", &log, cause))? {
+    for entry in
+        directory_entries(&log).map_err(|cause| Error::file("cannot be read", &log, cause))?
+    {
         let name = entry.file_name();
         if !is_log_file(Dir::Log, &name) && name != "saved" {
-            plain::make_dir(&found).map_err(|cause| {
+            make_dir(&found).map_err(|cause| {
                 Error::file("cannot be created", &found, io::Error::other(cause))
             })?;
             let flags = rustix::fs::RenameFlags::NOREPLACE;
@@ -232,7 +234,7 @@ const fn has_restore_begun(_: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_replica::control::Identity;
+    use outrigger_replica::Identity;
 
     use super::*;
 
@@ -259,7 +261,7 @@ mod tests {
 
         for dir in [foreign, other] {
             assert!(check_available(&dir, Some(OWN)).is_err());
-            assert_eq!(remove(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
+            assert_eq!(remove_owned(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
             assert!(dir.join("store/table").exists());
         }
     }
@@ -273,10 +275,13 @@ mod tests {
         let kept = ["data/notes", "data/wal/notes", "data/lost+found/1", "elsewhere/table"];
         kept.iter().for_each(|name| write(home.path(), name));
         std::os::unix::fs::symlink(home.path().join("elsewhere"), dir.join("rebuilding")).unwrap();
-        assert_eq!(remove(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
+        assert_eq!(remove_owned(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
         assert!(kept.iter().all(|name| home.path().join(name).exists()));
         assert_eq!(
-            (entries(&dir).unwrap().len(), entries(&dir.join("wal")).unwrap().len()),
+            (
+                directory_entries(&dir).unwrap().len(),
+                directory_entries(&dir.join("wal")).unwrap().len()
+            ),
             (3, 1)
         );
     }
@@ -287,7 +292,7 @@ mod tests {
         let dir = home.path().join("data");
         create_replica(&dir, OWN);
         write(&dir, "set-aside/store/table");
-        assert_eq!(remove(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
+        assert_eq!(remove_owned(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
         assert!(dir.join("set-aside.1/store/table").exists());
     }
 
@@ -296,14 +301,14 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("data");
         create_replica(&dir, OWN);
-        write_marker(&dir, OWNER_MARKER, OWN).unwrap();
+        write_owner_marker(&dir, OWNER_MARKER, OWN).unwrap();
         ["control-0", "control-1"].iter().for_each(|name| write(&dir, name));
         check_available(&dir, Some(OWN)).unwrap();
 
         let lock = DirLock::acquire(&dir).unwrap();
-        assert!(remove(&dir, OWN).is_err(), "a process uses it");
+        assert!(remove_owned(&dir, OWN).is_err(), "a process uses it");
         drop(lock);
-        assert_eq!(remove(&dir, OWN).unwrap(), Removal::Complete);
+        assert_eq!(remove_owned(&dir, OWN).unwrap(), Removal::Complete);
         assert!(!dir.exists());
     }
 }

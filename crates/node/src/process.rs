@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::thread::JoinHandle;
 
-use outrigger_replica::runtime::ReplicaError;
+use outrigger_replica::ReplicaError;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -16,13 +16,13 @@ pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
         ReplicaError::Exists { .. } => {
             Error::path(path, "already holds an instance", "choose another directory")
         }
-        ReplicaError::Control {
-            cause: outrigger_replica::control::ControlError::Missing, ..
-        } => Error::path(
-            path,
-            "holds no instance",
-            "if its disk was lost, rebuild the instance instead of starting it empty",
-        ),
+        ReplicaError::Control { cause: outrigger_replica::ControlError::Missing, .. } => {
+            Error::path(
+                path,
+                "holds no instance",
+                "if its disk was lost, rebuild the instance instead of starting it empty",
+            )
+        }
         ReplicaError::Rebuilding { .. } => Error::path(
             path,
             "a rebuild of this replica was interrupted; a partly rebuilt replica cannot start",
@@ -35,7 +35,7 @@ pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
 }
 
 /// Returns a single-threaded tokio runtime.
-pub fn runtime() -> Result<tokio::runtime::Runtime, Error> {
+pub fn build_runtime() -> Result<tokio::runtime::Runtime, Error> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|cause| {
         Error::system(
             "the network runtime cannot be started",
@@ -64,7 +64,7 @@ pub(crate) struct TaskThread {
 
 impl TaskThread {
     pub(crate) fn start(name: &str) -> Result<Self, Error> {
-        let runtime = runtime()?;
+        let runtime = build_runtime()?;
         let handle = runtime.handle().clone();
         let (running, dropped) = oneshot::channel::<()>();
 

@@ -9,19 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::message::Role;
 use outrigger_net::rpc::{
     Encoding, PendingResponse, RpcClient, RpcConnection, RpcError, RpcTarget, Service,
 };
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::control::Identity;
-use outrigger_replica::rebuild::{
-    Mode, NextAction, Plan, RebuildError, Staging, StagingDir, Step, Target,
+use outrigger_net::{Role, Tls};
+use outrigger_replica::{
+    Identity, RebuildAction, RebuildError, RebuildMode, RebuildPlan, RebuildStep, RebuildTarget,
+    Staging, StagingDir, StateStore, StoreError, TransferRequest,
 };
-use outrigger_replica::store::{StateStore, StoreError};
-use outrigger_replica::transfer::TransferRequest;
-use outrigger_wal::disk::FileId;
-use outrigger_wal::disk::lock::DirLock;
+use outrigger_wal::disk::{DirLock, FileId};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use crate::data_dir;
@@ -38,11 +34,11 @@ const PREFETCHED_REQUESTS: usize = 7;
 
 /// Options of a rebuild.
 #[derive(Clone)]
-pub struct Options {
+pub struct RebuildOptions {
     /// Addresses of the source, in order of preference.
     pub from: Vec<String>,
     /// `None`: differential if there is a store, else full.
-    pub mode: Option<Mode>,
+    pub mode: Option<RebuildMode>,
     /// Limit of the transfer rate; `None`: unlimited.
     pub bytes_per_second: Option<u64>,
     /// Whether to repair the log instead, if only the log is corrupt.
@@ -68,7 +64,7 @@ pub type OnProgress = Arc<dyn Fn(&RebuildProgress<'_>) + Send + Sync>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RebuildProgress<'a> {
     /// The current step.
-    pub step: Step,
+    pub step: RebuildStep,
     /// How the replica is rebuilt: `full`, `differential`, or `repair` if only the log was corrupt.
     pub mode: &'static str,
     /// Bytes that are in place.
@@ -93,17 +89,17 @@ pub fn claim_directory(dir: &Path, instance: InstanceId) -> Result<DirLock, Erro
     data_dir::create_dir(dir)?;
 
     let lock = DirLock::acquire(dir)?;
-    crate::release::check(dir)?;
+    crate::release::check_release(dir)?;
 
     // ORDER: the marker is durable before the rebuild writes anything that it must cover.
-    if ownership::owner(dir) != Some(instance) {
-        ownership::write_marker(dir, OWNER_MARKER, instance)?;
+    if ownership::directory_owner(dir) != Some(instance) {
+        ownership::write_owner_marker(dir, OWNER_MARKER, instance)?;
     }
     Ok(lock)
 }
 
 /// Rebuilds the replica in a data directory. The caller must hold the lock of the directory.
-pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result<(), Error> {
+pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &RebuildOptions) -> Result<(), Error> {
     if options.repair && try_log_repair(dir, tls, options).await? {
         return Ok(());
     }
@@ -117,12 +113,12 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
 
     let identity = identity(&mut staging, dir, options)?;
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
-    let mut plan = Plan::new(identity);
+    let mut plan = RebuildPlan::new(identity);
     plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
     plan.keep_old = options.keep_old || options.keep_until_in_sync;
 
-    let mut target = Target::open(&mut staging, plan).map_err(failed)?;
+    let mut target = RebuildTarget::open(&mut staging, plan).map_err(failed)?;
     let mut source = SourceClient::new(&client, &options.from, identity)?;
     let mut reporter = ProgressReporter::new(options);
     let started = Instant::now();
@@ -131,19 +127,19 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
     loop {
         reporter.report(&target);
         match target.next(now(), &mut staging).map_err(failed)? {
-            NextAction::Ready => {
+            RebuildAction::Ready => {
                 if options.keep_until_in_sync {
                     crate::set_aside::keep_until_in_sync(dir);
                 }
                 reporter.finish(&target);
                 return Ok(());
             }
-            NextAction::Continue => tokio::task::yield_now().await,
-            NextAction::Wait(until) => {
+            RebuildAction::Continue => tokio::task::yield_now().await,
+            RebuildAction::Wait(until) => {
                 source.check_timeout(target.waiting_for(), options)?;
                 tokio::time::sleep(Duration::from_micros(until.since(now()))).await;
             }
-            NextAction::Send(request) => {
+            RebuildAction::Send(request) => {
                 let mut processed = Ok(());
                 let upcoming = (1..=PREFETCHED_REQUESTS)
                     .map_while(|ahead| target.prefetch_request(ahead))
@@ -160,7 +156,7 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
 
 /// Finishes an interrupted rebuild without its source: it completes what was being placed, or else
 /// returns to the old files. The caller must hold the lock of the directory.
-pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error> {
+pub fn settle_interrupted_rebuild(dir: &Path, open_store: OpenStore) -> Result<(), Error> {
     if !dir.join(FileId::Rebuild.name()).exists() {
         return Ok(());
     }
@@ -168,7 +164,7 @@ pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error
     let failed = |error: RebuildError| rebuild_error(dir, &error);
     let staging = StagingDir::new(dir, move |path: &Path| open_store(path));
     let mut staging = staging.map_err(|error| failed(error.into()))?;
-    let identity = Target::directory_identity(&mut staging).map_err(failed)?;
+    let identity = RebuildTarget::directory_identity(&mut staging).map_err(failed)?;
     let identity = identity.ok_or_else(|| {
         Error::path(
             dir,
@@ -177,18 +173,23 @@ pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error
         )
     })?;
 
-    let mut target = Target::open(&mut staging, Plan::new(identity)).map_err(failed)?;
-    if target.progress().step < Step::Placing {
+    let mut target =
+        RebuildTarget::open(&mut staging, RebuildPlan::new(identity)).map_err(failed)?;
+    if target.progress().step < RebuildStep::Placing {
         drop(target);
         return staging.discard().map_err(|cause| Error::file("cannot be cleaned up", dir, cause));
     }
 
-    while !matches!(target.next(Micros(0), &mut staging).map_err(failed)?, NextAction::Ready) {}
+    while !matches!(target.next(Micros(0), &mut staging).map_err(failed)?, RebuildAction::Ready) {}
     Ok(())
 }
 
 /// Repairs the log, if only the log is corrupt. Returns whether that was enough.
-async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result<bool, Error> {
+async fn try_log_repair(
+    dir: &Path,
+    tls: Option<&Tls>,
+    options: &RebuildOptions,
+) -> Result<bool, Error> {
     // An interrupted rebuild is finished instead.
     if dir.join(FileId::Rebuild.name()).exists() {
         return Ok(false);
@@ -203,7 +204,7 @@ async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Res
         Ok(OfflineRepair { repaired_ranges: ranges, moved_bytes, .. }) => {
             tracing::info!(ranges, moved_bytes, "repaired all corrupt ranges of the log");
             (options.on_progress)(&RebuildProgress {
-                step: Step::Ready,
+                step: RebuildStep::Ready,
                 mode: "repair",
                 done_bytes: moved_bytes,
                 total_bytes: moved_bytes,
@@ -221,8 +222,13 @@ async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Res
 }
 
 /// Returns the identity of the replica: the one that was given, or the one in the data directory.
-fn identity(staging: &mut dyn Staging, dir: &Path, options: &Options) -> Result<Identity, Error> {
-    let found = Target::directory_identity(staging).map_err(|error| rebuild_error(dir, &error))?;
+fn identity(
+    staging: &mut dyn Staging,
+    dir: &Path,
+    options: &RebuildOptions,
+) -> Result<Identity, Error> {
+    let found =
+        RebuildTarget::directory_identity(staging).map_err(|error| rebuild_error(dir, &error))?;
     // An identity that does not match the directory is refused when the target is opened.
     options.identity.or(found).ok_or_else(|| {
         Error::path(
@@ -336,7 +342,7 @@ impl<'a> SourceClient<'a> {
     /// Passes the answer on to the target, if there is one.
     fn on_response(
         &mut self,
-        target: &mut Target,
+        target: &mut RebuildTarget,
         now: Micros,
         staging: &mut StagingDir,
         answer: Option<bytes::Bytes>,
@@ -357,7 +363,11 @@ impl<'a> SourceClient<'a> {
     }
 
     /// Fails if the source has been of no use for too long.
-    fn check_timeout(&self, waits_for: Option<&str>, options: &Options) -> Result<(), Error> {
+    fn check_timeout(
+        &self,
+        waits_for: Option<&str>,
+        options: &RebuildOptions,
+    ) -> Result<(), Error> {
         let Some((since, reason)) = &self.unavailable else { return Ok(()) };
         if since.elapsed() < options.source_timeout {
             return Ok(());
@@ -377,25 +387,25 @@ impl<'a> SourceClient<'a> {
 /// Decides when progress is reported.
 struct ProgressReporter<'a> {
     on_progress: &'a OnProgress,
-    last: Option<(Instant, Step)>,
+    last: Option<(Instant, RebuildStep)>,
 }
 
 impl<'a> ProgressReporter<'a> {
-    const fn new(options: &'a Options) -> Self {
+    const fn new(options: &'a RebuildOptions) -> Self {
         Self { on_progress: &options.on_progress, last: None }
     }
 
-    fn report(&mut self, target: &Target) {
+    fn report(&mut self, target: &RebuildTarget) {
         let step = target.progress().step;
         let due =
             self.last.is_none_or(|(at, last)| at.elapsed() >= PROGRESS_INTERVAL || last != step);
-        if due && step != Step::Ready {
+        if due && step != RebuildStep::Ready {
             self.last = Some((Instant::now(), step));
             self.finish(target);
         }
     }
 
-    fn finish(&self, target: &Target) {
+    fn finish(&self, target: &RebuildTarget) {
         let progress = target.progress();
         (self.on_progress)(&RebuildProgress {
             step: progress.step,

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service, Services};
-use outrigger_wal::disk::{plain, private};
+use outrigger_wal::disk::{create_private, replace};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -49,7 +49,7 @@ impl Release {
     #[must_use]
     pub fn own() -> Self {
         let protocols = [
-            ("frames", outrigger_net::frame::FRAME_VERSION),
+            ("frames", outrigger_net::FRAME_VERSION),
             ("requests", outrigger_net::rpc::VERSION.into()),
         ];
         let version = std::hint::black_box(STAMP).rsplit(' ').next().unwrap_or_default().to_owned();
@@ -62,12 +62,12 @@ impl Release {
 
 /// Adds the service that every process offers.
 #[must_use]
-pub fn serve(services: Services) -> Services {
+pub fn serve_release(services: Services) -> Services {
     services.serve(|ReleaseRequest, reply| reply.send(&Release::own()))
 }
 
 /// Refuses a directory that a newer release has used.
-pub fn check(dir: &Path) -> Result<(), Error> {
+pub fn check_release(dir: &Path) -> Result<(), Error> {
     let own = Release::own().version;
     let last = last_version(dir);
     if series(&last) <= series(&own) {
@@ -82,14 +82,14 @@ pub fn check(dir: &Path) -> Result<(), Error> {
 }
 
 /// Records that this release uses a locked directory. On a full disk, the next start does that.
-pub fn record(dir: &Path) {
+pub fn record_release(dir: &Path) {
     let own = Release::own().version;
     let new = dir.join("release-new");
     let write = || {
-        let mut file = private::create(&new)?;
+        let mut file = create_private(&new)?;
         writeln!(file, "{own}")?;
         file.sync_all()?;
-        plain::replace(&new, &dir.join(FILE_NAME)).map_err(io::Error::other)
+        replace(&new, &dir.join(FILE_NAME)).map_err(io::Error::other)
     };
 
     if last_version(dir) != own

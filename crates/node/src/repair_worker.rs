@@ -14,16 +14,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_net::message::Role;
 use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
-use outrigger_net::shard_config::ReplicaInfo;
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::control::{ControlFile, Identity};
-use outrigger_replica::repair::{RepairError, RepairJob, find_corrupt_ranges};
-use outrigger_replica::runtime::{Replica, RetainReason, UnrepairedRange};
-use outrigger_replica::transfer::TransferRequest;
-use outrigger_wal::disk::plain::{InlineDisk, PlainDisk, PlainOptions};
-use outrigger_wal::disk::{Disk, DiskExt};
+use outrigger_net::{ReplicaInfo, Role, Tls};
+use outrigger_replica::{
+    ControlFile, Identity, RepairError, RepairJob, Replica, RetainReason, TransferRequest,
+    UnrepairedRange, find_corrupt_ranges,
+};
+use outrigger_wal::disk::{Disk, DiskExt, InlineDisk, PlainDisk, PlainOptions};
 use outrigger_wal::{Lsn, Micros, Scrub, ScrubStep};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -94,7 +91,7 @@ impl RepairWorker {
             started: Instant::now(),
             suspects: BTreeSet::new(),
             retry_at: None,
-            runtime: crate::process::runtime()?,
+            runtime: crate::process::build_runtime()?,
             stopping,
         };
         let thread = crate::process::spawn_thread("repair", move || repair_loop.run(&receiver))?;
@@ -485,7 +482,7 @@ mod tests {
     /// one by seconds, and the instance would be killed.
     #[test]
     fn stopping_cancels_every_repair() -> Result<(), Error> {
-        let runtime = crate::process::runtime()?;
+        let runtime = crate::process::build_runtime()?;
         let (end, mut stopping) = watch::channel(false);
         assert_eq!(runtime.block_on(until_stopped(&mut stopping, ready(7))), Some(7));
 

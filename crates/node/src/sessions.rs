@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use outrigger_replica::store::{Pair, StoreError};
+use outrigger_replica::{Pair, StoreError};
 use outrigger_wal::Lsn;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_replica::runtime::Replica;
-use outrigger_wal::disk::{FileId, plain, private};
+use outrigger_replica::Replica;
+use outrigger_wal::disk::{FileId, move_to, write_private};
 
 use crate::error::Error;
 
@@ -16,14 +16,14 @@ const MARKER: &str = "until-in-sync";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Marks the old data in a data directory for removal.
-pub fn keep_until_in_sync(dir: &Path) {
+pub(crate) fn keep_until_in_sync(dir: &Path) {
     // Without the marker the data stays for good.
-    private::write(dir.join(DIRECTORY).join(MARKER), "").ok();
+    write_private(dir.join(DIRECTORY).join(MARKER), "").ok();
 }
 
 /// Renames old data that is not marked for removal to `set-aside.1` and so on, because rebuilds
 /// and removals empty `set-aside/`. During a rebuild, the directory belongs to that rebuild.
-pub fn preserve_kept(dir: &Path) -> Result<(), Error> {
+pub(crate) fn preserve_kept(dir: &Path) -> Result<(), Error> {
     let kept = dir.join(DIRECTORY);
     let is_empty = std::fs::read_dir(&kept).is_ok_and(|mut entries| entries.next().is_none());
     let is_rebuilding = dir.join(FileId::Rebuild.name()).exists();
@@ -33,7 +33,7 @@ pub fn preserve_kept(dir: &Path) -> Result<(), Error> {
 
     let mut names = (1..u32::MAX).map(|number| kept.with_extension(number.to_string()));
     let free = names.find(|name| !name.exists()).unwrap_or_default();
-    plain::move_to(&kept, &free)
+    move_to(&kept, &free)
         .map_err(|error| Error::file("cannot be renamed", &kept, std::io::Error::other(error)))
 }
 

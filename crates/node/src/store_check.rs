@@ -11,11 +11,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_replica::control::ControlFile;
-use outrigger_replica::core::Role;
-use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::{StateStore, StoreError};
-use outrigger_wal::disk::private;
+use outrigger_replica::{ControlFile, Replica, Role, StateStore, StoreError};
+use outrigger_wal::disk::write_private;
 
 use crate::error::Error;
 
@@ -63,7 +60,7 @@ fn marker_path(dir: &Path) -> PathBuf {
 fn mark_corrupt(marker: &Path, error: &StoreError) -> String {
     let text = error.to_string();
     // Without the marker the corruption is found again.
-    if let Err(error) = private::write(marker, &text) {
+    if let Err(error) = write_private(marker, &text) {
         tracing::warn!(%error, "the marker file of a corrupt store cannot be written; the next \
                                 check finds the corruption again");
     }
@@ -141,16 +138,11 @@ impl StoreCheck {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::shard_config::{
-        ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-    };
-    use outrigger_replica::control::Identity;
-    use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot};
-    use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-    use outrigger_wal::disk::{DiskExt, FileId};
+    use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+    use outrigger_replica::{Identity, KeyRange, Pair, PairStore, Snapshot};
+    use outrigger_wal::disk::{DiskExt, FileId, PlainDisk, PlainOptions};
     use outrigger_wal::format::Record;
-    use outrigger_wal::recover::DurableMark;
-    use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+    use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 
     use super::*;
 

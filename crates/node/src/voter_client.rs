@@ -1,6 +1,6 @@
 //! The voters as the configuration store of this process's replica (S8).
 //!
-//! One task steps the quorum client of the Paxos register in `outrigger_replica::config::voters`.
+//! One task steps the quorum client of the Paxos register in `outrigger_replica::voters`.
 //! Each voter in another process is asked over a connection of its own, at the first address that
 //! answers. A voter keeps its id in the list even if its addresses change. A configuration that the
 //! voters recorded is reported first to the process, and then to its replica.
@@ -9,19 +9,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::message::Role;
 use outrigger_net::rpc::{RpcConnection, RpcTarget};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::config::Denial;
-use outrigger_replica::config::register::{DurableReport, Initiator};
-use outrigger_replica::config::voters::{
+use outrigger_net::{ConfigVersion, Role, ShardConfig, Tls};
+use outrigger_replica::voters::{
     Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
     VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_replica::control::Identity;
-use outrigger_replica::rules::Rules;
-use outrigger_replica::runtime::{ConfigSink, ConfigStore, Status};
+use outrigger_replica::{
+    ConfigSink, ConfigStore, Denial, DurableReport, Identity, Initiator, Rules, Status,
+};
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};

@@ -3,9 +3,8 @@
 use std::path::Path;
 use std::time::Instant;
 
-use outrigger_replica::config::Error;
-use outrigger_replica::config::dual_slot_file::FileSlots;
-use outrigger_replica::config::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
+use outrigger_replica::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
+use outrigger_replica::{ConfigError, FileSlots};
 use outrigger_wal::Micros;
 use tokio::sync::watch;
 
@@ -15,7 +14,7 @@ pub struct VoterHost {
     voter: Voter,
     started: Instant,
     /// The error after which the voter no longer answers.
-    failure: watch::Sender<Option<Error>>,
+    failure: watch::Sender<Option<ConfigError>>,
 }
 
 /// Returns the storage of the vote in `dir`.
@@ -38,7 +37,7 @@ impl VoterHost {
     }
 
     /// Makes the voter publish there the error after which it no longer answers.
-    pub(crate) fn report_failure_to(&mut self, failure: watch::Sender<Option<Error>>) {
+    pub(crate) fn report_failure_to(&mut self, failure: watch::Sender<Option<ConfigError>>) {
         self.failure = failure;
     }
 
@@ -53,17 +52,17 @@ impl VoterHost {
     }
 
     /// Adopts what other voters have accepted and promised. Returns whether any of it was new.
-    pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
+    pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, ConfigError> {
         self.voter.catch_up(others).inspect_err(|error| self.on_error(error))
     }
 
     /// Handles one request. What the reply promises or accepts is durable when this returns.
-    pub fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, Error> {
+    pub fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, ConfigError> {
         let reply = self.voter.handle(since(self.started), request, || since(self.started));
         reply.inspect_err(|error| self.on_error(error))
     }
 
-    fn on_error(&self, error: &Error) {
+    fn on_error(&self, error: &ConfigError) {
         // Requests keep coming many times a second, and all of them get the same error.
         if self.failure.borrow().is_some() {
             return;

@@ -7,9 +7,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use outrigger_node::group::{Node, NodeConfig};
-use outrigger_node::state_machine::StateMachine;
-use outrigger_replica::runtime::ReadLevel;
+use outrigger_node::{Node, NodeConfig, StateMachine};
+use outrigger_replica::ReadLevel;
 use outrigger_sim::Rng;
 use outrigger_testkit::eventually;
 use parking_lot::Mutex;

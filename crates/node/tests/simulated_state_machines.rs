@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use outrigger_node::state_machine::{OnDisk, OnDiskStateMachine, Pairs, StateMachine};
-use outrigger_replica::store::{KeyRange, StoreError};
+use outrigger_node::{OnDisk, OnDiskStateMachine, Pairs, StateMachine};
+use outrigger_replica::{KeyRange, StoreError};
 use outrigger_sim::{Simulation, SimulationFailure};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -24,8 +24,9 @@ pub enum CommitStatus {
 /// table, oldest first, and `commit` its commit LSN.
 ///
 /// ```
-/// use outrigger_replica::commit_status::{CommitStatus, commit_status};
-/// use outrigger_wal::{Epoch, InstanceId, Lsn, format::EpochEntry};
+/// use outrigger_replica::{CommitStatus, commit_status};
+/// use outrigger_wal::{Epoch, InstanceId, Lsn};
+/// use outrigger_wal::format::EpochEntry;
 ///
 /// let entry = |number, start| EpochEntry {
 ///     epoch: Epoch { number, nonce: 7 }, start: Lsn(start), instance: InstanceId(1),

@@ -13,14 +13,15 @@
 //! [`slot`](crate::slot) defines the layout of a slot.
 
 use bytes::Bytes;
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
-use outrigger_net::handshake::LocalIdentity;
-use outrigger_net::message::Capabilities;
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::{
+    Capabilities, CodecError, ConfigVersion, FieldReader, FieldWriter, LocalIdentity, ShardConfig,
+};
 use outrigger_wal::disk::{BlockingDisk, DiskError, DiskOp, FileId};
 use outrigger_wal::format::EpochEntry;
-use outrigger_wal::recover::{CorruptionPolicy, DurabilityEvidence, DurableMark, RecoverOptions};
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
+use outrigger_wal::{
+    ClusterId, CorruptionPolicy, DurabilityEvidence, DurableMark, Epoch, InstanceId, LogId, Lsn,
+    RecoverOptions, RunningHash, ShardId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::slot::{SlotError, SlotFormat};

@@ -12,8 +12,7 @@
 //! use std::sync::Arc;
 //! use std::time::Duration;
 //!
-//! use outrigger_replica::config::LocalCluster;
-//! use outrigger_replica::store::PairStore;
+//! use outrigger_replica::{LocalCluster, PairStore};
 //!
 //! let dir = tempfile::tempdir()?;
 //! let cluster = LocalCluster::new()?;
@@ -42,32 +41,70 @@
 //!
 //! [`ReplicaCore`] makes the same decisions without threads, clocks or I/O. You need it only to
 //! write your own driver, such as a simulator.
-//!
-//! [`CommitOutcome::InDoubt`]: crate::runtime::CommitOutcome::InDoubt
-//! [`ConfigStore`]: crate::runtime::ConfigStore
-//! [`Replica::commit_status`]: crate::runtime::Replica::commit_status
-//! [`Replica::init`]: crate::runtime::Replica::init
-//! [`Replica::open`]: crate::runtime::Replica::open
-//! [`ReplicaCore`]: crate::core::ReplicaCore
-//! [`StateStore`]: crate::store::StateStore
 #![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
-pub mod commit_status;
+mod commit_status;
 #[cfg(feature = "compare")]
-pub mod compare;
-pub mod config;
+mod compare;
+mod config;
 #[cfg(feature = "testing")]
 pub mod conformance;
-pub mod control;
-pub mod core;
+mod control;
+mod core;
 mod epoch_table;
-pub mod log_recovery;
-pub mod panic;
-pub mod rebuild;
-pub mod repair;
-pub mod rules;
-pub mod runtime;
-pub mod slot;
-pub mod store;
-pub mod transfer;
+mod log_recovery;
+mod panic;
+mod rebuild;
+mod repair;
+mod rules;
+mod runtime;
+mod slot;
+mod store;
+mod transfer;
+pub mod voters;
+
+pub use commit_status::{CommitStatus, commit_status};
+#[cfg(feature = "compare")]
+pub use compare::{CompareError, Comparison, ComparisonAction, ComparisonReport, Difference};
+#[cfg(feature = "testing")]
+pub use config::LocalCluster;
+pub use config::dual_slot_file::{DualSlotFile, FileKind, FileSlots, MemorySlots, SlotStorage};
+pub use config::register::{
+    Conflict, DurableReport, Initiator, Register, ReportError, first_config,
+};
+pub use config::{ConfigError, Denial, DenialReason};
+pub use control::{ControlError, ControlFile, Identity, MAX_EPOCHS, Truncation};
+#[cfg(feature = "model")]
+pub use core::Timer;
+pub use core::{
+    Action, AtLimit, BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause,
+    Fitness, Growth, HostFault, Input, Levels, Limit, LinkId, PauseAt, ReplicaCore, RetainReason,
+    Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus, SwitchoverRequest,
+    SyncLevel, slot_millis_left,
+};
+pub use log_recovery::recover_log;
+pub use panic::catch_panic;
+pub use rebuild::{
+    Progress, RebuildAction, RebuildError, RebuildMode, RebuildPlan, RebuildStep, RebuildTarget,
+    RestoreSink, Staging, StagingDir, StoreFileSink,
+};
+pub use repair::{RepairError, RepairJob, find_corrupt_ranges};
+pub use rules::{Rule, Rules};
+pub use runtime::seeded_log::{create_seeded_log, seeded_log_start};
+pub use runtime::{
+    AcceptedVersion, BaseBackupNeed, ClientService, CommitOutcome, ConfigSink, ConfigStore,
+    InvalidToken, Join, PendingCommit, ReadLevel, ReadToken, Replay, Replica, ReplicaError,
+    ReplicaMetrics, ReplicaOptions, RequestPort, Status, UnrepairedRange,
+};
+pub use slot::{SlotError, SlotFormat};
+#[cfg(feature = "testing")]
+pub use store::PairStore;
+pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile, StoreFiles, is_safe_name};
+pub use store::run::{MAX_LSN, batches};
+pub use store::{KeyRange, Pair, RunError, Snapshot, StateHash, StateStore, StoreError};
+pub use transfer::{
+    BlockDigest, BlockRange, LogSource, OpenParams, RangeDigest, RangeHash, ReadDepth,
+    ReplicaSource, ReplicaSummary, SessionInfo, StateForm, TransferRequest, TransferResponse,
+    TransferServer, TransferSource, UnreadableBlock, read_blocks,
+};

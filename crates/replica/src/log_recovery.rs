@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use outrigger_wal::disk::Disk;
-use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
-use outrigger_wal::{Error, Lsn};
+use outrigger_wal::{Error, Lsn, RecoverOptions, RecoveredLog, recover};
 
 use crate::control::ControlFile;
 use crate::rules::Rules;

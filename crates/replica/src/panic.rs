@@ -1,7 +1,7 @@
 //! Panics in the code of an embedder, which runs on the engine's threads.
 //!
 //! A thread that exited by a panic would leave a primary that commits and applies nothing. So each
-//! call of a store, a configuration store or a listener goes through [`catch`].
+//! call of a store, a configuration store or a listener goes through [`catch_panic`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 ///
 /// # Errors
 /// The message of the panic.
-pub fn catch<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         if let Some(text) = panic.downcast_ref::<&str>() {
             (*text).to_owned()

@@ -5,7 +5,7 @@
 //! Without that feature, or without debug assertions, all rules are enforced and [`Rules`] has size
 //! zero.
 
-use outrigger_wal::recover::CorruptionPolicy;
+use outrigger_wal::CorruptionPolicy;
 
 /// One clause of a safety rule.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

@@ -9,7 +9,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Size of a slot without its body, in bytes.
-pub const HEAD_BYTES: usize = 26;
+pub(crate) const HEAD_BYTES: usize = 26;
 /// Bytes of the head that precede the checksum.
 const CHECKED_BYTES: usize = 22;
 

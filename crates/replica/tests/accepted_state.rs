@@ -5,16 +5,14 @@
 //! configuration, for its epoch, and for being in sync. Each time commits waited for two more
 //! durable writes. A step now waits only for what the slots of the control file do not have yet.
 
-use outrigger_net::message::{Envelope, Message, RefusalReason, SessionId};
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{
+    ConfigVersion, Envelope, Message, MinInSync, RefusalReason, ReplicaInfo, ReplicaKind,
+    SessionId, ShardConfig,
 };
-use outrigger_replica::core::{Action, Event, Input, LinkId, Role};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_replica::{Action, Event, Input, LinkId, Role};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
-use crate::world;
-use crate::world::{CLUSTER, ME, PEER, SHARD, World};
+use crate::world::{self, CLUSTER, ME, PEER, SHARD, World};
 
 const fn epoch(number: u64) -> Epoch {
     Epoch { number, nonce: number as u128 }

@@ -4,8 +4,8 @@
 //! it. A replica with a hung disk was silent as well while blocks kept arriving, so it could not be
 //! told apart from a lost path.
 
-use outrigger_net::message::{Capabilities, Envelope, History, Message};
-use outrigger_replica::core::{Action, Event, Input, LinkId};
+use outrigger_net::{Capabilities, Envelope, History, Message};
+use outrigger_replica::{Action, Event, Input, LinkId};
 use outrigger_wal::Lsn;
 
 use crate::world::{PEER, World};

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::compare::{Comparison, ComparisonReport, Difference, NextAction};
-use outrigger_replica::store::{KeyRange, PairStore, StateStore};
-use outrigger_replica::transfer::TransferResponse;
+use outrigger_replica::{
+    Comparison, ComparisonAction, ComparisonReport, Difference, KeyRange, PairStore, StateStore,
+    TransferResponse,
+};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
+use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk};
 use outrigger_wal::format::Block;
 
 use crate::rebuild_support::{Primary, SEGMENT, Wire, apply, replica_of};
@@ -32,15 +32,15 @@ fn run(comparison: Comparison, replicas: [&mut Primary; 2], starts: [Lsn; 2]) ->
 
     for _ in 0..10_000 {
         let asks = match comparison.next() {
-            NextAction::Done => {
+            ComparisonAction::Done => {
                 assert!(
                     replicas.iter().all(|replica| !replica.is_paused),
                     "a store is still paused"
                 );
                 return comparison.report().clone();
             }
-            NextAction::Wait(_) => continue,
-            NextAction::Send(asks) => asks,
+            ComparisonAction::Wait(_) => continue,
+            ComparisonAction::Send(asks) => asks,
         };
 
         let answers = [0, 1].map(|at| {

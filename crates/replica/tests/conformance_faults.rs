@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, StoreFactory, TestStore};
-use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError};
+use outrigger_replica::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError, StoreFiles};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 

@@ -1,12 +1,11 @@
 //! The control file contains the newest configuration that the replica knows, from which a lost
 //! catalog can be rebuilt. Files of releases that stored none can still be read.
 
-use outrigger_net::shard_config::{
+use outrigger_net::{
     AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
-use outrigger_replica::control::{ControlError, ControlFile};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_replica::{ControlError, ControlFile};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
 fn config() -> ShardConfig {
     let replica = |instance, in_sync| ReplicaInfo {

@@ -1,11 +1,9 @@
 //! Tests of small files that are replaced atomically.
 
 use bytes::Bytes;
-use outrigger_replica::config::Error;
-use outrigger_replica::config::dual_slot_file::{
-    DualSlotFile, FileKind, FileSlots, MemorySlots, SlotStorage,
+use outrigger_replica::{
+    ConfigError, DualSlotFile, FileKind, FileSlots, MemorySlots, SlotFormat, SlotStorage,
 };
-use outrigger_replica::slot::SlotFormat;
 
 /// Returns a file with the value `old`.
 fn create(slots: &MemorySlots) -> DualSlotFile {
@@ -14,7 +12,7 @@ fn create(slots: &MemorySlots) -> DualSlotFile {
     file
 }
 
-fn open(slots: &MemorySlots) -> Result<Bytes, Error> {
+fn open(slots: &MemorySlots) -> Result<Bytes, ConfigError> {
     DualSlotFile::open(Box::new(slots.clone()), FileKind::Voter).map(|(_, value)| value.unwrap())
 }
 
@@ -41,11 +39,11 @@ fn a_crash_between_the_slot_writes_leaves_one_value() {
         slots.fail_after(Some(left));
 
         let failed = store.save(&Bytes::from("new"));
-        assert!(matches!(failed, Err(Error::Io { .. })));
+        assert!(matches!(failed, Err(ConfigError::Io { .. })));
         slots.fail_after(None);
 
         let poisoned = store.save(&Bytes::from("newer"));
-        assert!(matches!(poisoned, Err(Error::Io { .. })), "a failed write is not retried");
+        assert!(matches!(poisoned, Err(ConfigError::Io { .. })), "a failed write is not retried");
         let found = open(&slots).unwrap();
         assert_eq!(found, if left == 0 { "old" } else { "new" });
 
@@ -65,13 +63,13 @@ fn a_corrupt_file_and_one_of_another_release_are_refused() {
         let other = SlotFormat { magic, version: found };
         slots.set(0, Some(other.encode(1, b"")));
         let refused = open(&slots).unwrap_err();
-        assert!(matches!(refused, Error::UnknownVersion { found: at, .. } if at == found));
+        assert!(matches!(refused, ConfigError::UnknownVersion { found: at, .. } if at == found));
     }
 
     slots.set(0, None);
     slots.set(1, Some(Bytes::from_static(b"rot")));
     assert!(
-        matches!(open(&slots), Err(Error::Corrupt { .. })),
+        matches!(open(&slots), Err(ConfigError::Corrupt { .. })),
         "it is never replaced by an \
         empty one"
     );
@@ -119,7 +117,7 @@ fn file_slots_keep_the_last_value_and_check_its_kind() {
     assert_eq!(names, ["catalog-0", "catalog-1", "catalog-new"]);
 
     let other = DualSlotFile::open(slots(), FileKind::Voter).unwrap_err();
-    assert!(matches!(other, Error::Corrupt { .. }), "a catalog is not a register");
+    assert!(matches!(other, ConfigError::Corrupt { .. }), "a catalog is not a register");
     let lost =
         DualSlotFile::open(Box::new(FileSlots::new("/nonexistent/x", "c")), FileKind::Catalog);
     let (mut lost, _) = lost.unwrap();

@@ -1,14 +1,13 @@
 //! Reactions of a replica to a configuration: who serves in which epoch, and which connections are
 //! opened or accepted.
 
-use outrigger_net::message::{Envelope, Message, RefusalReason, SessionId};
-use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ShardConfig};
-use outrigger_replica::core::{Action, Event, Input, LinkId, Role, SwitchoverRequest};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_net::{
+    AcceptedDataLoss, ConfigVersion, Envelope, Message, RefusalReason, SessionId, ShardConfig,
+};
+use outrigger_replica::{Action, Event, Input, LinkId, Role, SwitchoverRequest};
+use outrigger_wal::{DurableMark, Epoch, Lsn};
 
-use crate::world;
-use crate::world::{CLUSTER, ME, PEER, SHARD, World};
+use crate::world::{self, CLUSTER, ME, PEER, SHARD, World};
 
 fn record_config(world: &mut World, config: ShardConfig) {
     world.give(Input::Config { config, coordinator_epoch: 1 });

@@ -1,11 +1,10 @@
 //! Impossible log positions from a peer lead to a refusal of that peer, and to nothing else.
 
-use outrigger_net::message::{Capabilities, Envelope, Message, RebuildRisk, SessionId};
-use outrigger_replica::core::{Action, Event, Input, LinkId, Role};
+use outrigger_net::{Capabilities, Envelope, Message, RebuildRisk, SessionId};
+use outrigger_replica::{Action, Event, Input, LinkId, Role};
 use outrigger_wal::{Epoch, Lsn};
 
-use crate::world;
-use crate::world::{CLUSTER, PEER, SHARD, World};
+use crate::world::{self, CLUSTER, PEER, SHARD, World};
 
 /// A replica claims that its log ends inside a block of its primary. The primary has nothing to
 /// compare there, so it cannot continue that log. Everything else goes on.

@@ -4,8 +4,8 @@
 //! successor had committed newer ones. No clock prevents that. Instead, each in-sync replica must
 //! confirm the epoch after the read has arrived.
 
-use outrigger_net::message::Message;
-use outrigger_replica::core::Input;
+use outrigger_net::Message;
+use outrigger_replica::Input;
 
 use crate::pair::{A, B, Pair};
 

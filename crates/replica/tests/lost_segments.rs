@@ -1,13 +1,12 @@
 //! Segment files that are lost or truncated from outside.
 
-use outrigger_replica::control::{ControlFile, Identity};
-use outrigger_replica::core::{Action, CoreOptions, Event, Input, ReplicaCore};
-use outrigger_replica::rules::Rules;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Dir, DiskExt, DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::recover::{DurableMark, recover};
+use outrigger_replica::{
+    Action, ControlFile, CoreOptions, Event, Identity, Input, ReplicaCore, Rules,
+};
+use outrigger_wal::disk::{Dir, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId};
 use outrigger_wal::{
-    CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Lsn, Micros, ShardId, create,
+    CreateOptions, DurableMark, Epoch, Error, InstanceId, Log, LogId, LogOptions, Lsn, Micros,
+    ShardId, create, recover,
 };
 
 const SEGMENT: u64 = 1 << 20;

@@ -1,15 +1,11 @@
 //! A process dies after it has marked a truncation in its control file, and before it has truncated
 //! the log.
 
-use outrigger_replica::control::{ControlFile, Identity, Truncation};
-use outrigger_replica::log_recovery::recover_log;
-use outrigger_replica::rules::Rules;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{DiskExt, OpId};
-use outrigger_wal::recover::{DurableMark, RecoveredLog, recover};
+use outrigger_replica::{ControlFile, Identity, Rules, Truncation, recover_log};
+use outrigger_wal::disk::{DiskExt, MemoryDisk, OpId};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, Lsn, Micros, RunningHash,
-    ShardId, create,
+    ClusterId, CreateOptions, DurableMark, Epoch, InstanceId, Log, LogId, LogOptions, Lsn, Micros,
+    RecoveredLog, RunningHash, ShardId, create, recover,
 };
 
 const IDENTITY: Identity = Identity {

@@ -2,7 +2,7 @@
 //! executable of its own.
 
 use bytes::Bytes;
-use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
+use outrigger_replica::{DualSlotFile, FileKind, FileSlots};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[test]

@@ -7,18 +7,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{
+    CommitOutcome, ConfigStore, Identity, PairStore, PendingCommit, ReadLevel, ReadToken, Replica,
+    ReplicaError, ReplicaOptions, Role, Status, SyncLevel,
 };
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::Role;
-use outrigger_replica::runtime::{
-    CommitOutcome, ConfigStore, PendingCommit, ReadLevel, ReadToken, Replica, ReplicaError,
-    ReplicaOptions, Status, SyncLevel,
-};
-use outrigger_replica::store::PairStore;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 
 use crate::register::{Register, own_address};
 
@@ -64,7 +58,7 @@ fn open(
 
     let store = Arc::new(PairStore::default());
     let options = ReplicaOptions::new(home, own_address(port));
-    let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
+    let state: Arc<dyn outrigger_replica::StateStore> = store.clone();
     let config_store: Arc<dyn ConfigStore> = register.clone();
     (Replica::open(options, state, config_store, None).expect("opens"), store)
 }

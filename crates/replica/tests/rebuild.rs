@@ -6,17 +6,14 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_net::transport::ConnectionId;
-use outrigger_replica::core::BackupRefused;
-use outrigger_replica::rebuild::{Mode, NextAction, Plan, RebuildError, Staging, Step, Target};
-use outrigger_replica::store::StateStore;
-use outrigger_replica::transfer::{
-    BlockRange, OpenParams, StateForm, TransferRequest, TransferResponse, TransferServer,
+use outrigger_net::{ConfigVersion, ConnectionId};
+use outrigger_replica::{
+    BackupRefused, BlockRange, OpenParams, RebuildAction, RebuildError, RebuildMode, RebuildPlan,
+    RebuildStep, RebuildTarget, Staging, StateForm, StateStore, TransferRequest, TransferResponse,
+    TransferServer,
 };
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, LogId, Lsn, Micros};
 
 use crate::rebuild_support::{
     CONNECTION, Directory, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, body, check_rebuilt,
@@ -36,7 +33,7 @@ fn a_full_rebuild_reproduces_its_source() {
     let mut wire = Wire::new(1);
     let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     let progress = target.progress();
-    assert_eq!(progress.mode, Mode::Full);
+    assert_eq!(progress.mode, RebuildMode::Full);
     assert_eq!(progress.received_bytes, wire.moved_bytes);
 
     let given = primary.given[&REPLICA];
@@ -93,20 +90,20 @@ fn run_with_prefetch(
     wire: &mut Wire,
     primary: &mut Primary,
     directory: &mut Directory,
-    plan: Plan,
+    plan: RebuildPlan,
     flipped: Option<usize>,
 ) -> (u32, usize) {
-    let mut target = Target::open(directory, plan).unwrap();
+    let mut target = RebuildTarget::open(directory, plan).unwrap();
     let mut known: Vec<(TransferRequest, Bytes)> = Vec::new();
     let mut used = 0;
     let mut chunks = 0;
 
     for _ in 0..100_000 {
         match target.next(wire.now, directory).unwrap() {
-            NextAction::Ready => return (used, known.len()),
-            NextAction::Continue => {}
-            NextAction::Wait(until) => wire.now = until,
-            NextAction::Send(body) => {
+            RebuildAction::Ready => return (used, known.len()),
+            RebuildAction::Continue => {}
+            RebuildAction::Wait(until) => wire.now = until,
+            RebuildAction::Send(body) => {
                 let soon =
                     (1..4).map_while(|after| target.prefetch_request(after)).collect::<Vec<_>>();
                 let before = known.iter().position(|(asked, _)| *asked == body);
@@ -188,7 +185,7 @@ fn an_oversized_range_is_refused_before_allocating() {
     let mut primary = filled(50);
     let mut directory = Directory::default();
     let mut wire = Wire::new(1);
-    let boast = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
+    let boast = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
         let TransferResponse::Ranges { window, mut ranges, state_hash: whole } =
             TransferResponse::decode(&answer).unwrap()
         else {
@@ -222,16 +219,17 @@ fn a_rebuild_waits_for_disk_space_and_changes_nothing() {
     room.store(10_000, Ordering::Relaxed);
 
     let mut refused = 0;
-    let make_room = |wire: &mut Wire, _: &mut Primary, target: &mut Target, answer: Bytes| {
-        if target.waiting_for().is_some_and(|text| text.contains("room for 10000")) {
-            refused += 1;
-            assert!(!wire.asked.contains_key("list"));
-            if refused == 3 {
-                room.store(1 << 30, Ordering::Relaxed);
+    let make_room =
+        |wire: &mut Wire, _: &mut Primary, target: &mut RebuildTarget, answer: Bytes| {
+            if target.waiting_for().is_some_and(|text| text.contains("room for 10000")) {
+                refused += 1;
+                assert!(!wire.asked.contains_key("list"));
+                if refused == 3 {
+                    room.store(1 << 30, Ordering::Relaxed);
+                }
             }
-        }
-        answer
-    };
+            answer
+        };
 
     let mut wire = Wire::new(1);
     wire.run(&mut primary, &mut directory, plan(), make_room).unwrap();
@@ -332,7 +330,7 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
         let mut directory = Directory::default();
         let mut count = 0;
         let mut done = false;
-        let flip = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
+        let flip = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
             let payload = match TransferResponse::decode(&answer).unwrap() {
                 TransferResponse::ChunkPart { window, index, offset, bytes } => {
                     let mut bytes = bytes.to_vec();
@@ -377,7 +375,7 @@ fn a_corrupt_source_log_ends_the_rebuild() {
     let mut wire = Wire::new(1);
     let mut asked = 0;
     let last = primary.blocks.last().unwrap().stored().clone();
-    let rot = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
+    let rot = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
         let response = TransferResponse::decode(&answer).unwrap();
         let mut bytes = answer.to_vec();
         if matches!(response, TransferResponse::Blocks { .. })
@@ -400,7 +398,7 @@ fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
     primary.put("row-00000", b"changed");
 
     let before = directory.control();
-    let lie = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
+    let lie = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
         match TransferResponse::decode(&answer).unwrap() {
             TransferResponse::ChunkPart { window, index, offset, bytes } => {
                 let bytes: Bytes = bytes.iter().map(|byte| byte ^ 1).collect();
@@ -425,7 +423,7 @@ fn a_backup_of_a_changing_source_is_consistent() {
     let mut primary = filled(100);
     let mut directory = Directory::default();
     let mut row = 0;
-    let change = |_: &mut Wire, primary: &mut Primary, _: &mut Target, answer: Bytes| {
+    let change = |_: &mut Wire, primary: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
         row += 1;
         primary.put(&format!("row-{:05}", row * 7 % 150), b"changed while it was copied");
         answer
@@ -445,21 +443,22 @@ fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
     let mut chunks = 0;
     let mut died = false;
     let mut wire = Wire::new(1);
-    let die = |wire: &mut Wire, primary: &mut Primary, target: &mut Target, answer: Bytes| {
-        chunks += u32::from(matches!(
-            TransferResponse::decode(&answer),
-            Ok(TransferResponse::ChunkPart { .. })
-        ));
+    let die =
+        |wire: &mut Wire, primary: &mut Primary, target: &mut RebuildTarget, answer: Bytes| {
+            chunks += u32::from(matches!(
+                TransferResponse::decode(&answer),
+                Ok(TransferResponse::ChunkPart { .. })
+            ));
 
-        if chunks == 40 && !died {
-            died = true;
-            primary.put("row-00003", b"changed between the snapshots");
-            primary.held.clear();
-            wire.source = TransferServer::new(identity(PRIMARY), 77, 0);
-            target.connection_lost(wire.now);
-        }
-        answer
-    };
+            if chunks == 40 && !died {
+                died = true;
+                primary.put("row-00003", b"changed between the snapshots");
+                primary.held.clear();
+                wire.source = TransferServer::new(identity(PRIMARY), 77, 0);
+                target.connection_lost(wire.now);
+            }
+            answer
+        };
     wire.run(&mut primary, &mut directory, plan(), die).unwrap();
     assert!(died && wire.asked["open"] == 2, "{:?}", wire.asked);
 
@@ -485,7 +484,7 @@ fn differential_moves_only_the_ranges_that_differ() {
 
     let mut wire = Wire::new(2);
     let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
-    assert_eq!(target.progress().mode, Mode::Differential);
+    assert_eq!(target.progress().mode, RebuildMode::Differential);
 
     check_rebuilt(&mut primary, &mut directory);
     assert!(wire.asked["chunk"] <= 4, "{:?}", wire.asked);
@@ -513,7 +512,7 @@ fn a_store_ahead_of_its_source_is_rebuilt_differentially() {
     assert!(directory.control().commit.lsn > fork);
     let mut wire = Wire::new(1);
     let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
-    assert_eq!(target.progress().mode, Mode::Differential);
+    assert_eq!(target.progress().mode, RebuildMode::Differential);
     check_rebuilt(&mut primary, &mut directory);
     assert!(wire.asked["chunk"] <= 6, "{:?}", wire.asked);
     let control = directory.control();
@@ -522,8 +521,8 @@ fn a_store_ahead_of_its_source_is_rebuilt_differentially() {
 }
 
 /// Returns the log of a directory on a disk of its own.
-fn log_disk(mut directory: Directory) -> outrigger_wal::disk::memory::MemoryDisk {
-    let mut disk = outrigger_wal::disk::memory::MemoryDisk::new();
+fn log_disk(mut directory: Directory) -> outrigger_wal::disk::MemoryDisk {
+    let mut disk = outrigger_wal::disk::MemoryDisk::new();
     let (files, _) =
         directory.instance_dir().blocking().list(outrigger_wal::disk::Dir::Log).unwrap();
     for file in files {
@@ -544,12 +543,12 @@ fn an_unreadable_old_store_forces_a_full_rebuild_unless_differential_was_request
     directory.old_store_is_corrupt = true;
 
     let mut asked_for = plan();
-    asked_for.mode = Some(Mode::Differential);
+    asked_for.mode = Some(RebuildMode::Differential);
     let end = Wire::new(1).run(&mut primary, &mut directory, asked_for, unchanged);
     assert!(matches!(end, Err(RebuildError::Store(_))), "{end:?}");
 
     let target = Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
-    assert_eq!(target.progress().mode, Mode::Full);
+    assert_eq!(target.progress().mode, RebuildMode::Full);
     check_rebuilt(&mut primary, &mut directory);
 }
 
@@ -582,9 +581,9 @@ fn an_in_sync_replica_is_not_rebuilt_until_it_has_left_the_in_sync_set() {
     let before = directory.control();
     for refusal in [BackupRefused::InSync, BackupRefused::Connected, BackupRefused::NotServing] {
         primary.refuses = Some(refusal.clone());
-        let mut target = Target::open(&mut directory, plan()).unwrap();
+        let mut target = RebuildTarget::open(&mut directory, plan()).unwrap();
         let mut wire = Wire::new(1);
-        let NextAction::Send(body) = target.next(Micros(0), &mut directory).unwrap() else {
+        let RebuildAction::Send(body) = target.next(Micros(0), &mut directory).unwrap() else {
             panic!()
         };
 
@@ -592,7 +591,7 @@ fn an_in_sync_replica_is_not_rebuilt_until_it_has_left_the_in_sync_set() {
         target.handle_response(Micros(0), &mut directory, answer).unwrap();
         assert_eq!(target.waiting_for(), Some(refusal.to_string().as_str()));
 
-        let NextAction::Wait(until) = target.next(Micros(0), &mut directory).unwrap() else {
+        let RebuildAction::Wait(until) = target.next(Micros(0), &mut directory).unwrap() else {
             panic!()
         };
 
@@ -616,33 +615,30 @@ fn a_source_behind_the_accepted_configuration_is_refused() {
     let accepted = directory.control();
     let above = DurableMark { epoch: 1, lsn: primary.log.durable().saturating_add(4096) };
     let controls = [
-        outrigger_replica::control::ControlFile { version: ConfigVersion(6), ..accepted.clone() },
-        outrigger_replica::control::ControlFile {
-            epoch: Epoch { number: 2, nonce: 1 },
-            ..accepted.clone()
-        },
-        outrigger_replica::control::ControlFile { coordinator_epoch: 2, ..accepted.clone() },
-        outrigger_replica::control::ControlFile { commit: above, ..accepted.clone() },
+        outrigger_replica::ControlFile { version: ConfigVersion(6), ..accepted.clone() },
+        outrigger_replica::ControlFile { epoch: Epoch { number: 2, nonce: 1 }, ..accepted.clone() },
+        outrigger_replica::ControlFile { coordinator_epoch: 2, ..accepted.clone() },
+        outrigger_replica::ControlFile { commit: above, ..accepted.clone() },
     ];
 
     for control in controls {
         let mut directory = Directory::replica_of(&mut primary);
         control.create(&mut directory.instance_dir().blocking()).unwrap();
-        let mut target = Target::open(&mut directory, plan()).unwrap();
+        let mut target = RebuildTarget::open(&mut directory, plan()).unwrap();
         let mut wire = Wire::new(1);
-        let NextAction::Send(body) = target.next(Micros(0), &mut directory).unwrap() else {
+        let RebuildAction::Send(body) = target.next(Micros(0), &mut directory).unwrap() else {
             panic!()
         };
 
         let answer = wire.carry(&mut primary, body);
         target.handle_response(Micros(0), &mut directory, answer).unwrap();
         assert!(target.waiting_for().is_some(), "{control:?}");
-        assert!(matches!(target.next(Micros(0), &mut directory), Ok(NextAction::Wait(_))));
+        assert!(matches!(target.next(Micros(0), &mut directory), Ok(RebuildAction::Wait(_))));
     }
 
     let mut directory = Directory::replica_of(&mut primary);
     let foreign = Epoch { nonce: 666, ..accepted.epoch };
-    outrigger_replica::control::ControlFile { epoch: foreign, ..accepted }
+    outrigger_replica::ControlFile { epoch: foreign, ..accepted }
         .create(&mut directory.instance_dir().blocking())
         .unwrap();
     let end = Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged);
@@ -655,7 +651,7 @@ fn a_directory_or_source_of_another_replica_is_refused() {
     let mut directory = Directory::replica_of(&mut primary);
     let mut other = plan();
     other.identity.instance = InstanceId(99);
-    let end = Target::open(&mut directory, other);
+    let end = RebuildTarget::open(&mut directory, other);
     assert!(matches!(end, Err(RebuildError::IdentityMismatch { .. })), "{end:?}");
     assert!(!directory.is_unfinished(), "a refused rebuild changes nothing");
 
@@ -676,11 +672,11 @@ fn resuming_a_rebuild_as_another_instance_is_refused() {
     let mut other = plan();
     other.identity.instance = InstanceId(99);
     assert!(matches!(
-        Target::open(&mut directory, other),
+        RebuildTarget::open(&mut directory, other),
         Err(RebuildError::IdentityMismatch { .. })
     ));
     assert_eq!(
-        Target::directory_identity(&mut directory).unwrap().map(|who| who.instance),
+        RebuildTarget::directory_identity(&mut directory).unwrap().map(|who| who.instance),
         Some(REPLICA)
     );
 }
@@ -880,16 +876,16 @@ fn the_old_files_are_kept_when_requested() {
 
 #[test]
 fn the_old_files_are_kept_if_an_interrupted_attempt_was_told_to_keep_them() {
-    for step in [Step::Fetching, Step::Placing, Step::Clearing] {
+    for step in [RebuildStep::Fetching, RebuildStep::Placing, RebuildStep::Clearing] {
         let mut primary = filled(20);
         let mut wire = Wire::new(1);
         let mut directory = Directory::replica_of(&mut primary);
         let mut keep = plan();
         keep.keep_old = true;
 
-        let mut target = Target::open(&mut directory, keep).unwrap();
+        let mut target = RebuildTarget::open(&mut directory, keep).unwrap();
         while target.progress().step < step {
-            if let NextAction::Send(request) = target.next(wire.now, &mut directory).unwrap() {
+            if let RebuildAction::Send(request) = target.next(wire.now, &mut directory).unwrap() {
                 let answer = wire.carry(&mut primary, request);
                 target.handle_response(wire.now, &mut directory, answer).unwrap();
             }

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::rebuild::{Mode, RebuildError, StagingDir, Step, Target};
-use outrigger_replica::runtime::{Replica, ReplicaError};
-use outrigger_replica::store::{StateStore, StoreError};
-use outrigger_replica::transfer::TransferResponse;
+use outrigger_replica::{
+    RebuildError, RebuildMode, RebuildStep, RebuildTarget, Replica, ReplicaError, StagingDir,
+    StateStore, StoreError, TransferResponse,
+};
 
 use crate::rebuild_support::directory::{check, open_store, run_in, run_until};
 use crate::rebuild_support::{Primary, REPLICA, Wire, body, plan};
@@ -38,7 +38,7 @@ impl Fixture {
     }
 }
 
-fn never(_: &Target) -> bool {
+fn never(_: &RebuildTarget) -> bool {
     false
 }
 
@@ -65,7 +65,7 @@ fn an_empty_replica_receives_the_store_files() {
         mode = Some(target.progress().mode);
         false
     }));
-    assert_eq!(mode, Some(Mode::Full));
+    assert_eq!(mode, Some(RebuildMode::Full));
     assert_eq!(
         (wire.asked["open"], wire.asked["open files"]),
         (1, 1),
@@ -145,7 +145,8 @@ fn valid_files_of_an_earlier_attempt_are_reused_and_others_removed() {
     let mut fixture = Fixture::new(300);
     let dir = fixture.target_dir();
     let mut first = Wire::new(1);
-    let is_fetching_log = |target: &Target| target.progress().step == Step::FetchingLog;
+    let is_fetching_log =
+        |target: &RebuildTarget| target.progress().step == RebuildStep::FetchingLog;
     assert!(!run_until(&dir, &mut first, &mut fixture.primary, &plan(), is_fetching_log));
     let staged = dir.join("rebuilding/store");
     let table = tables(&staged).pop().unwrap();
@@ -172,7 +173,8 @@ fn leftovers_of_an_earlier_attempt_do_not_block_a_rebuild() {
         let mut fixture = Fixture::new(50);
         let dir = fixture.target_dir();
         let staged = fixture.target_dir().join("rebuilding/store");
-        let is_fetching_log = |target: &Target| target.progress().step == Step::FetchingLog;
+        let is_fetching_log =
+            |target: &RebuildTarget| target.progress().step == RebuildStep::FetchingLog;
         assert!(!run_until(
             &dir,
             &mut Wire::new(1),

@@ -1,8 +1,7 @@
 //! Rebuild in a real directory, with a store in files. It is killed between any two renames, and an
 //! incomplete replica never opens.
 
-use outrigger_replica::rebuild::{Mode, Step, Target};
-use outrigger_replica::runtime::{Replica, ReplicaError};
+use outrigger_replica::{RebuildMode, RebuildStep, RebuildTarget, Replica, ReplicaError};
 
 use crate::rebuild_support::directory::{check, run_until};
 use crate::rebuild_support::{Primary, Wire, plan};
@@ -15,10 +14,10 @@ fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
     primary.fill(100);
 
     // First into an empty directory, then over the result.
-    for (round, mode) in [(1, Mode::Full), (2, Mode::Differential)] {
+    for (round, mode) in [(1, RebuildMode::Full), (2, RebuildMode::Differential)] {
         primary.put("row-00001", format!("round {round}").as_bytes());
         let mut wire = Wire::new(100 * round);
-        let placing = |target: &Target| target.progress().step >= Step::Placing;
+        let placing = |target: &RebuildTarget| target.progress().step >= RebuildStep::Placing;
         assert!(!run_until(dir, &mut wire, &mut primary, &plan(), placing));
 
         let asked = wire.asked.clone();
@@ -31,7 +30,7 @@ fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
             runs += 1;
             let ended = run_until(dir, &mut wire, &mut primary, &plan(), |target| {
                 assert!(placing(target), "the rebuild started again from the beginning");
-                target.progress().step < Step::Ready
+                target.progress().step < RebuildStep::Ready
             });
             if ended {
                 break;
@@ -43,7 +42,7 @@ fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
         check(dir, &primary);
 
         let chunks = wire.asked["chunk"];
-        let differential = mode == Mode::Differential;
+        let differential = mode == RebuildMode::Differential;
         assert!(if differential { chunks <= 3 } else { chunks > 5 }, "{mode:?}: {chunks}");
     }
 }

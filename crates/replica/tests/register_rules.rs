@@ -1,15 +1,9 @@
 //! Tests of the configuration register: which changes are recorded, which are refused and why, and
 //! what is recorded with them.
 
-use outrigger_net::shard_config::{
-    AcceptedDataLoss, ConfigVersion, Copies, MinInSync, ShardConfig,
-};
-use outrigger_replica::config::register::{
-    Conflict, DurableReport, Initiator, Register, ReportError,
-};
-use outrigger_replica::rules::Rules;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_net::{AcceptedDataLoss, ConfigVersion, Copies, MinInSync, ShardConfig};
+use outrigger_replica::{Conflict, DurableReport, Initiator, Register, ReportError, Rules};
+use outrigger_wal::{DurableMark, Epoch, Lsn};
 use proptest::prelude::*;
 
 use crate::configs::{A, B, C, epoch, next, pair, replica};
@@ -370,7 +364,7 @@ fn the_candidate_with_the_longest_log_is_promoted() {
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
 fn without_s3_a_replica_that_lacks_commits_is_promoted() {
-    use outrigger_replica::rules::Rule;
+    use outrigger_replica::Rule;
 
     let rules = Rules::without(Rule::S3Member);
     let mut register = register();

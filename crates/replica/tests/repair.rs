@@ -5,10 +5,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::repair::{RepairError, RepairJob, find_corrupt_ranges};
-use outrigger_replica::transfer::{TransferResponse, read_blocks};
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_replica::{
+    RepairError, RepairJob, TransferResponse, find_corrupt_ranges, read_blocks,
+};
+use outrigger_wal::disk::{
+    Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId,
+};
 use outrigger_wal::format::{Block, CleanMark};
 use outrigger_wal::{Lsn, Micros};
 

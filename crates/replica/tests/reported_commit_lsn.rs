@@ -6,16 +6,13 @@
 //! replica had. And a primary that had stepped down committed beyond the LSN that it had reported.
 
 use bytes::{Bytes, BytesMut};
-use outrigger_net::message::{Envelope, Message, SessionId};
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{
+    ConfigVersion, Envelope, Message, MinInSync, ReplicaInfo, ReplicaKind, SessionId, ShardConfig,
 };
-use outrigger_replica::core::{Action, Input, LinkId, Role, SwitchoverRequest};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, Fetch, Lsn};
+use outrigger_replica::{Action, Input, LinkId, Role, SwitchoverRequest};
+use outrigger_wal::{DurableMark, Epoch, Fetch, Lsn};
 
-use crate::world;
-use crate::world::{CLUSTER, ME, PEER, SHARD, World};
+use crate::world::{self, CLUSTER, ME, PEER, SHARD, World};
 
 /// Far beyond the end of every log in this file.
 const FAR: Lsn = Lsn(64 << 20);

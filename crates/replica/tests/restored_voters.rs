@@ -4,12 +4,12 @@
 //! formed a majority with voter 0 for the old coordinator, which then commanded with its old
 //! catalog.
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::voters::{
+use outrigger_net::ShardConfig;
+use outrigger_replica::Rules;
+use outrigger_replica::voters::{
     Acceptor, PaxosProposer, PaxosRequest, ProposerAction, ProposerIdentity, RegisterValue,
     VoterId, VoterList, VoterRequest,
 };
-use outrigger_replica::rules::Rules;
 use outrigger_wal::{ClusterId, InstanceId};
 
 use crate::configs::{A, B, CLUSTER, epoch, pair};

@@ -9,20 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{
+    BackupRefused, CommitOutcome, ConfigStore, Event, Identity, PairStore, Replica, ReplicaError,
+    ReplicaOptions, Role, Status,
 };
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::Role;
-use outrigger_replica::core::{BackupRefused, Event};
-use outrigger_replica::runtime::{
-    CommitOutcome, ConfigStore, Replica, ReplicaError, ReplicaOptions, Status,
-};
-use outrigger_replica::store::PairStore;
 use outrigger_testkit::eventually;
 use outrigger_wal::disk::FileId;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 
 use crate::register::{Register, own_address};
 
@@ -41,7 +35,7 @@ fn identity(instance: u128) -> Identity {
 fn open(dir: &Path, port: &str, register: &Arc<Register>) -> (Replica, Arc<PairStore>) {
     let store = Arc::new(PairStore::default());
     let options = ReplicaOptions::new(dir, own_address(port));
-    let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
+    let state: Arc<dyn outrigger_replica::StateStore> = store.clone();
     let config_store: Arc<dyn ConfigStore> = register.clone();
     let replica = Replica::open(options, state, config_store, None).expect("opens");
     (replica, store)

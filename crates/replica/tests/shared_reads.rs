@@ -4,11 +4,11 @@
 //! page cache, but the data was still transferred, verified and held in memory twice.
 
 use bytes::Bytes;
-use outrigger_net::message::{Capabilities, Envelope, History, Message};
-use outrigger_net::shard_config::{ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::core::{Action, Input, LinkId};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{InstanceId, Lsn};
+use outrigger_net::{
+    Capabilities, Envelope, History, Message, ReplicaInfo, ReplicaKind, ShardConfig,
+};
+use outrigger_replica::{Action, Input, LinkId};
+use outrigger_wal::{DurableMark, InstanceId, Lsn};
 
 use crate::world::{PEER, World};
 

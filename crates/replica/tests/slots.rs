@@ -5,18 +5,13 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{
+    AtLimit, ConfigStore, Event, Identity, Limit, PairStore, PendingCommit, Replica, ReplicaError,
+    ReplicaOptions, SlotBudget,
 };
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::{Event, Limit};
-use outrigger_replica::runtime::{
-    AtLimit, ConfigStore, PendingCommit, Replica, ReplicaError, ReplicaOptions, SlotBudget,
-};
-use outrigger_replica::store::PairStore;
 use outrigger_testkit::eventually;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 
 use crate::register::{Register, own_address};
 
@@ -203,7 +198,7 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
     let at_limit = AtLimit::PauseWrites;
     let budget = SlotBudget { max_bytes, min_free_bytes: 0, at_limit, ..SlotBudget::default() };
     let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
-    let (sequence, _) = append_until_paused(&primary, &told);
+    let (mut sequence, _) = append_until_paused(&primary, &told);
 
     // The writes before the pause may all commit. This one is held, unless others fill the memory.
     if try_append(&primary, sequence + 1).is_some() {

@@ -9,19 +9,14 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{ThreadId, current};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{
+    CommitOutcome, ConfigStore, Event, Identity, KeyRange, Pair, PairStore, Replica, ReplicaError,
+    ReplicaOptions, Role, Snapshot, StateStore, StoreError,
 };
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::{Event, Role};
-use outrigger_replica::runtime::{
-    CommitOutcome, ConfigStore, Replica, ReplicaError, ReplicaOptions,
-};
-use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError};
 use outrigger_testkit::eventually;
 use outrigger_wal::format::Record;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::{Condvar, Mutex};
 
 use crate::register::Register;
@@ -187,7 +182,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
         accepted_loss: None,
     });
     register.push();
-    let both = |status: &outrigger_replica::runtime::Status| {
+    let both = |status: &outrigger_replica::Status| {
         let config = status.config.as_ref();
         status.serving_epoch.is_some()
             && config.is_some_and(|config| config.in_sync_set().count() == 2)
@@ -211,7 +206,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
     store.set(Gate::Broken);
     assert!(matches!(waiting.wait(), CommitOutcome::InDoubt { .. }));
 
-    let down = |status: &outrigger_replica::runtime::Status| status.role == Role::Down;
+    let down = |status: &outrigger_replica::Status| status.role == Role::Down;
     assert!(a.wait_until(TIMEOUT, down), "{:?}", a.status());
     let status = a.status();
     assert!(status.serving_epoch.is_none(), "{status:?}");

@@ -1,8 +1,7 @@
 //! Guarantees of the sync levels: one test for each row of the table in docs/design/replication.md
 //! ("Sync levels").
 
-use outrigger_replica::commit_status::{CommitStatus, commit_status};
-use outrigger_replica::core::{Input, SyncLevel};
+use outrigger_replica::{CommitStatus, Input, SyncLevel, commit_status};
 use outrigger_wal::{Epoch, Lsn};
 
 use crate::pair::{A, B, Pair};

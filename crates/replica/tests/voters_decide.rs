@@ -6,13 +6,12 @@
 
 mod forced_activation;
 
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::config::voters::{
+use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_replica::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
     VoterChange, VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_replica::rules::Rules;
+use outrigger_replica::{Initiator, Rules};
 use outrigger_wal::{Epoch, InstanceId, Micros};
 
 use crate::configs::{A, B, C, CLUSTER, epoch, next, pair};

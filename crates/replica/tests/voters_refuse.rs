@@ -1,17 +1,13 @@
 //! Tests of the acceptor: promises, accepted values and rejections, its encoding and its file.
 
-use outrigger_net::codec::CodecError;
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::Error;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::config::voters::{
+use outrigger_net::{CodecError, ConfigVersion, ShardConfig};
+use outrigger_replica::voters::{
     Acceptor, PaxosReply, PaxosRequest, RegisterValue, RejectReason, VoterFile, VoterId, VoterList,
     VoterReply, VoterRequest,
 };
-use outrigger_replica::rules::Rules;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, Lsn};
+use outrigger_replica::{ConfigError, MemorySlots, Rules};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, Lsn};
 use proptest::prelude::*;
 
 use crate::configs::{self, A, B, CLUSTER, epoch, next, pair};
@@ -175,13 +171,13 @@ fn promises_survive_a_restart() {
     assert_eq!(again.acceptor().promised(), epoch(4));
 
     let twice = VoterFile::create(boxed(), voter(), Rules::all());
-    assert!(matches!(twice, Err(Error::Exists { .. })));
+    assert!(matches!(twice, Err(ConfigError::Exists { .. })));
 }
 
 #[test]
 fn a_voter_that_lost_its_file_does_not_vote() {
     let lost = VoterFile::open(Box::new(MemorySlots::default()), Rules::all());
-    assert!(matches!(lost, Err(Error::VoterLost { .. })));
+    assert!(matches!(lost, Err(ConfigError::VoterLost { .. })));
     let slots = MemorySlots::default();
     drop(VoterFile::create(Box::new(slots.clone()), voter(), Rules::all()).unwrap());
 
@@ -190,7 +186,7 @@ fn a_voter_that_lost_its_file_does_not_vote() {
     }
 
     let rotten = VoterFile::open(Box::new(slots), Rules::all());
-    assert!(matches!(rotten, Err(Error::Corrupt { .. })));
+    assert!(matches!(rotten, Err(ConfigError::Corrupt { .. })));
 }
 
 #[test]

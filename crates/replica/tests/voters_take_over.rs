@@ -1,17 +1,13 @@
 //! Takeovers with the shipped voters and quorum clients, in simulated time: slow voters, ties, lost
 //! candidates, and replicas whose disks were rolled back.
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::DenialReason;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::config::voters::{
+use outrigger_net::ShardConfig;
+use outrigger_replica::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
     ReplicaPosition, Voter, VoterFile, VoterId, VoterList, VoterRequest,
 };
-use outrigger_replica::rules::Rules;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
+use outrigger_replica::{DenialReason, Initiator, MemorySlots, Rules};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, Micros};
 
 use crate::configs::{A, B, C, CLUSTER, epoch, next, pair, replica};
 

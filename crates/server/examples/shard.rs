@@ -8,7 +8,7 @@ use std::net::{TcpListener, TcpStream};
 use std::process::ExitCode;
 
 use outrigger_cluster::ClusterInstance;
-use outrigger_node::state_machine::StateMachine;
+use outrigger_node::StateMachine;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -9,10 +9,10 @@ use std::process::ExitCode;
 use std::{fmt, io};
 
 use outrigger_archive::ArchiveError;
-use outrigger_cluster::archive::describe_error;
+use outrigger_cluster::describe_archive_error;
 use outrigger_node::Error as LibraryError;
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::lock::LockError;
+use outrigger_wal::disk::LockError;
 
 /// The result of a completed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -219,7 +219,7 @@ impl From<LockError> for Error {
 impl From<ArchiveError> for Error {
     fn from(error: ArchiveError) -> Self {
         match error {
-            ArchiveError::NeedsCloud { .. } => Self::refused(describe_error(&error)),
+            ArchiveError::NeedsCloud { .. } => Self::refused(describe_archive_error(&error)),
             _ => Self::Library(error.into()),
         }
     }

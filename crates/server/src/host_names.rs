@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use outrigger_net::transport::Resolver;
+use outrigger_net::Resolver;
 
 pub(crate) struct HostNames(BTreeSet<String>);
 

@@ -16,7 +16,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::read_key;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
@@ -143,7 +143,7 @@ struct Certificate {
 impl Certificate {
     fn read(file: &Path) -> io::Result<Self> {
         let failed = |cause| io::Error::other(format!("{}: {cause}", file.display()));
-        let pem = private::read_key(file).map_err(|cause| failed(cause.to_string()))?;
+        let pem = read_key(file).map_err(|cause| failed(cause.to_string()))?;
 
         let advice = "`metrics_tls` needs a PEM file with a certificate and its key";
         Self::parse(&pem).map_err(|cause| failed(format!("{cause}; {advice}")))

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::create_private;
 
 use crate::Error;
 
@@ -29,5 +29,5 @@ pub(crate) fn create(path: &Path, is_ours: impl FnOnce(&str) -> bool) -> Result<
         }
     }
 
-    private::create(path).map_err(|cause| Error::file("cannot be written", path, cause))
+    create_private(path).map_err(|cause| Error::file("cannot be written", path, cause))
 }

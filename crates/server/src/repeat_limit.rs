@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use outrigger_net::log_limit::LogLimit;
+use outrigger_net::LogLimit;
 use parking_lot::Mutex;
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Metadata};

@@ -1,7 +1,6 @@
 //! `outrigger group` founds a group, shows it, switches it over, and replaces one of its nodes.
 
-use outrigger_node::group::{Node, NodeConfig};
-use outrigger_node::state_machine::StateMachine;
+use outrigger_node::{Node, NodeConfig, StateMachine};
 use outrigger_testkit::eventually;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

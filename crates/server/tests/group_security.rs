@@ -12,8 +12,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use outrigger_node::group::{Node, NodeConfig};
-use outrigger_node::state_machine::StateMachine;
+use outrigger_node::{Node, NodeConfig, StateMachine};
 use outrigger_testkit::eventually;
 use serde::{Deserialize, Serialize};
 use support::{open_to_others, run};

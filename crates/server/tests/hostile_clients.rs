@@ -11,14 +11,12 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_kv::buckets::Buckets;
-use outrigger_kv::protocol::{Change, Request};
-use outrigger_net::frame::encode;
-use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
+use outrigger_kv::{Buckets, Change, Request};
 use outrigger_net::rpc::Service;
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::control::Identity;
-use outrigger_replica::runtime::Replica;
+use outrigger_net::{
+    Capabilities, ConfigVersion, Envelope, History, Message, Role, SessionId, encode_frame,
+};
+use outrigger_replica::{Identity, Replica};
 use outrigger_testkit::{MemorySampler, eventually};
 use outrigger_wal::{Epoch, InstanceId, LogId, ShardId};
 use rustix::process::Signal;
@@ -84,7 +82,7 @@ impl Hostile {
             capabilities: Capabilities::CURRENT,
             history: History::default(),
         };
-        stream.write_all(&encode(&envelope, &hello).unwrap()).ok()?;
+        stream.write_all(&encode_frame(&envelope, &hello).unwrap()).ok()?;
 
         // A `Welcome`, or a part of it.
         let welcomed = stream.read(&mut [0; 64]).is_ok_and(|bytes| bytes > 0);
@@ -93,7 +91,7 @@ impl Hostile {
 
     fn request(&mut self, body: &Bytes) -> Bytes {
         self.op += 1;
-        encode(
+        encode_frame(
             &self.envelope,
             &Message::Request { op: self.op, service: Service::Rows, body: body.clone() },
         )

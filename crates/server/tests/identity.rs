@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{Request, Task};
-use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::catalog::CatalogBackup;
-use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_net::message::Role;
+use outrigger_cluster::{AgentRequest, AgentResponse, CatalogBackup, Dbid};
+use outrigger_net::Role;
 use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_testkit::{LoopbackNetwork, PORTS, Process, eventually};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
@@ -49,7 +47,7 @@ async fn ask(connection: &RpcConnection, request: &(Service, Bytes)) -> Result<B
 async fn every_listener_serves_only_connections_that_name_it() {
     let cluster = production();
     let agent = encoded(&AgentRequest::LogEvent { text: "hello".to_owned() });
-    let rows = outrigger_kv::protocol::Request::Status { shard: Some(0) };
+    let rows = outrigger_kv::Request::Status { shard: Some(0) };
     let rows = (Service::Rows, rows.encode().unwrap());
     let listeners = [
         ("sdw3:7070", -1, Role::Operator, agent),

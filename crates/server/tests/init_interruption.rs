@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use outrigger_cluster::daemon::INIT_VARIABLE;
-use outrigger_replica::runtime::Replica;
+use outrigger_cluster::INIT_VARIABLE;
+use outrigger_replica::Replica;
 use outrigger_testkit::Process;
 
 use crate::support::BINARY;

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::write_private;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
@@ -52,7 +52,7 @@ fn a_private_authority_is_trusted_if_named_and_rotated_keys_are_read_again() {
     let file = desk.path("keys");
     let set_key = move |id| {
         let text = format!("[default]\naws_access_key_id={id}\naws_secret_access_key=s");
-        private::write(&file, text).unwrap();
+        write_private(&file, text).unwrap();
     };
     set_key("old");
 

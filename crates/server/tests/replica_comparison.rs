@@ -7,10 +7,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use outrigger_testkit::{CommandResult, eventually};
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
+use outrigger_wal::disk::{PlainDisk, PlainOptions};
 use outrigger_wal::format::{BlockBuilder, RecordFlag, Seal};
-use outrigger_wal::salvage::salvage;
-use outrigger_wal::{Lsn, RunningHash};
+use outrigger_wal::{Lsn, RunningHash, salvage};
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -24,8 +24,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use outrigger_wal::recover::RecoveredLog;
-use outrigger_wal::{Epoch, Lsn, RunningHash};
+use outrigger_wal::{Epoch, Lsn, RecoveredLog, RunningHash};
 
 use crate::effects::{AppliedRecord, WriteEffect, WriteId, WriteStatus};
 

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::Parser;
-use outrigger_replica::rules::{Rule, Rules};
+use outrigger_replica::{Rule, Rules};
 use outrigger_sim::{Exploration, MODEL_PLANS, ModelPlan, explore, with_links_down, without_rule};
 
 /// The number of distinct states that all explorations together must reach.

@@ -1,7 +1,7 @@
 //! Simulation of your own state machine: replicas with kills, power cuts, partitions and pauses.
 //!
 //! ```
-//! use outrigger_node::state_machine::StateMachine;
+//! use outrigger_node::StateMachine;
 //! use outrigger_sim::Simulation;
 //! use serde::{Deserialize, Serialize};
 //!
@@ -35,12 +35,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ciborium::Value;
-use outrigger_node::state_machine::{
+use outrigger_node::{
     ApplyContext, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
     copy_through_snapshot,
 };
-use outrigger_replica::config::register::Register;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::{Register, StoreError};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use tempfile::TempDir;

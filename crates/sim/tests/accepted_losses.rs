@@ -1,7 +1,6 @@
 //! Scripted runs of excluded replicas and of losses that an operator accepts (S10).
 
-use outrigger_replica::core::{Role, SwitchoverRequest};
-use outrigger_replica::rules::{Rule, Rules};
+use outrigger_replica::{Role, Rule, Rules, SwitchoverRequest};
 use outrigger_sim::ShardSim;
 use outrigger_wal::Epoch;
 

@@ -1,6 +1,6 @@
 //! Scripted runs in which a slot of the control file is corrupt.
 
-use outrigger_replica::control::{ControlError, ControlFile};
+use outrigger_replica::{ControlError, ControlFile};
 use outrigger_sim::{ShardSim, SimDisk};
 use outrigger_wal::disk::{DiskError, DiskExt, FileId};
 

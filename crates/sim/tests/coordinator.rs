@@ -1,7 +1,7 @@
 //! Scripted runs with coordinator restarts, in which replicas receive messages of a deposed
 //! coordinator.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_sim::ShardSim;
 use outrigger_wal::{Epoch, InstanceId};
 

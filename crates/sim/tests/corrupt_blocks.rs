@@ -1,6 +1,6 @@
 //! Scripted runs in which a durable block of one replica is corrupt.
 
-use outrigger_replica::rules::{Rule, Rules};
+use outrigger_replica::{Rule, Rules};
 use outrigger_sim::ShardSim;
 
 use crate::scripted::{append_records, replicas_with_rules};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::method::{SyncMode, WriteMethod};
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_wal::disk::{
+    Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId, PlainDisk,
+    PlainOptions, SyncMode, WriteMethod,
+};
 use outrigger_wal::{Lsn, Micros};
 
 /// A disk and a way to reopen it.

@@ -1,6 +1,6 @@
 //! Scripted runs of the interleavings from which the safety rules were derived.
 
-use outrigger_replica::rules::{Rule, Rules};
+use outrigger_replica::{Rule, Rules};
 use outrigger_sim::{Latency, ShardSim};
 
 use crate::scripted::{

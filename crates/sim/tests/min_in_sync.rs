@@ -1,7 +1,7 @@
 //! Three replicas with a floor of two: who leaves the in-sync set, when, and who may not.
 
-use outrigger_net::shard_config::{Copies, MinInSync};
-use outrigger_replica::core::{Fitness, HostFault};
+use outrigger_net::{Copies, MinInSync};
+use outrigger_replica::{Fitness, HostFault};
 use outrigger_sim::{Latency, Plan, ShardSim};
 
 use crate::scripted::{WaitUntil, append_records, assert_converges, serving};

@@ -1,7 +1,7 @@
 //! Complete runs of one shard, under the scripted coordinator and as a group: reproducible, without
 //! violations, and with a violation if a safety rule is disabled.
 
-use outrigger_replica::rules::{Rule, Rules};
+use outrigger_replica::{Rule, Rules};
 use outrigger_sim::{Faults, Plan, Runner, ShardSim, Suite};
 
 fn assert_repeats(runner: Runner, seed: u64) {

@@ -1,7 +1,6 @@
 //! Scripted runs of switchovers (S9) with a fault at each step.
 
-use outrigger_replica::core::SwitchoverRequest;
-use outrigger_replica::rules::{Rule, Rules};
+use outrigger_replica::{Rule, Rules, SwitchoverRequest};
 use outrigger_sim::{Latency, ShardSim};
 use outrigger_wal::Epoch;
 

@@ -44,11 +44,11 @@ pub mod format;
 mod index;
 mod log;
 mod lsn;
-pub mod recover;
-pub mod salvage;
+mod recover;
+mod salvage;
 mod scrub;
 mod sync;
-pub mod verify;
+mod verify;
 mod wal;
 mod watermark;
 
@@ -61,7 +61,13 @@ pub use log::{Compress, Fetch, Log, LogOptions};
 pub use lsn::{
     ClusterId, Epoch, InstanceId, InvalidLsn, LogId, Lsn, Micros, PAGE_BYTES, RunningHash, ShardId,
 };
+pub use recover::{
+    CorruptionPolicy, DurabilityEvidence, DurableMark, RecoverOptions, RecoveredLog, SavedRange,
+    recover,
+};
+pub use salvage::{Continuity, Gap, Part, Run, SalvageReport, salvage};
 pub use scrub::{CorruptRange, Scrub, ScrubStep};
+pub use verify::{Blocks, Finding, TornTail, VerifyOptions, VerifyReport, scan_blocks, verify};
 /// Shared with the driver of `outrigger-replica`; no API for embedders.
 #[doc(hidden)]
 pub use wal::combining_lock::CombiningLock;

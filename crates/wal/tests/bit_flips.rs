@@ -11,14 +11,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
-use outrigger_wal::disk::memory::{MemoryDisk, SparseBytes};
-use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_wal::disk::{
+    Disk, DiskError, DiskOp, DiskOutput, FileId, MemoryDisk, OpId, SparseBytes,
+};
 use outrigger_wal::format::{
     Block, BlockBuilder, COMPRESSION_ZSTD, HEADER_BYTES, Kind, RecordFlag,
 };
-use outrigger_wal::recover::recover;
-use outrigger_wal::verify::{VerifyOptions, blocks, verify};
-use outrigger_wal::{Error, Lsn, Micros};
+use outrigger_wal::{Error, Lsn, Micros, VerifyOptions, recover, scan_blocks, verify};
 
 use crate::support::*;
 use crate::sweep::Sweep;
@@ -247,7 +246,7 @@ impl Reference {
     fn check_prefix(&self, disk: &mut Files, corruption: Corruption) -> (Lsn, Option<Error>) {
         let mut end = Lsn::ZERO;
         let mut written = self.log.blocks.iter();
-        let found = match blocks(disk, Lsn::ZERO) {
+        let found = match scan_blocks(disk, Lsn::ZERO) {
             Ok(found) => found,
             Err(error) => return (end, Some(error)),
         };

@@ -1,13 +1,10 @@
 //! Logs with plain and compressed blocks: reads, crashes, truncation and verification.
 
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-use outrigger_wal::disk::{Disk, DiskOp, FileId, OpId};
+use outrigger_wal::disk::{Disk, DiskOp, FileId, MemoryDisk, OpId, PlainDisk, PlainOptions};
 use outrigger_wal::format::{Block, COMPRESSION_ZSTD, Kind};
-use outrigger_wal::recover::recover;
-use outrigger_wal::verify::{VerifyOptions, blocks, verify};
 use outrigger_wal::{
-    Compress, CreateOptions, Error, Log, LogOptions, Lsn, LsnRange, Micros, Wal, WalOptions, create,
+    Compress, CreateOptions, Error, Log, LogOptions, Lsn, LsnRange, Micros, VerifyOptions, Wal,
+    WalOptions, create, recover, scan_blocks, verify,
 };
 
 use crate::sweep::Sweep;
@@ -166,7 +163,7 @@ fn logs_with_mixed_compression_are_read_truncated_and_verified() {
     assert!(report.is_sound() && report.clean, "{:?}", report.findings);
     assert_eq!(report.records, known.len() as u64);
     assert!(report.bytes < report.plain_bytes);
-    let all: Vec<Block> = blocks(&mut disk, Lsn::ZERO).unwrap().map(Result::unwrap).collect();
+    let all: Vec<Block> = scan_blocks(&mut disk, Lsn::ZERO).unwrap().map(Result::unwrap).collect();
     let data = || all.iter().filter(|block| block.kind() == Kind::Data);
     let small = data().filter(|b| !is_compressed(b));
     let large = data().filter(|b| is_compressed(b));

@@ -11,11 +11,10 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Disk, DiskOp, FileId, OpId};
-use outrigger_wal::recover::{RecoverOptions, recover};
+use outrigger_wal::disk::{Disk, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::{
-    CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Micros, ShardId, create,
+    CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Micros, RecoverOptions,
+    ShardId, create, recover,
 };
 use parking_lot::Mutex;
 

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::process::Command;
 
 use bytes::Bytes;
-use outrigger_wal::disk::method::{Backend, SyncMode, WriteMethod};
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, OpId};
+use outrigger_wal::disk::{
+    Backend, Disk, DiskExt, DiskOp, FileId, OpId, PlainDisk, PlainOptions, SyncMode, WriteMethod,
+};
 
 const FILE: FileId = FileId::Segment(0);
 const WRITES: u64 = 16;

@@ -1,11 +1,10 @@
 //! Memory that a running log reports as held for the disk.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Disk, DiskOp, FileId, OpId};
-use outrigger_wal::recover::{RecoverOptions, recover};
+use outrigger_wal::disk::{Disk, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::{
-    CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, Micros, ShardId, create,
+    CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, Micros, RecoverOptions, ShardId,
+    create, recover,
 };
 
 /// The disk is slow, and the last record does not fit into the segment. The log space before the

@@ -1,11 +1,11 @@
 //! Blocks that continue a log: a mirror accepts from its primary exactly what recovery accepts from
 //! a disk.
 
-use outrigger_wal::disk::OpId;
-use outrigger_wal::disk::memory::MemoryDisk;
+use outrigger_wal::disk::{MemoryDisk, OpId};
 use outrigger_wal::format::{Block, EpochBegin, Seal, SegmentHead};
-use outrigger_wal::recover::{DurabilityEvidence, recover};
-use outrigger_wal::{Epoch, Error, InstanceId, Log, LogOptions, Lsn, Micros, ShardId};
+use outrigger_wal::{
+    DurabilityEvidence, Epoch, Error, InstanceId, Log, LogOptions, Lsn, Micros, ShardId, recover,
+};
 
 use crate::support::*;
 

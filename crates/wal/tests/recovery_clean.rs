@@ -1,11 +1,9 @@
 //! The clean-close mark, and files that are not segments. The row ids are those of
 //! docs/design/recovery.md.
 
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{DiskOp, FileId};
+use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
 use outrigger_wal::format::CleanMark;
-use outrigger_wal::recover::{DurabilityEvidence, RecoverOptions};
-use outrigger_wal::{Error, LogId, Lsn, RunningHash};
+use outrigger_wal::{DurabilityEvidence, Error, LogId, Lsn, RecoverOptions, RunningHash};
 
 use crate::support::*;
 

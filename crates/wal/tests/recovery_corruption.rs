@@ -1,11 +1,9 @@
 //! Corruption of bytes that were durable: recovery refuses the log with position and cause, and
 //! changes nothing. The row ids are those of docs/design/recovery.md.
 
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{DiskOp, FileId};
+use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
 use outrigger_wal::format::{Block, HEADER_BYTES};
-use outrigger_wal::recover::{DurabilityEvidence, recover};
-use outrigger_wal::{Error, Lsn};
+use outrigger_wal::{DurabilityEvidence, Error, Lsn, recover};
 
 use crate::support::*;
 

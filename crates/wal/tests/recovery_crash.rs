@@ -4,8 +4,7 @@
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, DiskError, DiskExt, DiskOp, FileId};
 use outrigger_wal::format::Block;
-use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
-use outrigger_wal::{Error, Lsn, RunningHash};
+use outrigger_wal::{Error, Lsn, RecoverOptions, RecoveredLog, RunningHash, recover};
 
 use crate::support::*;
 use crate::sweep::Sweep;

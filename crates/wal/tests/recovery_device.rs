@@ -3,8 +3,9 @@
 
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
-use outrigger_wal::{CreateOptions, Error, Lsn, Micros, create};
+use outrigger_wal::{
+    CreateOptions, Error, Lsn, Micros, RecoverOptions, RecoveredLog, create, recover,
+};
 
 use crate::support::*;
 

@@ -1,10 +1,8 @@
 //! Missing segments: recycled ones are not needed, and any other missing segment is corruption. The
 //! row ids are those of docs/design/recovery.md.
 
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{DiskOp, FileId};
-use outrigger_wal::recover::RecoverOptions;
+use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
+use outrigger_wal::{Lsn, RecoverOptions};
 
 use crate::support::*;
 

@@ -1,10 +1,8 @@
 //! Torn tails in every shape after a crash, and bytes that were not known to be durable. The row
 //! ids are those of docs/design/recovery.md.
 
-use outrigger_wal::disk::FileId;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::recover::{DurabilityEvidence, recover};
-use outrigger_wal::{CreateOptions, Epoch, InstanceId, Lsn, create};
+use outrigger_wal::disk::{FileId, MemoryDisk};
+use outrigger_wal::{CreateOptions, DurabilityEvidence, Epoch, InstanceId, Lsn, create, recover};
 
 use crate::support::*;
 

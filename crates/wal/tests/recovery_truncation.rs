@@ -4,10 +4,8 @@
 use std::collections::BTreeSet;
 
 use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::disk::FileId;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::recover::{DurabilityEvidence, RecoverOptions, RecoveredLog, recover};
-use outrigger_wal::{Error, Lsn};
+use outrigger_wal::disk::{FileId, MemoryDisk};
+use outrigger_wal::{DurabilityEvidence, Error, Lsn, RecoverOptions, RecoveredLog, recover};
 
 use crate::support::*;
 

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, MemoryDisk, OpId};
 use outrigger_wal::format::{Block, BlockHeader, CleanMark, HEADER_BYTES, Kind};
-use outrigger_wal::verify::{Finding, VerifyOptions, VerifyReport, blocks, verify};
-use outrigger_wal::{Error, LogId, Lsn, Micros};
+use outrigger_wal::{
+    Error, Finding, LogId, Lsn, Micros, VerifyOptions, VerifyReport, scan_blocks, verify,
+};
 
 use crate::support::*;
 use crate::sweep::Sweep;
@@ -308,13 +308,13 @@ fn blocks_are_listed_from_any_lsn() {
     for block in &log.blocks {
         for from in [block.lsn(), Lsn(block.end().0 - 1)] {
             let found: Vec<_> =
-                blocks(&mut disk, from).unwrap().map(|block| block.unwrap().lsn()).collect();
+                scan_blocks(&mut disk, from).unwrap().map(|block| block.unwrap().lsn()).collect();
             let rest = log.blocks.iter().map(Block::lsn);
             assert_eq!(found, rest.filter(|lsn| *lsn >= block.lsn()).collect::<Vec<_>>());
         }
     }
 
-    let mut all = blocks(&mut disk, Lsn::ZERO).unwrap();
+    let mut all = scan_blocks(&mut disk, Lsn::ZERO).unwrap();
     let kinds: Vec<_> = all.by_ref().map(|block| block.unwrap().kind()).collect();
     assert_eq!(kinds[0], Kind::SegmentHead);
     assert_eq!(all.end_cause().map(|(lsn, _)| lsn), Some(log.at));
@@ -325,7 +325,7 @@ fn blocks_are_listed_from_any_lsn() {
 fn listing_a_corrupt_closed_log_returns_an_error() {
     let (log, mut disk) = closed();
     flip(&mut disk, log.blocks[2].lsn(), 0);
-    let mut all = blocks(&mut disk, Lsn::ZERO).unwrap();
+    let mut all = scan_blocks(&mut disk, Lsn::ZERO).unwrap();
     assert!(all.by_ref().take(2).all(|block| block.is_ok()));
     let error = all.next().unwrap().unwrap_err();
     assert_eq!(corrupt_lsn(&error), log.blocks[2].lsn());

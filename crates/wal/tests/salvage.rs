@@ -6,11 +6,9 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-use outrigger_wal::disk::{Disk, FileId};
+use outrigger_wal::disk::{Disk, FileId, PlainDisk, PlainOptions};
 use outrigger_wal::format::{Block, Kind};
-use outrigger_wal::salvage::{Continuity, Gap, Part, SalvageReport, salvage};
-use outrigger_wal::{Error, Lsn, Wal, WalOptions};
+use outrigger_wal::{Continuity, Error, Gap, Lsn, Part, SalvageReport, Wal, WalOptions, salvage};
 
 use crate::support::*;
 use crate::sweep::Sweep;

@@ -10,13 +10,12 @@
 use outrigger_sim::SimDisk;
 use outrigger_wal::disk::{DiskExt, FileId, OpId};
 use outrigger_wal::format::{CleanMark, HEADER_BYTES, Kind};
-use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
-use outrigger_wal::verify::{VerifyOptions, blocks, verify};
-use outrigger_wal::{Log, LogOptions, Lsn};
+use outrigger_wal::{
+    Log, LogOptions, Lsn, RecoverOptions, RecoveredLog, VerifyOptions, recover, scan_blocks, verify,
+};
 
 use crate::sweep::Sweep;
-use crate::wal_support;
-use crate::wal_support::{Known, SEGMENT, Story, recover_options};
+use crate::wal_support::{self, Known, SEGMENT, Story, recover_options};
 
 impl Story {
     /// Appends a unique record.
@@ -62,7 +61,7 @@ fn assert_recovered(story: &Story, disk: &mut SimDisk) -> RecoveredLog {
     assert!(found.end >= durable, "{} is lost, {durable} was durable", found.end);
 
     let mut known = story.known.iter().skip_while(|known| known.at.start < found.start);
-    for block in blocks(disk, found.start).unwrap() {
+    for block in scan_blocks(disk, found.start).unwrap() {
         let block = block.unwrap();
         if block.kind() != Kind::Data {
             continue;
@@ -202,7 +201,7 @@ fn torn_block_in_a_reused_file_is_truncated_saved_and_reported() {
         // The bit is in the first payload bytes of the last block, which exist with and without
         // compression.
         let mut whole = disk.duplicate(seed).reopen();
-        let all = blocks(&mut whole, story.log.start()).unwrap().map(Result::unwrap);
+        let all = scan_blocks(&mut whole, story.log.start()).unwrap().map(Result::unwrap);
         let data = all.filter(|block| block.kind() == Kind::Data).last();
         let at = data.unwrap().lsn().0 + HEADER_BYTES as u64 + 1;
 
@@ -245,7 +244,7 @@ fn truncate_at_block_boundaries(sweep: Sweep) {
     story.drain();
 
     let first = story.log.start();
-    let ends: Vec<Lsn> = blocks(&mut story.disk.duplicate(0).reopen(), first)
+    let ends: Vec<Lsn> = scan_blocks(&mut story.disk.duplicate(0).reopen(), first)
         .unwrap()
         .map(|block| block.unwrap().end())
         .collect();

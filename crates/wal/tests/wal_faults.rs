@@ -9,11 +9,9 @@
 use outrigger_sim::OpKind;
 use outrigger_wal::disk::{DiskError, FileId};
 use outrigger_wal::format::Kind;
-use outrigger_wal::verify::blocks;
-use outrigger_wal::{Error, LogOptions, Lsn};
+use outrigger_wal::{Error, LogOptions, Lsn, scan_blocks};
 
-use crate::wal_support;
-use crate::wal_support::{SEGMENT, Story};
+use crate::wal_support::{self, SEGMENT, Story};
 
 impl Story {
     /// Continues until the log has nothing more to do, even later.
@@ -219,7 +217,8 @@ fn a_pad_fills_a_segment_whose_rest_is_too_small() {
     story.fill(Lsn(3 * SEGMENT));
     story.settle();
 
-    let found: Vec<_> = blocks(&mut story.handle, Lsn::ZERO).unwrap().map(Result::unwrap).collect();
+    let found: Vec<_> =
+        scan_blocks(&mut story.handle, Lsn::ZERO).unwrap().map(Result::unwrap).collect();
     let pads: Vec<_> = found.iter().filter(|block| block.kind() == Kind::Pad).collect();
     assert!(pads.len() >= 2);
     assert!(pads.iter().all(|pad| pad.end().0.is_multiple_of(SEGMENT)));
@@ -243,7 +242,7 @@ fn idle_log_seals_a_watermark_that_covers_the_last_acked_block() {
         story.step(1000);
     }
     assert_eq!(story.log.end(), quiet, "one watermark a quiet period");
-    let last = blocks(&mut story.handle, Lsn::ZERO).unwrap().last().unwrap().unwrap();
+    let last = scan_blocks(&mut story.handle, Lsn::ZERO).unwrap().last().unwrap().unwrap();
     assert_eq!(last.kind(), Kind::Watermark);
     assert!(last.durable() >= acked);
 
@@ -251,6 +250,6 @@ fn idle_log_seals_a_watermark_that_covers_the_last_acked_block() {
     story.disk.kill();
     assert!(story.disk.flip_bit(FileId::Segment(0), acked.0 - 1, 3));
     let options = wal_support::recover_options(None);
-    let refused = outrigger_wal::recover::recover(&mut story.disk.reopen(), &options).unwrap_err();
+    let refused = outrigger_wal::recover(&mut story.disk.reopen(), &options).unwrap_err();
     assert!(refused.is_corruption(), "{refused}");
 }

@@ -4,9 +4,7 @@
 
 use outrigger_sim::SimDisk;
 use outrigger_wal::disk::FileId;
-use outrigger_wal::recover::recover;
-use outrigger_wal::verify::{VerifyOptions, verify};
-use outrigger_wal::{Error, PAGE_BYTES};
+use outrigger_wal::{Error, PAGE_BYTES, VerifyOptions, recover, verify};
 
 use super::model::read_all;
 use super::scenario::{LogScenario, SEGMENT, retry_injected_faults};

@@ -6,8 +6,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use outrigger_wal::disk::Disk;
 use outrigger_wal::format::{Block, Kind, RecordFlag, record_frame_bytes};
-use outrigger_wal::verify::blocks;
-use outrigger_wal::{Error, Lsn, LsnRange};
+use outrigger_wal::{Error, Lsn, LsnRange, scan_blocks};
 
 /// The source of all record bodies. Parts of it are cheap to create and compare, and no two records
 /// are equal.
@@ -91,7 +90,7 @@ impl Model {
 pub(super) fn read_all(disk: &mut dyn Disk, start: Lsn) -> Result<(Vec<Read>, Lsn), Error> {
     let mut read = Vec::new();
     let mut at = start;
-    for block in blocks(disk, start)? {
+    for block in scan_blocks(disk, start)? {
         let block = block?;
         assert_eq!(block.lsn(), at);
         at = block.end();

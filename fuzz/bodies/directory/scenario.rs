@@ -5,13 +5,10 @@ use std::collections::BTreeSet;
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskExt, FileId, OpId};
 use outrigger_wal::format::{CleanMark, EpochEntry};
-use outrigger_wal::recover::{
-    DurabilityEvidence, DurableMark, RecoverOptions, RecoveredLog, recover,
-};
-use outrigger_wal::verify::{VerifyOptions, verify};
 use outrigger_wal::{
-    CreateOptions, Epoch, Error, Fetch, InstanceId, Log, LogId, LogOptions, Lsn, Micros, ShardId,
-    create,
+    CreateOptions, DurabilityEvidence, DurableMark, Epoch, Error, Fetch, InstanceId, Log, LogId,
+    LogOptions, Lsn, Micros, RecoverOptions, RecoveredLog, ShardId, VerifyOptions, create, recover,
+    verify,
 };
 
 use super::model::{Model, read_all, records};

@@ -87,7 +87,11 @@ impl Results {
         for result in &self.engines {
             println!(
                 "    {:<12} {:>8.0} writes/s   p50 {:>7.0} us   p99 {:>7.0} us   {first}: {:.2} times",
-                result.engine, result.writes_per_s, result.p50_us, result.p99_us, result.first_over_it
+                result.engine,
+                result.writes_per_s,
+                result.p50_us,
+                result.p99_us,
+                result.first_over_it
             );
         }
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 
 use lsm_tree::{AbstractTree, Config, SequenceNumberCounter};
-use outrigger_kv::lsm::LsmOptions;
+use outrigger_kv::LsmOptions;
 use outrigger_testkit::{Error, ensure};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::FileId;

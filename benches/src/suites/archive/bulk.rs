@@ -8,11 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use outrigger_archive::{ArchiveOptions, Archiver, Inventory, Target, restore};
-use outrigger_kv::open_store;
-use outrigger_kv::store::{Op, Write};
-use outrigger_replica::config::LocalCluster;
-use outrigger_replica::runtime::{Replica, RetainReason};
-use outrigger_replica::store::KeyRange;
+use outrigger_kv::{Op, Write, open_store};
+use outrigger_replica::{KeyRange, LocalCluster, Replica, RetainReason};
 use outrigger_testkit::{Error, ensure};
 use outrigger_wal::Lsn;
 
@@ -71,7 +68,7 @@ pub(super) fn run(
     // Returns MiB of rows per second.
     let rate = |work: &dyn Fn() -> Result<(), Error>| -> Result<f64, Error> {
         interrupts.check()?;
-        outrigger_wal::disk::plain::remove_all(&output)?;
+        outrigger_wal::disk::remove_all(&output)?;
         evict(dir)?;
         let began = Instant::now();
         work()?;

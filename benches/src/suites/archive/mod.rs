@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
 use outrigger_archive::{Archive, ArchiveOptions, ArchiveStatus, Archiver, Location, Time};
-use outrigger_kv::store::MemoryStore;
-use outrigger_node::process;
-use outrigger_replica::runtime::RetainReason;
+use outrigger_kv::MemoryStore;
+use outrigger_node::build_runtime;
+use outrigger_replica::RetainReason;
 use outrigger_testkit::{Error, MemorySampler};
 
 use super::comparison::median;
@@ -117,7 +117,7 @@ fn commits(
     interrupts: &InterruptFlag,
     add: AddRow<'_>,
 ) -> Result<(), Error> {
-    let runtime = process::runtime()?;
+    let runtime = build_runtime()?;
     let stores = <[Arc<MemoryStore>; 2]>::default();
     let pair = open_pair(dir, &stores)?;
 

@@ -3,9 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_archive::detached;
-use outrigger_archive::{Archive, Location, Target, restore, verify};
-use outrigger_cluster::archive::ArchiveSettings;
+use outrigger_archive::{Archive, Location, Target, detached, restore, verify};
+use outrigger_cluster::ArchiveSettings;
 use outrigger_cluster::placement::Role;
 use outrigger_kv::open_store;
 use outrigger_testkit::{Cluster, Error, store_digest};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::CATALOG;
-use outrigger_node::process;
+use outrigger_node::build_runtime;
 use outrigger_testkit::{
     Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, Writer, retry,
 };
@@ -88,7 +88,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let namespaces = options.networks.map(Namespaces::new).transpose()?;
     let spec = ClusterSpec { namespaces, ..cluster::spec(&options.common.dir, HOSTS, 4 << 20)? };
     let began = Instant::now();
-    process::runtime()?.block_on(async {
+    build_runtime()?.block_on(async {
         let mut cluster = cluster::start(spec).await?;
         let result = run_cycles(options, &mut cluster, &interrupts, &mut report).await;
         if !report.ok {

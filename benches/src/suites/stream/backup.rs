@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_node::process;
-use outrigger_node::rebuild::{OpenStore, Options, RebuildProgress, claim_directory, rebuild};
-use outrigger_replica::control::Identity;
-use outrigger_replica::rebuild::{Mode, Step};
-use outrigger_replica::runtime::{PendingCommit, Replica};
-use outrigger_replica::store::{KeyRange, StateStore, StoreError};
+use outrigger_kv::{LsmOptions, LsmStore};
+use outrigger_node::{
+    OpenStore, RebuildOptions, RebuildProgress, build_runtime, claim_directory, rebuild,
+};
+use outrigger_replica::{
+    Identity, KeyRange, PendingCommit, RebuildMode, RebuildStep, Replica, StateStore, StoreError,
+};
 use outrigger_testkit::{Error, ensure, error_at};
 use outrigger_wal::{InstanceId, Lsn};
 use parking_lot::Mutex;
@@ -183,11 +183,11 @@ fn rebuild_replica(
     copy_dir: &Path,
     store: Option<OpenStore>,
 ) -> Result<f64, Error> {
-    let steps = Arc::new(Mutex::new(Vec::<(Step, Instant)>::new()));
+    let steps = Arc::new(Mutex::new(Vec::<(RebuildStep, Instant)>::new()));
     let seen = Arc::clone(&steps);
-    let options = Options {
+    let options = RebuildOptions {
         from: vec![primary.local_addr().to_string()],
-        mode: Some(Mode::Full),
+        mode: Some(RebuildMode::Full),
         bytes_per_second: None,
         repair: false,
         identity: Some(Identity { instance: COPY, ..primary.identity() }),
@@ -204,11 +204,12 @@ fn rebuild_replica(
     };
 
     let _lock = claim_directory(copy_dir, COPY)?;
-    process::runtime()?.block_on(rebuild(copy_dir, None, &options))?;
+    build_runtime()?.block_on(rebuild(copy_dir, None, &options))?;
     let steps = steps.lock();
     let began =
         |step_wanted| steps.iter().find(|(step, _)| *step == step_wanted).map(|(_, at)| *at);
-    let took = began(Step::Fetching).zip(began(Step::Verifying)).map(|(from, to)| to - from);
+    let took =
+        began(RebuildStep::Fetching).zip(began(RebuildStep::Verifying)).map(|(from, to)| to - from);
     let seconds = took.map_or(f64::NAN, |took| took.as_secs_f64());
     Ok(as_f64(ROWS * ROW_BYTES as u64) / 1e6 / seconds)
 }

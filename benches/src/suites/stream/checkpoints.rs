@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_replica::runtime::Replica;
+use outrigger_kv::{LsmOptions, LsmStore};
+use outrigger_replica::Replica;
 use outrigger_testkit::{Error, error_at};
 
 use super::loads::{CommitLoad, LoadLimit, Records, run_closed_loop};

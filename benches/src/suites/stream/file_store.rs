@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf, Bytes};
-use outrigger_replica::store::files::{FileSource, StoreFile, StoreFiles};
-use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError};
+use outrigger_replica::{
+    FileSource, KeyRange, Pair, Snapshot, StateStore, StoreError, StoreFile, StoreFiles,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use rustix::fs::{Advice, fadvise};

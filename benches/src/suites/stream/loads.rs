@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_replica::runtime::{PendingCommit, Replica, ReplicaError};
+use outrigger_replica::{PendingCommit, Replica, ReplicaError};
 use outrigger_testkit::Error;
 
 use super::Options;

@@ -5,16 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::rpc::Services;
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
-use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_node::settings::ReplicaSettings;
-use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::StateStore;
+use outrigger_node::{LockedReplica, ReplicaHost, ReplicaParts};
+use outrigger_replica::{Replica, StateStore};
 use outrigger_testkit::{Error, ensure, error_at};
-use outrigger_wal::Epoch;
-use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{DurableMark, Epoch};
 
 use super::test_replica::{ConfigRegister, PRIMARY, create};
 

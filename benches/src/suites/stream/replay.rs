@@ -10,9 +10,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use lsm_tree::{AbstractTree, AnyTree, Config, SequenceNumberCounter};
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::store::{ClientId, Op, Write};
-use outrigger_replica::store::{Replay, StateStore};
+use outrigger_kv::{ClientId, LsmOptions, LsmStore, Op, Write};
+use outrigger_replica::{Replay, StateStore};
 use outrigger_testkit::{Error, error_at};
 use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};
 use outrigger_wal::{LogId, Lsn, RunningHash};

@@ -9,13 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
-use outrigger_replica::runtime::{Replica, Status};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{Replica, Status};
 use outrigger_testkit::{Error, MemorySampler, Process, error_at};
-use outrigger_wal::Epoch;
-use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{DurableMark, Epoch};
 use parking_lot::Mutex;
 
 use super::peer::{RAW_BYTES, usage};

@@ -9,9 +9,8 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outrigger_net::transport::tls::{Credentials, Tls};
-use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
-use outrigger_node::identity::{ProcessKind, credentials};
+use outrigger_net::{Credentials, Tls};
+use outrigger_node::{CertificateAuthority, ProcessKind, Subject, credentials};
 use outrigger_testkit::Error;
 use outrigger_wal::InstanceId;
 use rustls::pki_types::PrivateKeyDer;

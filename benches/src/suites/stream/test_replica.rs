@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::control::Identity;
-use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica, ReplicaOptions};
-use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError};
+use outrigger_net::{ConfigVersion, ShardConfig, Tls};
+use outrigger_replica::{
+    ConfigSink, ConfigStore, Identity, KeyRange, Pair, Replica, ReplicaOptions, Snapshot,
+    StateStore, StoreError,
+};
 use outrigger_testkit::{Error, error_at};
 use outrigger_wal::format::Record;
 use outrigger_wal::{ClusterId, Compress, Epoch, InstanceId, LogId, Lsn, ShardId};

@@ -7,7 +7,6 @@ use std::time::Duration;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::{ObjectStore, RetryConfig};
-use outrigger_wal::disk::private;
 
 use super::aws;
 use crate::redact::without_password;
@@ -71,7 +70,8 @@ fn without_unused_password(name: &str, value: String) -> String {
 }
 
 pub(super) fn check_key(path: &Path) -> Result<()> {
-    Ok(private::check_key(path).map_err(|cause| format!("{}: {cause}", path.display()))?)
+    Ok(outrigger_wal::disk::check_key(path)
+        .map_err(|cause| format!("{}: {cause}", path.display()))?)
 }
 
 fn google_builder() -> Result<GoogleCloudStorageBuilder> {

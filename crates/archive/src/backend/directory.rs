@@ -12,7 +12,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use outrigger_wal::disk::{DiskError, plain, private};
+use outrigger_wal::disk::{DiskError, link, make_dir, private_options, replace};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::objects::{CLUSTER_MANIFEST, Condition, MAX_OBJECT_BYTES, Version};
@@ -52,7 +52,7 @@ pub(super) fn write(
             fs::metadata(root)?;
         }
 
-        plain::make_dir(path.parent().unwrap_or(root)).map_err(io::Error::other)?;
+        make_dir(path.parent().unwrap_or(root)).map_err(io::Error::other)?;
 
         // The listings of `object_store` leave out names of this form.
         root.join(format!("{name}#{random}"))
@@ -80,16 +80,16 @@ fn random_id() -> io::Result<u128> {
 fn publish(staged: &Path, path: &Path, condition: &Condition) -> io::Result<bool> {
     match condition {
         Condition::Always => {
-            plain::replace(staged, path).map_err(io::Error::other)?;
+            replace(staged, path).map_err(io::Error::other)?;
             Ok(true)
         }
-        Condition::Absent => plain::link(staged, path).map_err(io::Error::other),
+        Condition::Absent => link(staged, path).map_err(io::Error::other),
         Condition::Unchanged(expected) => swap(path, staged, expected),
     }
 }
 
 fn stage(root: &Path, staged: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = private::options().create_new(true).open(staged)?;
+    let mut file = private_options().create_new(true).open(staged)?;
 
     // A command of root changes manifests too, and the cluster must still be able to read them.
     if file.metadata()?.uid() == 0
@@ -135,7 +135,7 @@ fn swap(path: &Path, staged: &Path, expected: &Version) -> io::Result<bool> {
         return Ok(false);
     }
 
-    match plain::replace(staged, path) {
+    match replace(staged, path) {
         Ok(()) => Ok(true),
         Err(DiskError::NotFound { .. }) => Ok(false),
         Err(error) => Err(io::Error::other(error)),

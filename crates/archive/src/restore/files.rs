@@ -9,8 +9,7 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::plain::{free_bytes, make_dir};
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::{free_bytes, make_dir, private_options};
 use rustix::fs::{Advice, fadvise};
 
 use crate::archive::{Archive, ObjectRef, content_hash};
@@ -69,7 +68,7 @@ pub(super) fn download(
     for (MissingChunk { path, offset, .. }, payload) in missing.iter().zip(payloads) {
         let payload = payload?;
         let failed = ArchiveError::file(path);
-        let file = private::options().open(path).map_err(&failed)?;
+        let file = private_options().open(path).map_err(&failed)?;
         file.write_all_at(&payload, *offset).map_err(&failed)?;
 
         // This hint starts the write-back, so the disk works while the next chunks are read.

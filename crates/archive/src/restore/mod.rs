@@ -10,10 +10,9 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::plain::{make_dir, move_to, remove_all, replace};
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::{create_private, make_dir, move_to, remove_all, replace, write_private};
 
 pub use self::new_replica::{STAGING_DIR, create_replica, is_staged, stage, unstage};
 use crate::archive::Archive;
@@ -105,7 +104,7 @@ fn claim(dir: &Path) -> Result<()> {
     }
 
     // ORDER: the marker is durable before anything that a later attempt may remove.
-    let marked = private::create(dir.join(PLAN)).and_then(|_| File::open(dir)?.sync_all());
+    let marked = create_private(dir.join(PLAN)).and_then(|_| File::open(dir)?.sync_all());
     marked.map_err(ArchiveError::file(dir))
 }
 
@@ -134,7 +133,7 @@ fn prepare(dir: &Path, plan: &[u8]) -> Result<()> {
 
 fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
     let new = path.with_extension("new");
-    private::write(&new, bytes).map_err(ArchiveError::file(&new))?;
+    write_private(&new, bytes).map_err(ArchiveError::file(&new))?;
     replace(&new, path).map_err(ArchiveError::local)
 }
 

@@ -8,12 +8,8 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::control::Identity;
-use outrigger_replica::runtime::seeded_log;
-use outrigger_replica::slot::SlotFormat;
-use outrigger_wal::disk::FileId;
-use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
-use outrigger_wal::disk::plain::{make_dir, move_to, remove_all};
+use outrigger_replica::{Identity, SlotFormat, create_seeded_log, seeded_log_start};
+use outrigger_wal::disk::{DirLock, FileId, LOCK_NAME, make_dir, move_to, remove_all};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Lsn, PAGE_BYTES, RunningHash};
 
@@ -80,7 +76,7 @@ pub fn stage(
         store.apply(&[Record { lsn, end, flag: RecordFlag::Record, body: body.clone() }])?;
     }
 
-    store.advance(seeded_log::start_after(Lsn(plan.end.lsn)));
+    store.advance(seeded_log_start(Lsn(plan.end.lsn)));
     store.checkpoint()?;
     drop(store);
     let end = postcard::to_stdvec(&plan.end).map_err(ArchiveError::local)?;
@@ -133,7 +129,7 @@ pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
 
         // The hash depends on the restored position, so that logs of different plans differ.
         let hash = RunningHash((end.nonce ^ u128::from(end.lsn) << 1) | 1);
-        seeded_log::create(data_dir, identity, seeded_log::start_after(Lsn(end.lsn)), hash)
+        create_seeded_log(data_dir, identity, seeded_log_start(Lsn(end.lsn)), hash)
             .map_err(ArchiveError::local)?;
     }
 

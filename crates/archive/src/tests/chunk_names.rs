@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use outrigger_replica::store::{PairStore, StateStore};
+use outrigger_replica::{PairStore, StateStore};
 use outrigger_wal::Lsn;
 use xxhash_rust::xxh3::xxh3_128;
 

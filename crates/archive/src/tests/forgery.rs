@@ -1,7 +1,6 @@
 //! Objects with a valid checksum and arbitrary contents, and objects of any size.
 
-use outrigger_replica::control::Identity;
-use outrigger_replica::store::PairStore;
+use outrigger_replica::{Identity, PairStore};
 use outrigger_wal::ClusterId;
 
 use super::site::{Site, time};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::store::PairStore;
+use outrigger_replica::PairStore;
 
 use super::site::{Bucket, Site, time};
 use crate::*;

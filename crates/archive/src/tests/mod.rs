@@ -9,7 +9,7 @@ mod health;
 mod site;
 
 use bytes::Bytes;
-use outrigger_replica::store::{KeyRange, PairStore, StateStore};
+use outrigger_replica::{KeyRange, PairStore, StateStore};
 use outrigger_wal::{ClusterId, Lsn};
 
 use self::site::{Site, time};

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::control::Identity;
-use outrigger_replica::store::{PairStore, Replay, StateStore};
+use outrigger_replica::{Identity, PairStore, Replay, StateStore};
 use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, RecordFlag, Seal};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;

@@ -33,10 +33,12 @@ impl Request {
             Self::RemoveHost { host } => format!("remove host {host}"),
             Self::SetVote { host, votes: true } => format!("give host {host} a vote"),
             Self::SetVote { host, votes: false } => format!("take the vote of host {host}"),
-            Self::Set { key, value } => match Setting::find(crate::settings::table(), key) {
-                Ok(setting) => format!("set {key} to {}", setting.text(*value)),
-                Err(_) => format!("set {key} to {value}"),
-            },
+            Self::Set { key, value } => {
+                match Setting::find(crate::config::settings::settings_table(), key) {
+                    Ok(setting) => format!("set {key} to {}", setting.text(*value)),
+                    Err(_) => format!("set {key} to {value}"),
+                }
+            }
             Self::Activate { .. } => "activate the standby".to_owned(),
             Self::Restore { .. } => "rebuild the catalog".to_owned(),
             Self::SetArchiveSettings { value, .. } => super::archive::describe_settings(value),

@@ -1,7 +1,7 @@
 //! Requests of administrators, clients and instances to the coordinator, and its answers.
 //!
 //! A connection starts with a `Hello` for shard -1, with the role
-//! [`Operator`](outrigger_net::message::Role::Operator).
+//! [`Operator`](outrigger_net::Role::Operator).
 
 mod archive;
 mod caveat;
@@ -14,10 +14,9 @@ mod votes;
 
 use bytes::Bytes;
 use outrigger_archive::{Location, SourceActivity};
-use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::Denial;
+use outrigger_net::{ConfigVersion, ShardConfig, derive_encoding};
+use outrigger_replica::Denial;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! The state of a cluster, as its coordinator sees it.
 
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use outrigger_node::identity::Expiry;
+use outrigger_node::Expiry;
 use serde::{Deserialize, Serialize};
 
 /// The last second of the year 9999. Later times have no date.

@@ -4,13 +4,10 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use outrigger_archive::ArchiveStatus;
-use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::Denial;
-use outrigger_replica::control::Identity;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
+use outrigger_net::{ConfigVersion, ShardConfig, derive_encoding};
+use outrigger_replica::{Denial, Identity};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::certificate::CertificateEnd;

@@ -12,7 +12,7 @@
 //! - A specification is durable before it is carried out.
 //! - The agent never runs two processes in one data directory.
 //!
-//! [`crate::daemon`] handles processes and files. [`outrigger_replica::config::voters`] has the
+//! [`crate::daemon`] handles processes and files. [`outrigger_replica::voters`] has the
 //! voter of the host.
 
 pub(crate) mod certificate;
@@ -21,7 +21,7 @@ mod message;
 use std::collections::BTreeMap;
 
 use outrigger_net::derive_encoding;
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_replica::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +41,7 @@ const MAX_EPOCH_STEP: u64 = 1 << 20;
 /// Each election adds one. A peer that could jump to the last number would leave none for the next
 /// coordinator, even after its certificate is revoked.
 #[must_use]
-pub const fn is_plausible_epoch(known: u64, claimed: u64) -> bool {
+pub(crate) const fn is_plausible_epoch(known: u64, claimed: u64) -> bool {
     known == 0 || claimed.saturating_sub(known) <= MAX_EPOCH_STEP
 }
 
@@ -64,7 +64,7 @@ pub struct AgentState {
 
 /// An event for the agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Input {
+pub enum AgentInput {
     Request {
         /// Identifies the response.
         op: u64,
@@ -84,7 +84,7 @@ pub enum Input {
         /// The message for administrators.
         text: String,
     },
-    /// The pause after [`Action::StartAgain`] is over.
+    /// The pause after [`AgentAction::StartAgain`] is over.
     StartAgain { dbid: Dbid },
     /// A rebuild has started, or has made progress.
     RebuildProgress {
@@ -114,14 +114,14 @@ pub enum Input {
 
 /// An action that the agent requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Action {
-    /// Save the persistent state durably. [`Input::Saved`] follows.
+pub enum AgentAction {
+    /// Save the persistent state durably. [`AgentInput::Saved`] follows.
     Save {
         /// The number of the save.
         number: u64,
         state: AgentState,
     },
-    /// Start the process of an instance. [`Input::Started`] and later [`Input::Exited`] follow.
+    /// Start the process of an instance. [`AgentInput::Started`] and later [`AgentInput::Exited`] follow.
     Start {
         dbid: Dbid,
         /// Its specification. `desired_state` says whether to create the data directory first, or
@@ -129,23 +129,23 @@ pub enum Action {
         spec: InstanceSpec,
     },
     /// Wait before an instance that has exited is started again, longer each time.
-    /// [`Input::StartAgain`] follows.
+    /// [`AgentInput::StartAgain`] follows.
     StartAgain { dbid: Dbid },
-    /// Stop a process in order, with SIGTERM. [`Input::Exited`] follows.
+    /// Stop a process in order, with SIGTERM. [`AgentInput::Exited`] follows.
     Stop { dbid: Dbid },
-    /// Remove a data directory. [`Input::Removed`] follows.
+    /// Remove a data directory. [`AgentInput::Removed`] follows.
     Remove {
         dbid: Dbid,
         /// Its specification, with the directory.
         spec: InstanceSpec,
     },
-    /// Check these data directories. [`Input::DataDirsChecked`] follows.
+    /// Check these data directories. [`AgentInput::DataDirsChecked`] follows.
     CheckDataDirs {
         /// Identifies the request.
         op: u64,
         specs: Vec<(Dbid, InstanceSpec)>,
     },
-    /// Read the control files in these data directories. [`Input::DataDirsInspected`] follows.
+    /// Read the control files in these data directories. [`AgentInput::DataDirsInspected`] follows.
     InspectDataDirs {
         /// Identifies the request.
         op: u64,
@@ -159,8 +159,8 @@ pub enum Action {
     },
 }
 
-fn deny(op: u64, denial: impl Into<Denial>, out: &mut Vec<Action>) {
-    out.push(Action::Respond { op, response: AgentResponse::Denied(denial.into()) });
+fn deny(op: u64, denial: impl Into<Denial>, out: &mut Vec<AgentAction>) {
+    out.push(AgentAction::Respond { op, response: AgentResponse::Denied(denial.into()) });
 }
 
 /// Returns whether an instance has the directory of one that was removed.
@@ -234,7 +234,7 @@ impl Agent {
 
     /// Starts the agent. `found` lists the running processes of its instances. The others that
     /// should run are started.
-    pub fn start(&mut self, found: &[(Dbid, u32)], out: &mut Vec<Action>) {
+    pub fn start(&mut self, found: &[(Dbid, u32)], out: &mut Vec<AgentAction>) {
         for (dbid, spec) in &self.state.specs {
             let local = self.processes.entry(*dbid).or_default();
             let running = found.iter().find(|(running, _)| running == dbid);
@@ -261,17 +261,21 @@ impl Agent {
     }
 
     /// Handles one event and appends the actions that follow.
-    pub fn step(&mut self, input: Input, out: &mut Vec<Action>) {
+    pub fn step(&mut self, input: AgentInput, out: &mut Vec<AgentAction>) {
         match input {
-            Input::Request { op, request } => self.handle_request(op, request, out),
-            Input::Saved { number } => self.last_durable_save = self.last_durable_save.max(number),
-            Input::Started { dbid, pid } => self.set_process(dbid, ProcessState::Running { pid }),
-            Input::Exited { dbid, cause, text } => {
+            AgentInput::Request { op, request } => self.handle_request(op, request, out),
+            AgentInput::Saved { number } => {
+                self.last_durable_save = self.last_durable_save.max(number)
+            }
+            AgentInput::Started { dbid, pid } => {
+                self.set_process(dbid, ProcessState::Running { pid })
+            }
+            AgentInput::Exited { dbid, cause, text } => {
                 if self.process_exited(dbid, cause, text) {
-                    out.push(Action::StartAgain { dbid });
+                    out.push(AgentAction::StartAgain { dbid });
                 }
             }
-            Input::StartAgain { dbid } => {
+            AgentInput::StartAgain { dbid } => {
                 if let Some(local) = self.processes.get_mut(&dbid)
                     && !local.busy
                     && matches!(local.process, ProcessState::Exited { .. })
@@ -279,23 +283,23 @@ impl Agent {
                     local.starts_again = true;
                 }
             }
-            Input::RebuildProgress { dbid, done_bytes, total_bytes } => {
+            AgentInput::RebuildProgress { dbid, done_bytes, total_bytes } => {
                 self.set_process(dbid, ProcessState::Rebuilding { done_bytes, total_bytes });
             }
-            Input::Removed { dbid } => self.set_process(dbid, ProcessState::Removed),
-            Input::DataDirsChecked { op, unusable } => out.push(Action::Respond {
+            AgentInput::Removed { dbid } => self.set_process(dbid, ProcessState::Removed),
+            AgentInput::DataDirsChecked { op, unusable } => out.push(AgentAction::Respond {
                 op,
                 response: AgentResponse::DataDirsChecked { unusable },
             }),
-            Input::DataDirsInspected { op, data } => {
-                out.push(Action::Respond { op, response: self.inventory(data) })
+            AgentInput::DataDirsInspected { op, data } => {
+                out.push(AgentAction::Respond { op, response: self.inventory(data) })
             }
         }
 
         self.settle(out);
     }
 
-    fn handle_request(&mut self, op: u64, request: AgentRequest, out: &mut Vec<Action>) {
+    fn handle_request(&mut self, op: u64, request: AgentRequest, out: &mut Vec<AgentAction>) {
         match request {
             AgentRequest::Claim { cluster, host } => {
                 let own = self.state.cluster;
@@ -340,7 +344,10 @@ impl Agent {
                 }
 
                 if before == self.state {
-                    out.push(Action::Respond { op, response: AgentResponse::Accepted { number } });
+                    out.push(AgentAction::Respond {
+                        op,
+                        response: AgentResponse::Accepted { number },
+                    });
                 } else {
                     self.respond_when_saved(op, AgentResponse::Accepted { number }, out);
                 }
@@ -357,15 +364,18 @@ impl Agent {
                 {
                     local.stopping = true;
                     local.restarts = true;
-                    out.push(Action::Stop { dbid });
+                    out.push(AgentAction::Stop { dbid });
                 }
 
-                out.push(Action::Respond { op, response: AgentResponse::Accepted { number: 0 } });
+                out.push(AgentAction::Respond {
+                    op,
+                    response: AgentResponse::Accepted { number: 0 },
+                });
             }
             AgentRequest::Inspect => {
                 let specs = self.state.specs.iter();
                 let specs = specs.map(|(dbid, spec)| (*dbid, spec.clone())).collect();
-                out.push(Action::InspectDataDirs { op, specs });
+                out.push(AgentAction::InspectDataDirs { op, specs });
             }
             AgentRequest::Forget { cluster, coordinator_epoch, dbid } => {
                 match self.forget(cluster, coordinator_epoch, dbid) {
@@ -397,13 +407,13 @@ impl Agent {
                     is_data && !self.is_running(**dbid) && self.state.done.contains_key(*dbid)
                 });
                 let specs = data.map(|(dbid, spec)| (*dbid, spec.clone())).collect();
-                out.push(Action::CheckDataDirs { op, specs });
+                out.push(AgentAction::CheckDataDirs { op, specs });
             }
         }
     }
 
     /// Starts or stops a coordinator or standby for an administrator.
-    fn set_running(&mut self, op: u64, dbid: Dbid, up: bool, out: &mut Vec<Action>) {
+    fn set_running(&mut self, op: u64, dbid: Dbid, up: bool, out: &mut Vec<AgentAction>) {
         let is_running = self.is_running(dbid);
         let Some(spec) = self.state.specs.get_mut(&dbid) else {
             return deny(op, format!("instance {dbid} is not on this host"), out);
@@ -532,9 +542,9 @@ impl Agent {
             .is_some_and(|local| matches!(local.process, ProcessState::Running { .. }))
     }
 
-    fn respond_when_saved(&mut self, op: u64, response: AgentResponse, out: &mut Vec<Action>) {
+    fn respond_when_saved(&mut self, op: u64, response: AgentResponse, out: &mut Vec<AgentAction>) {
         self.last_save = self.last_save.saturating_add(1);
-        out.push(Action::Save { number: self.last_save, state: self.state.clone() });
+        out.push(AgentAction::Save { number: self.last_save, state: self.state.clone() });
         self.pending_responses.push(PendingResponse { save: self.last_save, op, response });
     }
 
@@ -576,10 +586,10 @@ impl Agent {
 
     /// Sends the responses whose save is durable, carries out specifications, and notifies
     /// watchers.
-    fn settle(&mut self, out: &mut Vec<Action>) {
+    fn settle(&mut self, out: &mut Vec<AgentAction>) {
         for pending in std::mem::take(&mut self.pending_responses) {
             if pending.save <= self.last_durable_save {
-                out.push(Action::Respond { op: pending.op, response: pending.response });
+                out.push(AgentAction::Respond { op: pending.op, response: pending.response });
             } else {
                 self.pending_responses.push(pending);
             }
@@ -593,7 +603,7 @@ impl Agent {
     }
 
     /// Starts, stops or removes each instance that is not in its desired state.
-    fn reconcile(&mut self, out: &mut Vec<Action>) {
+    fn reconcile(&mut self, out: &mut Vec<AgentAction>) {
         let mut begun = Vec::new();
         for (dbid, spec) in &self.state.specs {
             let local = self.processes.entry(*dbid).or_default();
@@ -610,33 +620,33 @@ impl Agent {
 
             let action = match spec.desired_state {
                 DesiredState::Down if running && !local.stopping => {
-                    Some(Action::Stop { dbid: *dbid })
+                    Some(AgentAction::Stop { dbid: *dbid })
                 }
                 DesiredState::Rebuild(_) | DesiredState::Removed
                     if running && is_new_order && !local.stopping =>
                 {
-                    Some(Action::Stop { dbid: *dbid })
+                    Some(AgentAction::Stop { dbid: *dbid })
                 }
                 DesiredState::Rebuild(_) if !running && local.process == ProcessState::Rebuilt => {
                     let spec = InstanceSpec { desired_state: DesiredState::Up, ..spec.clone() };
-                    Some(Action::Start { dbid: *dbid, spec })
+                    Some(AgentAction::Start { dbid: *dbid, spec })
                 }
                 DesiredState::New | DesiredState::Up
                     if !running && (is_new_order || starts_again) =>
                 {
-                    Some(Action::Start { dbid: *dbid, spec: spec.clone() })
+                    Some(AgentAction::Start { dbid: *dbid, spec: spec.clone() })
                 }
                 DesiredState::Rebuild(_) if !running && is_new_order => {
-                    Some(Action::Start { dbid: *dbid, spec: spec.clone() })
+                    Some(AgentAction::Start { dbid: *dbid, spec: spec.clone() })
                 }
                 DesiredState::Removed if !running && is_new_order => {
-                    Some(Action::Remove { dbid: *dbid, spec: spec.clone() })
+                    Some(AgentAction::Remove { dbid: *dbid, spec: spec.clone() })
                 }
                 _ => None,
             };
 
             match action {
-                Some(stop @ Action::Stop { .. }) => {
+                Some(stop @ AgentAction::Stop { .. }) => {
                     local.stopping = true;
                     out.push(stop);
                 }
@@ -662,26 +672,26 @@ impl Agent {
             // This save is not waited for. If the agent restarts first, it carries the
             // specification out again, which is harmless.
             self.last_save = self.last_save.saturating_add(1);
-            out.push(Action::Save { number: self.last_save, state: self.state.clone() });
+            out.push(AgentAction::Save { number: self.last_save, state: self.state.clone() });
         }
     }
 
     /// Responds to the watchers that do not know the current generation.
-    fn notify_watchers(&mut self, out: &mut Vec<Action>) {
+    fn notify_watchers(&mut self, out: &mut Vec<AgentAction>) {
         for watcher in std::mem::take(&mut self.watchers) {
             if watcher.known_generation == self.generation {
                 self.watchers.push(watcher);
             } else {
-                out.push(Action::Respond { op: watcher.op, response: self.status() });
+                out.push(AgentAction::Respond { op: watcher.op, response: self.status() });
             }
         }
     }
 
     /// Responds to all watchers, whether the status changed or not. The driver calls this when they
     /// have waited long enough.
-    pub fn notify_all_watchers(&mut self, out: &mut Vec<Action>) {
+    pub fn notify_all_watchers(&mut self, out: &mut Vec<AgentAction>) {
         for watcher in std::mem::take(&mut self.watchers) {
-            out.push(Action::Respond { op: watcher.op, response: self.status() });
+            out.push(AgentAction::Respond { op: watcher.op, response: self.status() });
         }
     }
 

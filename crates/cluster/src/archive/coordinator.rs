@@ -26,7 +26,7 @@ use super::survey::{Survey, Surveyor, layout};
 use super::verification::Verifier;
 use crate::admin::ArchiveRequest;
 use crate::catalog::{Catalog, CatalogState, Change};
-use crate::settings::{self, RESTORED_EPOCH, RESTORED_SHARDS};
+use crate::config::settings::{self, RESTORED_EPOCH, RESTORED_SHARDS};
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of the first surveys, for which a command waits.

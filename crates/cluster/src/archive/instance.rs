@@ -11,8 +11,8 @@ use outrigger_archive::{
 };
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Reply, Service};
-use outrigger_node::host::ReplicaHost;
-use outrigger_replica::runtime::RetainReason;
+use outrigger_node::ReplicaHost;
+use outrigger_replica::RetainReason;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,7 @@ mod coordinator;
 mod instance;
 mod last_upload;
 mod relay;
-pub mod restore;
+pub(crate) mod restore;
 mod second_site;
 mod settings;
 mod survey;
@@ -17,11 +17,10 @@ mod verification;
 
 use std::path::Path;
 
-use outrigger_archive::ArchiveError;
 use outrigger_net::rpc;
 use outrigger_node::Error;
-use outrigger_replica::slot::SlotFormat;
-use outrigger_wal::disk::{plain, private};
+use outrigger_replica::SlotFormat;
+use outrigger_wal::disk::{replace, write_private};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -34,18 +33,6 @@ pub use self::settings::{
 };
 
 const FILE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", version: 1 };
-
-/// Describes an error to an administrator. The library cannot know how its program is built, so
-/// that advice is added here.
-#[must_use]
-pub fn describe_error(error: &ArchiveError) -> String {
-    match error {
-        ArchiveError::NeedsCloud { .. } => {
-            format!("{error}; build it with `cargo build --release --features cloud`")
-        }
-        _ => error.to_string(),
-    }
-}
 
 /// Reads a file that [`save`] wrote. Returns `None` if it is missing or corrupt.
 pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
@@ -63,8 +50,8 @@ pub(crate) fn save(path: &Path, value: &impl Serialize) -> Result<(), Error> {
     let body = rpc::encode(value).unwrap_or_default();
 
     let new = path.with_extension("new");
-    private::write(&new, FILE_FORMAT.encode(0, &body)).map_err(failed)?;
-    plain::replace(&new, path).map_err(|error| failed(std::io::Error::other(error)))
+    write_private(&new, FILE_FORMAT.encode(0, &body)).map_err(failed)?;
+    replace(&new, path).map_err(|error| failed(std::io::Error::other(error)))
 }
 
 #[cfg(test)]

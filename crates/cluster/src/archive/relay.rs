@@ -11,11 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_archive::{Archive, ArchiveError, Condition, Inventory, Objects, Version};
 use outrigger_net::rpc::{self, RpcClient};
-use outrigger_node::{data_dir, process};
+use outrigger_node::{build_runtime, random};
 use parking_lot::Mutex;
 
 use crate::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
-use crate::admin_rpc;
+use crate::client::admin_rpc;
 
 type Result<T> = std::result::Result<T, ArchiveError>;
 
@@ -82,7 +82,7 @@ impl RelayServer {
 #[derive(Debug)]
 pub struct Relay {
     pub client: RpcClient,
-    /// As for [`admin_rpc::ask`].
+    /// As for [`admin_rpc::ask_coordinator`].
     pub address: String,
     pub max_wait: Duration,
 }
@@ -100,9 +100,9 @@ impl Relay {
         let request = Request::Archive(request);
 
         // The store is the likely cause of a silence, so this limit comes before the request's own.
-        let asked = admin_rpc::ask(client, address, &request, *max_wait * 2);
+        let asked = admin_rpc::ask_coordinator(client, address, &request, *max_wait * 2);
         let limited = async { tokio::time::timeout(*max_wait, asked).await };
-        let answer = process::runtime().map_err(failed)?.block_on(limited).map_err(|_| {
+        let answer = build_runtime().map_err(failed)?.block_on(limited).map_err(|_| {
             ArchiveError::Unavailable(format!("no answer through {address} within {max_wait:?}"))
         })?;
 
@@ -114,7 +114,7 @@ impl Relay {
     }
 
     fn fetch(&self, names: &[(&str, u64)]) -> Result<Vec<Option<Bytes>>> {
-        let id = data_dir::random().map_err(failed)?;
+        let id = random().map_err(failed)?;
         let names = names.iter().map(|&(name, limit)| (name.to_owned(), limit)).collect();
         let mut parts = vec![self.ask(ArchiveRequest::Read { id, names })?];
         while parts.last().is_some_and(|part| part.len() == PART_BYTES) {

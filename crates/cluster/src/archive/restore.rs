@@ -16,7 +16,7 @@ use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
 /// The command of an instance's program, which `--config FILE` follows.
-pub const COMMAND: &str = "restore-content";
+pub const RESTORE_COMMAND: &str = "restore-content";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The restore that an administrator has asked for.
@@ -63,7 +63,7 @@ impl Call for RestoreCall {
 
 /// The progress of one instance.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
-pub struct Progress {
+pub struct RestoreProgress {
     /// How many of [`ShardPlan::bytes`] are restored.
     pub done_bytes: u64,
     /// `None` while it runs. An error is a message.
@@ -75,7 +75,7 @@ pub struct Progress {
 pub struct HostProgress {
     pub job: Option<HostJob>,
     /// In the order of the job; empty if the agent has restarted since.
-    pub instances: Vec<Progress>,
+    pub instances: Vec<RestoreProgress>,
 }
 
 /// The file that tells a program what to restore.
@@ -106,20 +106,25 @@ impl HostJob {
 ///
 /// # Errors
 /// The agent does not answer within `max_wait`, or refuses.
-pub async fn ask_agent(
-    agent: &crate::agent_rpc::AgentTarget,
+pub async fn ask_restore(
+    agent: &crate::client::agent_rpc::AgentTarget,
     job: Option<&HostJob>,
     max_wait: Duration,
 ) -> Result<HostProgress, Error> {
-    let progress = crate::agent_rpc::ask_agent(agent, &RestoreCall(job.cloned()), max_wait).await?;
+    let progress =
+        crate::client::agent_rpc::ask_agent(agent, &RestoreCall(job.cloned()), max_wait).await?;
     progress.map_err(|reason| agent.error(reason))
 }
 
-/// Runs [`COMMAND`]: restores one data directory, and prints the bytes that are done.
+/// Runs [`RESTORE_COMMAND`]: restores one data directory, and prints the bytes that are done.
 ///
 /// # Errors
 /// The archive is corrupt or cannot be read, or the directory cannot be written.
-pub fn run(task: &Path, open: OpenStore<'_>, marks: Option<MarkCodec>) -> Result<(), Error> {
+pub fn run_restore(
+    task: &Path,
+    open: OpenStore<'_>,
+    marks: Option<MarkCodec>,
+) -> Result<(), Error> {
     let unreadable = || Error::file("cannot be read", task, std::io::ErrorKind::InvalidData.into());
     let Task { from, plan, data_dir, follower } = super::load(task).ok_or_else(unreadable)?;
 

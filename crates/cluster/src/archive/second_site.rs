@@ -120,7 +120,7 @@ mod tests {
         let mut set = |expected: &'static str, value: &'static str| {
             let change =
                 Change::SetArchiveSettings { expected: expected.into(), value: value.into() };
-            state.apply(1, &change, outrigger_replica::rules::Rules::all()).is_ok()
+            state.apply(1, &change, outrigger_replica::Rules::all()).is_ok()
         };
         assert!(set("", "old") && set("old", "first") && set("old", "first"));
         assert!(!set("old", "second"));

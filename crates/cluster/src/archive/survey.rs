@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_archive::{Cut, Failure, Layout, RowMap, Time};
-use outrigger_net::message::Role;
+use outrigger_net::Role;
 use outrigger_net::rpc::{RpcClient, RpcConnection, RpcTarget};
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;

@@ -1,19 +1,19 @@
 //! Backup of the catalog that the coordinator leaves with every agent.
 //!
 //! It holds the catalog's rows without configurations and history. If the catalog is lost,
-//! [`crate::catalog_recovery`] takes hosts, locations, preferred roles, settings and the bucket map
+//! [`crate::coordinator::catalog_recovery`] takes hosts, locations, preferred roles, settings and the bucket map
 //! from it. The configurations come from the instances, which have newer ones. [`crate::agent`]
 //! stores the backup.
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
+use outrigger_net::CodecError;
 use outrigger_net::rpc::{self, Encoding};
 use serde::{Deserialize, Serialize};
 
 use super::state::CatalogState;
 
 /// Maximum size of an encoded backup, in bytes.
-pub const MAX_BACKUP_BYTES: usize = 256 << 10;
+pub(super) const MAX_BACKUP_BYTES: usize = 256 << 10;
 
 /// The rows of a catalog, and the voters for its configuration.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]

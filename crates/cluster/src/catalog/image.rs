@@ -1,9 +1,8 @@
 //! The whole catalog as bytes: the body of a checkpoint, and the pairs of a snapshot.
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
-use outrigger_net::rpc;
-use outrigger_replica::store::{Pair, StoreError};
+use outrigger_net::{CodecError, rpc};
+use outrigger_replica::{Pair, StoreError};
 use outrigger_wal::Lsn;
 
 use super::state::CatalogState;

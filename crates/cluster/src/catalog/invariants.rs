@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::rules::{Rule, Rules};
+use outrigger_net::ShardConfig;
+use outrigger_replica::{Rule, Rules};
 
 use super::state::{CatalogState, is_segment_size};
 use super::tables::MAX_HISTORY;

@@ -6,28 +6,28 @@
 //!
 //! [`crate::coordinator`] decides who may request a change and whom to notify.
 
-pub mod addresses;
+pub(crate) mod addresses;
 mod backup;
 mod image;
 mod invariants;
 pub(crate) mod operation;
 mod partition_map;
 pub(crate) mod record;
-pub mod state;
-pub mod tables;
+pub(crate) mod state;
+pub(crate) mod tables;
 
 use std::collections::VecDeque;
 
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::Error;
-use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, SlotStorage};
-use outrigger_replica::rules::Rules;
-use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError, run};
+use outrigger_replica::{
+    ConfigError, DualSlotFile, FileKind, KeyRange, Pair, Rules, SlotStorage, Snapshot, StateStore,
+    StoreError, batches,
+};
 use outrigger_wal::format::Record as LogRecord;
 use outrigger_wal::{Lsn, ShardId};
 use parking_lot::{Mutex, RwLock};
 
-pub use backup::{CatalogBackup, MAX_BACKUP_BYTES};
+pub use backup::CatalogBackup;
 pub(crate) use image::encode as encode_image;
 pub use operation::Operation;
 pub use partition_map::{MoveProgress, PartitionMap};
@@ -69,12 +69,12 @@ impl Catalog {
     ///
     /// # Errors
     /// Fails if the checkpoint cannot be read.
-    pub fn open(slots: Box<dyn SlotStorage>, rules: Rules) -> Result<Self, Error> {
+    pub fn open(slots: Box<dyn SlotStorage>, rules: Rules) -> Result<Self, ConfigError> {
         let (file, body) = DualSlotFile::open(slots, FileKind::Catalog)?;
         let mut inner = Inner::default();
         if let Some(body) = body {
             let (state, applied) = image::decode(&body)
-                .map_err(|cause| Error::Malformed { place: file.location(), cause })?;
+                .map_err(|cause| ConfigError::Malformed { place: file.location(), cause })?;
             inner = Inner { state, applied, checkpointed: applied, ..inner };
         }
         Ok(Self { rules, checkpoint_file: Mutex::new(file), inner: RwLock::new(inner) })
@@ -157,7 +157,7 @@ impl StateStore for Catalog {
         let mut inner = self.inner.write();
         inner.check()?;
 
-        for batch in run::batches(run, inner.applied)? {
+        for batch in batches(run, inner.applied)? {
             let decoded: Result<Vec<_>, _> = batch.iter().map(decode).collect();
             let decoded = decoded.map_err(|error| inner.fail(error))?;
             for record in &decoded {
@@ -246,7 +246,7 @@ mod tests {
     use outrigger_testkit::eventually;
 
     use super::*;
-    use outrigger_replica::config::dual_slot_file::MemorySlots;
+    use outrigger_replica::MemorySlots;
 
     #[test]
     fn nested_reads_do_not_deadlock_with_a_waiting_writer() {

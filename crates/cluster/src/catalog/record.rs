@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
 use outrigger_net::rpc::{self, Encoding};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::register::{DurableReport, Initiator};
+use outrigger_net::{CodecError, ConfigVersion, ShardConfig};
+use outrigger_replica::{DurableReport, Initiator};
 use outrigger_wal::{ClusterId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 

@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::register::{Conflict, DurableReport, Register};
-use outrigger_replica::rules::Rules;
+use outrigger_net::ShardConfig;
+use outrigger_replica::{Conflict, DurableReport, Register, Rules};
 use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
@@ -33,7 +32,7 @@ pub(crate) const VERIFIED_EPOCH: &str = "proved";
 /// accepted.
 pub(crate) const LOSS_ACCEPTED_PREFIX: &str = "unproved.settled.";
 /// Maximum number of shards in a cluster.
-pub const MAX_SHARDS: usize = u16::MAX as usize;
+pub(crate) const MAX_SHARDS: usize = u16::MAX as usize;
 
 /// Catalog entry of one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -555,6 +554,6 @@ fn describe_run_state(run_state: &ClusterRunState) -> String {
 
 /// Returns whether a log can have segments of this size.
 #[must_use]
-pub const fn is_segment_size(bytes: u64) -> bool {
+pub(crate) const fn is_segment_size(bytes: u64) -> bool {
     bytes.is_power_of_two() && bytes >= MIN_SEGMENT_BYTES && bytes <= MAX_SEGMENT_BYTES
 }

@@ -5,8 +5,7 @@
 //! stored. They follow from the configuration of its shard
 //! ([`outrigger_replica::config::register`]), so the two cannot contradict each other.
 
-use outrigger_net::codec::truncated;
-use outrigger_net::transport::split_address;
+use outrigger_net::{split_address, truncated};
 use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -14,9 +13,9 @@ pub use crate::placement::Dbid;
 use crate::placement::Role;
 
 /// Maximum number of hosts in a cluster.
-pub const MAX_HOSTS: usize = 4096;
+pub(crate) const MAX_HOSTS: usize = 4096;
 /// Maximum number of instances in a cluster.
-pub const MAX_INSTANCES: usize = 32_767;
+pub(crate) const MAX_INSTANCES: usize = 32_767;
 /// Maximum number of history rows; the oldest ones are dropped.
 pub const MAX_HISTORY: usize = 4096;
 /// Maximum length of a name, path or text in a row, in bytes.

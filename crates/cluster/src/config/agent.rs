@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_net::transport::TcpOptions;
+use outrigger_net::TcpOptions;
 use serde::{Deserialize, Serialize};
 
 use super::keys::key;

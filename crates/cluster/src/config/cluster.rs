@@ -6,20 +6,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outrigger_archive::{ArchiveError, ArchiveOptions, Location};
-use outrigger_net::frame::MAX_ADDRESSES;
-use outrigger_net::transport::join_address;
-use outrigger_node::settings::{Setting, archive};
+use outrigger_net::{MAX_ADDRESSES, join_address};
+use outrigger_node::settings::{Setting, archive_retention};
 use outrigger_wal::format::{DEFAULT_SEGMENT_BYTES, is_segment_bytes};
 use serde::Deserialize;
 
 use super::keys::key;
+use super::settings::{self, ClusterSettings, CoordinatorFailover};
 use super::values::{check_addresses, check_range, one_or_more};
 use super::{ConfigFile, InvalidValue, Key};
 use crate::placement::{
     CoordinatorPlacement, Directories, HostSpec, LayoutRequest, Mirroring, PlacementError, Ports,
     plan,
 };
-use crate::settings::{self, ClusterSettings, CoordinatorFailover};
 
 /// The configuration of a cluster.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
@@ -43,18 +42,21 @@ pub struct ClusterConfig {
     pub program: Vec<String>,
     archive: Option<String>,
     archive_key_file: Option<PathBuf>,
-    #[serde(default = "archive::interval", with = "humantime_serde")]
+    #[serde(default = "outrigger_node::settings::archive_interval", with = "humantime_serde")]
     archive_interval: Duration,
-    #[serde(default = "archive::keep", deserialize_with = "archive::retention")]
+    #[serde(
+        default = "outrigger_node::settings::archive_keep",
+        deserialize_with = "archive_retention"
+    )]
     archive_keep: Duration,
-    #[serde(default = "archive::keep_snapshots")]
+    #[serde(default = "outrigger_node::settings::archive_keep_snapshots")]
     archive_keep_snapshots: usize,
     follow: Option<String>,
     follow_key_file: Option<PathBuf>,
     /// The hosts, in the order of placement.
     #[serde(rename = "host")]
     pub hosts: Vec<HostConfig>,
-    /// All other keys are [settings](crate::settings).
+    /// All other keys are [settings](super::settings).
     #[serde(flatten)]
     written_settings: BTreeMap<String, toml::Value>,
 }
@@ -114,7 +116,7 @@ impl ClusterConfig {
     /// Returns the settings for the catalog: those of the file, and those that describe the layout.
     pub fn settings(&self) -> Vec<(String, u64)> {
         let mut numbers = Vec::new();
-        for setting in settings::table() {
+        for setting in settings::settings_table() {
             let number = match self.written_settings.get(setting.name) {
                 Some(value) => setting.parse(&text_of(value)).ok(),
                 None if settings::LAYOUT.contains(&setting.name) => Some(setting.default),
@@ -129,12 +131,13 @@ impl ClusterConfig {
 
     fn check_settings(&self) -> Result<(), InvalidValue> {
         for (name, value) in &self.written_settings {
-            let setting = Setting::find(settings::table(), name).map_err(|cause| (name, cause))?;
+            let setting =
+                Setting::find(settings::settings_table(), name).map_err(|cause| (name, cause))?;
             setting.parse(&text_of(value)).map_err(|cause| (name, cause))?;
         }
 
         let ClusterSettings { coordinator_failover, coordinator_takeover, .. } =
-            settings::listed(&self.settings());
+            settings::listed_settings(&self.settings());
         if coordinator_failover == CoordinatorFailover::Manual
             && coordinator_takeover != ClusterSettings::default().coordinator_takeover
         {
@@ -151,7 +154,11 @@ impl ClusterConfig {
 
     /// Returns the options for writing that archive.
     pub fn archive_options(&self) -> ArchiveOptions {
-        archive::options(self.archive_interval, self.archive_keep, self.archive_keep_snapshots)
+        outrigger_node::settings::archive_options(
+            self.archive_interval,
+            self.archive_keep,
+            self.archive_keep_snapshots,
+        )
     }
 
     /// Returns the archive that the cluster follows as a second site.
@@ -160,9 +167,8 @@ impl ClusterConfig {
     }
 
     fn check_archives(&self) -> Result<(), InvalidValue> {
-        let blame = |key: &'static str| {
-            move |error: ArchiveError| (key, crate::archive::describe_error(&error))
-        };
+        let blame =
+            |key: &'static str| move |error: ArchiveError| (key, describe_archive_error(&error));
         if let Some(location) = self.archive() {
             location.check().map_err(blame("archive"))?;
         }
@@ -170,9 +176,13 @@ impl ClusterConfig {
             location.check().map_err(blame("follow"))?;
         }
 
-        archive::options(self.archive_interval, archive::keep(), 1)
-            .check()
-            .map_err(blame("archive_interval"))?;
+        outrigger_node::settings::archive_options(
+            self.archive_interval,
+            outrigger_node::settings::archive_keep(),
+            1,
+        )
+        .check()
+        .map_err(blame("archive_interval"))?;
         self.archive_options().check().map_err(blame("archive_keep"))?;
 
         if self.follow.is_some() && !self.program.is_empty() {
@@ -210,7 +220,7 @@ impl ClusterConfig {
         };
 
         let CoordinatorSection { host: name, port, data_dir } = self.coordinator.clone();
-        let settings: ClusterSettings = settings::listed(&self.settings());
+        let settings: ClusterSettings = settings::listed_settings(&self.settings());
         LayoutRequest {
             hosts: self.hosts.iter().map(host).collect(),
             primaries_per_host: usize::from(self.segments_per_host),
@@ -344,7 +354,10 @@ fn check_name(address: &str) -> Result<(), String> {
 
 impl ConfigFile for ClusterConfig {
     fn keys() -> Vec<Key> {
-        layout_keys().into_iter().chain(settings::table().into_iter().map(Key::from)).collect()
+        layout_keys()
+            .into_iter()
+            .chain(settings::settings_table().into_iter().map(Key::from))
+            .collect()
     }
 
     fn check(&self) -> Result<(), InvalidValue> {
@@ -484,4 +497,16 @@ fn layout_keys() -> Vec<Key> {
          standby or a vote",
         ),
     ]
+}
+
+/// Describes an error to an administrator. The library cannot know how its program is built, so
+/// that advice is added here.
+#[must_use]
+pub fn describe_archive_error(error: &ArchiveError) -> String {
+    match error {
+        ArchiveError::NeedsCloud { .. } => {
+            format!("{error}; build it with `cargo build --release --features cloud`")
+        }
+        _ => error.to_string(),
+    }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use outrigger_node::Error;
 use outrigger_node::settings::ReplicaSettings;
-use outrigger_replica::control::Identity;
+use outrigger_replica::Identity;
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::AgentConfig;
-use crate::settings::StoreSettings;
+use super::settings::StoreSettings;
 
 /// The configuration of a process with a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

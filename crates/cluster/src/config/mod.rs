@@ -7,6 +7,7 @@ mod agent;
 mod cluster;
 mod instance;
 mod keys;
+pub(crate) mod settings;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -19,7 +20,7 @@ use outrigger_node::Error;
 use serde::de::DeserializeOwned;
 
 pub use agent::AgentConfig;
-pub use cluster::ClusterConfig;
+pub use cluster::{ClusterConfig, describe_archive_error};
 pub use instance::InstanceConfig;
 pub use keys::{Key, key_help};
 
@@ -51,7 +52,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 ///
 /// # Errors
 /// The file cannot be read, or is invalid.
-pub fn read<C: ConfigFile>(path: &Path) -> Result<C, Error> {
+pub fn read_config<C: ConfigFile>(path: &Path) -> Result<C, Error> {
     parse(path, &read_text(path)?)
 }
 

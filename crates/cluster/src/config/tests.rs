@@ -1,7 +1,7 @@
 //! Valid and invalid configuration files, and the wording of their errors.
 
+use super::settings::{self, AutoRejoin, ClusterSettings};
 use super::*;
-use crate::settings::{self, AutoRejoin, ClusterSettings};
 
 const AGENT: &str = "data_dir = \"/d\"\nlisten = \"127.0.0.1:7001\"\n\n";
 
@@ -76,7 +76,8 @@ fn documented_agent_defaults_are_the_defaults() {
 #[test]
 fn a_cluster_file_takes_every_setting_of_a_replica() {
     let config = cluster("compress = \"on\"\nslot_max_age = \"1h\"", "").unwrap();
-    let replica: outrigger_node::settings::ReplicaSettings = settings::listed(&config.settings());
+    let replica: outrigger_node::settings::ReplicaSettings =
+        settings::listed_settings(&config.settings());
     assert_eq!(replica.compress, outrigger_wal::Compress::On);
     assert_eq!(replica.slot_max_age.as_secs(), 3_600);
 }
@@ -101,7 +102,10 @@ fn documented_cluster_defaults_are_the_defaults() {
         (given.segment_bytes, given.archive_options()),
         (bare.segment_bytes, bare.archive_options())
     );
-    assert_eq!(settings::listed::<ClusterSettings>(&given.settings()), ClusterSettings::default());
+    assert_eq!(
+        settings::listed_settings::<ClusterSettings>(&given.settings()),
+        ClusterSettings::default()
+    );
 
     let standby = "standby = { host = \"sdw2\", data_dir = \"/data/standby\" }";
     let config = cluster(standby, "rack = \"r\"\nstorage = \"s\"").unwrap();
@@ -272,7 +276,7 @@ fn a_rejoin_policy_has_a_time_with_its_unit() {
 
     let policy = |text: &str| {
         let config = cluster(&format!("auto_rejoin = {text:?}"), "").unwrap();
-        settings::listed::<ClusterSettings>(&config.settings()).auto_rejoin
+        settings::listed_settings::<ClusterSettings>(&config.settings()).auto_rejoin
     };
     assert_eq!(policy("manual"), AutoRejoin::Manual);
     assert_eq!(policy("immediate"), AutoRejoin::After(Duration::ZERO));
@@ -294,7 +298,7 @@ fn the_reference_is_derived_from_the_definitions() {
 
     let keys = |table: Vec<Setting>| table.into_iter().map(Key::from).collect::<Vec<_>>();
     let mut layout = ClusterConfig::keys();
-    layout.truncate(layout.len() - settings::table().len());
+    layout.truncate(layout.len() - settings::settings_table().len());
 
     let tables = [
         keys(ReplicaSettings::table()),
@@ -333,6 +337,6 @@ fn the_reference_is_derived_from_the_definitions() {
 #[test]
 fn the_example_of_an_agent_file_is_accepted() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/agent.toml");
-    let config: AgentConfig = read(&path).unwrap();
+    let config: AgentConfig = read_config(&path).unwrap();
     assert_eq!(config.listen, ["0.0.0.0:7070"]);
 }

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::DenialReason;
+use outrigger_replica::DenialReason;
 
 use super::event::{Action, Event};
 use super::{Coordinator, instance_specs};
 use crate::agent::AgentResponse;
 use crate::catalog::CatalogBackup;
-use crate::detect;
+use crate::failover::detect;
 
 impl Coordinator {
     /// Handles a new or lost connection to an agent.
@@ -29,7 +29,7 @@ impl Coordinator {
         }
 
         for instance in instances {
-            self.detect(detect::Input::AgentDisconnected { instance }, out);
+            self.detect(detect::DetectorInput::AgentDisconnected { instance }, out);
         }
     }
 

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_replica::{Denial, DenialReason};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use super::CATALOG;
@@ -20,7 +20,7 @@ use super::served_catalog::{Revision, ServedCatalog};
 use crate::agent::{AgentRequest, InstanceSpec, InstanceStatus, ProcessState};
 use crate::catalog::CatalogState;
 use crate::catalog::tables::{Dbid, Instance};
-use crate::detect;
+use crate::failover::detect;
 
 /// The pause before unaccepted specifications are sent again.
 const RETRY_MICROS: u64 = 1_000_000;
@@ -179,7 +179,7 @@ impl Agents {
         &mut self,
         host: &str,
         instances: Vec<InstanceStatus>,
-    ) -> Vec<detect::Input> {
+    ) -> Vec<detect::DetectorInput> {
         self.specs_revision = None;
         let agent = self.hosts.entry(host.to_owned()).or_default();
         let before = agent.statuses.take().unwrap_or_default();
@@ -194,7 +194,10 @@ impl Agents {
             };
             let previous = before.get(&status.dbid).map(|previous| &previous.process);
             if has_exited && previous != Some(&status.process) {
-                exits.push(detect::Input::Exited { instance: status.instance, incarnation: None });
+                exits.push(detect::DetectorInput::Exited {
+                    instance: status.instance,
+                    incarnation: None,
+                });
             }
         }
 

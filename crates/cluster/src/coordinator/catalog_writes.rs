@@ -1,7 +1,7 @@
 //! Catalog changes from the request to the answer. No request is answered before the catalog has
 //! decided it.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::ShardId;
 
 use super::change_batches::{BatchAnswer, BatchOrder};

@@ -5,8 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::message::Envelope;
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{Envelope, ShardConfig};
 use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use super::Coordinator;

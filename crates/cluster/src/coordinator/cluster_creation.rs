@@ -4,19 +4,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, LogId, ShardId};
+use outrigger_wal::{DurableMark, Epoch, LogId, ShardId};
 
 use super::connections::Requester;
 use super::event::Action;
 use super::{Coordinator, min_in_sync};
 use crate::admin::ClusterSpec;
+use crate::catalog::state::is_segment_size;
 use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
-use crate::catalog::{CatalogState, Change, state::is_segment_size};
+use crate::catalog::{CatalogState, Change};
+use crate::config::settings;
 use crate::placement::Role;
-use crate::settings;
 
 impl Coordinator {
     pub(super) fn create_cluster(
@@ -95,7 +95,7 @@ impl Coordinator {
         }
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;
 
-        let floor = settings::number(&settings, min_in_sync::SETTING)
+        let floor = settings::setting_number(&settings, min_in_sync::SETTING)
             .unwrap_or_else(|| self.catalog.settings().min_in_sync.into());
         let mut changes: Vec<_> = hosts.into_iter().map(Change::PutHost).collect();
         changes.extend(settings.into_iter().map(|(key, value)| Change::Set { key, value }));

@@ -4,11 +4,9 @@
 //! name their reason.
 
 use bytes::Bytes;
-use outrigger_net::message::{Message, Role};
 use outrigger_net::rpc::{Call, Encoding, Principal, Service};
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_net::{Message, Role, ShardConfig};
+use outrigger_replica::{Denial, DenialReason, Initiator};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::change_batches::BatchOrder;
@@ -164,7 +162,7 @@ impl Coordinator {
         value: u64,
         out: &mut Vec<Action>,
     ) -> Result<(), String> {
-        crate::settings::check(&key, value)?;
+        crate::config::settings::check(&key, value)?;
         let mut changes = match key.as_str() {
             min_in_sync::SETTING => {
                 self.catalog.read(|state| min_in_sync::changes(state, value))?

@@ -5,9 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::message::{Message, Role, SessionId};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::core::LinkId;
+use outrigger_net::{ConfigVersion, Message, Role, SessionId, ShardConfig};
+use outrigger_replica::LinkId;
 use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use super::event::Action;

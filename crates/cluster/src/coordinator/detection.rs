@@ -1,21 +1,20 @@
 //! Failure detection over the instances that should run.
 //!
-//! [`crate::detect`] judges the health of an instance. This module watches the right instances, and
+//! [`crate::failover::detect`] judges the health of an instance. This module watches the right instances, and
 //! adds what follows only from the heartbeats and the catalog together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::register::Register;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, Micros, ShardId};
+use outrigger_net::ShardConfig;
+use outrigger_replica::Register;
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Micros, ShardId};
 
 use super::connections::Connections;
 use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
-use crate::detect::{self, DetectOptions, Detector, Observation};
 use crate::failover::ReplicaView;
-use crate::heartbeat::{FlappingReplica, HeartbeatRequest};
+use crate::failover::detect::{self, DetectOptions, Detector, Observation};
+use crate::failover::heartbeat::{FlappingReplica, HeartbeatRequest};
 
 /// After this many answers in a row over the connection alone, the state of the cluster reports
 /// that the network drops datagrams.
@@ -62,14 +61,14 @@ impl Detection {
     /// Passes an event to the detector, and carries out its actions.
     pub(super) fn step(
         &mut self,
-        event: detect::Input,
+        event: detect::DetectorInput,
         catalog: &ServedCatalog,
         now: Micros,
         out: &mut Vec<Action>,
     ) {
-        if let detect::Input::Heartbeat { from: instance, .. }
-        | detect::Input::ConnectionRefused { instance }
-        | detect::Input::Disconnected { instance } = &event
+        if let detect::DetectorInput::Heartbeat { from: instance, .. }
+        | detect::DetectorInput::ConnectionRefused { instance }
+        | detect::DetectorInput::Disconnected { instance } = &event
         {
             self.due.extend(self.watched.get(instance));
         }
@@ -78,14 +77,14 @@ impl Detection {
         self.detector.step(now, event, &mut actions);
         for action in actions {
             match action {
-                detect::Action::Ping { instance, shard, counter } => {
+                detect::DetectorAction::Ping { instance, shard, counter } => {
                     out.extend(ping(instance, shard, counter, catalog));
                 }
-                detect::Action::HealthChanged { instance, shard, health } => {
+                detect::DetectorAction::HealthChanged { instance, shard, health } => {
                     self.due.insert(shard);
                     out.push(Action::Event(Event::HealthChanged { shard, instance, health }));
                 }
-                detect::Action::IdentityMismatch { instance, answer } => {
+                detect::DetectorAction::IdentityMismatch { instance, answer } => {
                     let text = format!(
                         "instance {} of cluster {} answers where {instance} should: two \
                          processes have the same identity or address; stop one of them",
@@ -127,7 +126,7 @@ impl Detection {
             .copied()
             .collect();
         for instance in gone {
-            self.step(detect::Input::Unwatch { instance }, catalog, now, out);
+            self.step(detect::DetectorInput::Unwatch { instance }, catalog, now, out);
         }
 
         for (&instance, &shard) in &wanted {
@@ -135,9 +134,9 @@ impl Detection {
                 continue;
             }
 
-            self.step(detect::Input::Watch { instance, shard }, catalog, now, out);
+            self.step(detect::DetectorInput::Watch { instance, shard }, catalog, now, out);
             if connections.is_reachable(shard, instance, now) {
-                self.step(detect::Input::Connected { instance }, catalog, now, out);
+                self.step(detect::DetectorInput::Connected { instance }, catalog, now, out);
             }
         }
 

@@ -3,18 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::message::{Envelope, Message};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::voters::{RegisterValue, VoterChange};
-use outrigger_replica::core::LinkId;
+use outrigger_net::{ConfigVersion, Envelope, Message, ShardConfig};
+use outrigger_replica::LinkId;
+use outrigger_replica::voters::{RegisterValue, VoterChange};
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
 use crate::admin::OperationId;
 use crate::agent::{AgentRequest, AgentResponse};
 use crate::catalog::tables::Dbid;
 use crate::catalog::{Change, PartitionMap, Ticket};
-use crate::detect::Health;
-use crate::heartbeat::{Heartbeat, HeartbeatRequest};
+use crate::failover::detect::Health;
+use crate::failover::heartbeat::{Heartbeat, HeartbeatRequest};
 
 /// An event for the coordinator.
 #[derive(Clone, Debug)]

@@ -1,18 +1,17 @@
 //! Failure detection and failover of all shards.
 //!
 //! # Guarantees
-//! - Every action follows from [`crate::failover::decide`]. The register checks it again when it is
+//! - Every action follows from [`crate::failover::decide_failover`]. The register checks it again when it is
 //!   applied (S3, S9), and epochs fence it.
 //! - A decision that cannot be recorded now is made again later.
 //!
 //! Instances without agents have no rows in the catalog. Their shards are watched through
 //! connections only, and an administrator fails them over.
 
-use outrigger_net::message::Message;
 use outrigger_net::rpc::{Encoding, Service};
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{Message, ShardConfig};
 use outrigger_node::settings::millis;
-use outrigger_replica::config::register::{Conflict, Initiator};
+use outrigger_replica::{Conflict, Initiator};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::catalog_writes::RETRY_MICROS;
@@ -22,11 +21,11 @@ use super::verification::VerificationRecord;
 use super::{Coordinator, PendingRecord};
 use crate::catalog::tables::{ClusterRunState, Dbid};
 use crate::catalog::{CatalogError, Change};
-use crate::detect;
+use crate::failover::heartbeat::InstancePhase;
 use crate::failover::{
-    CatalogTrust, Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer, decide,
+    CatalogTrust, Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer,
+    decide_failover, detect,
 };
-use crate::heartbeat::InstancePhase;
 
 impl Coordinator {
     /// Watches the instances that should run, decides about the shards that are due, and carries
@@ -42,7 +41,7 @@ impl Coordinator {
             self.detection.watch(&self.connections, &self.catalog, self.now, out);
         }
 
-        self.detect(detect::Input::Tick, out);
+        self.detect(detect::DetectorInput::Tick, out);
 
         // ORDER: a decision needs to know whether its shard is verified (S8).
         self.advance_verification(out);
@@ -107,7 +106,7 @@ impl Coordinator {
             catalog_trust,
             now: self.now,
         };
-        decide(&view, self.detection.options())
+        decide_failover(&view, self.detection.options())
     }
 
     /// Returns whether a primary serves according to its heartbeats, but hears neither this

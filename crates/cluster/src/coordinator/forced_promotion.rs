@@ -11,13 +11,10 @@
 //!
 //! [`super::failover`] and [`super::commands`] have the promotions without data loss.
 
-use outrigger_net::message::Message;
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{Message, ShardConfig};
 use outrigger_node::settings::millis;
-use outrigger_replica::config::register::{Initiator, Register};
-use outrigger_replica::config::{Denial, DenialReason};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
+use outrigger_replica::{Denial, DenialReason, Initiator, Register};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, ShardId};
 
 use super::commands::no_shard;
 use super::connections::Requester;
@@ -27,7 +24,7 @@ use super::{Coordinator, PendingRecord};
 use crate::admin::{CaveatKind, LossPolicy};
 use crate::agent::ProcessState;
 use crate::catalog::Change;
-use crate::detect::{FailureReason, Health};
+use crate::failover::detect::{FailureReason, Health};
 
 impl Coordinator {
     /// Promotes the replica with the most log, even if it lacks data. `stepped_down_at` is the

@@ -5,16 +5,17 @@
 //! lost changes: the peer is refused, and an alarm is raised. A lower epoch or version is no error,
 //! because the instance has only missed an update, which it receives next.
 
-use outrigger_net::handshake::{LocalIdentity, check_hello};
-use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
-use outrigger_replica::core::LinkId;
+use outrigger_net::{
+    Capabilities, Envelope, History, LocalIdentity, Message, RefusalReason, Role, check_hello,
+};
+use outrigger_replica::LinkId;
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use super::connections::Peer;
 use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator};
-use crate::detect;
+use crate::failover::detect;
 
 /// Why a message is refused and its connection closed.
 pub(super) struct Refusal {
@@ -140,7 +141,7 @@ impl Coordinator {
         // ORDER: detection comes after the welcome, because it may send a heartbeat request over
         // the connection.
         if role == Role::Instance {
-            self.detect(detect::Input::Connected { instance: from }, out);
+            self.detect(detect::DetectorInput::Connected { instance: from }, out);
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use super::served_catalog::ServedCatalog;
 use crate::agent::InstanceSpec;
 use crate::catalog::CatalogState;
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
-use crate::settings::is_process_setting;
+use crate::config::settings::is_process_setting;
 
 /// The progress of a cluster shutdown, by what stops next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -1,11 +1,9 @@
 //! The messages of admitted peers, and what the coordinator sends them.
 
 use bytes::Bytes;
-use outrigger_net::message::{Envelope, Message, RefusalReason, Role};
 use outrigger_net::rpc::Service;
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::core::LinkId;
+use outrigger_net::{ConfigVersion, Envelope, Message, RefusalReason, Role, ShardConfig};
+use outrigger_replica::{Initiator, LinkId};
 use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use super::connections::{Peer, Requester};
@@ -15,8 +13,8 @@ use super::mirror_removals::CHECK_OP;
 use super::replica_reports::ReportedProgress;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::catalog::Change;
-use crate::detect;
-use crate::heartbeat::Heartbeat;
+use crate::failover::detect;
+use crate::failover::heartbeat::Heartbeat;
 
 /// An instance's request to replace the configuration that it has `seen`.
 #[derive(Debug)]
@@ -75,7 +73,10 @@ impl Coordinator {
             (Role::Instance, Message::Response { body, .. }) => {
                 if let Ok(heartbeat) = Heartbeat::decode(&body) {
                     self.detection.heard_over_link(instance);
-                    self.detect(detect::Input::Heartbeat { from: instance, heartbeat }, out);
+                    self.detect(
+                        detect::DetectorInput::Heartbeat { from: instance, heartbeat },
+                        out,
+                    );
                 }
             }
             (Role::Instance, Message::SteppedDown { epoch, at }) => {
@@ -199,7 +200,7 @@ impl Coordinator {
         out.push(Action::Event(Event::InstanceDisconnected { shard, instance }));
         if self.connections.to(shard, instance).next().is_none() {
             self.reports.forget_log_end(shard, instance);
-            self.detect(detect::Input::Disconnected { instance }, out);
+            self.detect(detect::DetectorInput::Disconnected { instance }, out);
         }
     }
 
@@ -210,7 +211,7 @@ impl Coordinator {
 
     /// Passes an event to failure detection. An instance that does not answer datagrams gets its
     /// heartbeat requests over its connection, too: a firewall or a wrong name is no failure.
-    pub(super) fn detect(&mut self, event: detect::Input, out: &mut Vec<Action>) {
+    pub(super) fn detect(&mut self, event: detect::DetectorInput, out: &mut Vec<Action>) {
         let earlier_actions = out.len();
         self.detection.step(event, &self.catalog, self.now, out);
 
@@ -236,7 +237,7 @@ impl Coordinator {
     pub(super) fn datagram_refused(&mut self, instance: InstanceId, out: &mut Vec<Action>) {
         let shard = self.catalog.read(|state| state.shard_of(instance));
         if shard.is_none_or(|shard| self.connections.to(shard, instance).next().is_none()) {
-            self.detect(detect::Input::ConnectionRefused { instance }, out);
+            self.detect(detect::DetectorInput::ConnectionRefused { instance }, out);
         }
     }
 }

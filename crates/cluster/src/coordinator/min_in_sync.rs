@@ -1,7 +1,7 @@
 //! The setting `min_in_sync`, which every data shard records in its configuration.
 
-use outrigger_net::shard_config::{Copies, MinInSync, ShardConfig};
-use outrigger_replica::config::register::Initiator;
+use outrigger_net::{Copies, MinInSync, ShardConfig};
+use outrigger_replica::Initiator;
 
 use crate::catalog::{CatalogState, Change};
 

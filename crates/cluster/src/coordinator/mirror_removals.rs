@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_net::message::Message;
 use outrigger_net::rpc::Service;
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::LinkId;
+use outrigger_net::{Message, ShardConfig};
+use outrigger_replica::LinkId;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::Coordinator;

@@ -13,7 +13,7 @@
 //! - A failover promotes only a member of the in-sync set (S3), unless an administrator accepts
 //!   data loss (S10).
 //!
-//! The decisions are in [`outrigger_replica::config::register`], [`crate::detect`] and
+//! The decisions are in [`outrigger_replica::config::register`], [`crate::failover::detect`] and
 //! [`crate::failover`]. [`Coordinator`] routes events between types that own their state, each in
 //! its file:
 //! - `served_catalog`: the applied catalog; every other type reads it
@@ -46,6 +46,7 @@
 mod address_changes;
 mod agent_events;
 mod agents;
+pub(crate) mod catalog_recovery;
 mod catalog_writes;
 mod caveats;
 mod change_batches;
@@ -100,7 +101,7 @@ use votes::Votes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::catalog::{Catalog, Change};
-use crate::detect::{self, DetectOptions};
+use crate::failover::detect::{self, DetectOptions};
 
 pub use crate::placement::CATALOG;
 pub use event::{Action, AlarmKind, Event, Input};
@@ -315,7 +316,7 @@ impl Coordinator {
             Input::AgentResponse { host, response } => self.agent_responded(&host, response, out),
             Input::Heartbeat { from, heartbeat } => {
                 self.detection.heard_by_datagram(from);
-                self.detect(detect::Input::Heartbeat { from, heartbeat }, out);
+                self.detect(detect::DetectorInput::Heartbeat { from, heartbeat }, out);
             }
             Input::ConnectionRefused { instance } => self.datagram_refused(instance, out),
             Input::UnreachableAddresses { instance, addresses } => {

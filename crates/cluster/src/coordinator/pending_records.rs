@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use outrigger_net::ShardConfig;
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::connections::Requester;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::ConfigVersion;
 use outrigger_node::settings::millis;
 use outrigger_wal::{Epoch, Micros, ShardId};
 

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::shard_config::{ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::config::register::Initiator;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{InstanceId, ShardId};
+use outrigger_net::{ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::Initiator;
+use outrigger_wal::{DurableMark, InstanceId, ShardId};
 
 use super::agents::Agents;
 use super::commands::no_shard;
@@ -71,7 +70,7 @@ impl Coordinator {
         }
 
         for (key, value) in &spec.settings {
-            crate::settings::check(key, *value)?;
+            crate::config::settings::check(key, *value)?;
             changes.push(Change::Set { key: key.clone(), value: *value });
         }
         Ok(changes)

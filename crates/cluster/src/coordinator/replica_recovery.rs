@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_net::shard_config::{ReplicaKind, ShardConfig};
+use outrigger_net::{ReplicaKind, ShardConfig};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::agents::Agents;

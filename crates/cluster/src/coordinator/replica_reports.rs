@@ -5,9 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::register::{DurableReport, Register};
-use outrigger_replica::core::Growth;
+use outrigger_net::ShardConfig;
+use outrigger_replica::{DurableReport, Growth, Register};
 use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 
 use super::CATALOG;

@@ -2,18 +2,16 @@
 
 use std::sync::Arc;
 
-use outrigger_net::message::{Envelope, SessionId};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::rules::Rules;
-use outrigger_replica::store::StateStore;
+use outrigger_net::{ConfigVersion, Envelope, SessionId, ShardConfig};
+use outrigger_replica::{Rules, StateStore};
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, ShardId};
 
 use super::{CATALOG, CoordinatorIdentity};
 use crate::admin::ShardLocation;
 use crate::catalog::tables::Dbid;
 use crate::catalog::{Catalog, CatalogState, ChangeOutcome};
-use crate::detect::DetectOptions;
-use crate::settings::{self, ClusterSettings};
+use crate::config::settings::{self, ClusterSettings};
+use crate::failover::detect::DetectOptions;
 
 /// A position in the history of the catalog: the applied LSN, and the version of its configuration.
 pub(super) type Revision = (Lsn, Option<ConfigVersion>);

@@ -8,9 +8,9 @@
 //!   agent has removed its data.
 //! - A change that is not recorded yet is requested again, also by the next coordinator.
 //!
-//! [`outrigger_replica::config::voters`] has the decisions, and the activation of a standby.
+//! [`outrigger_replica::voters`] has the decisions, and the activation of a standby.
 
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_wal::Micros;
 
 use super::CATALOG;

@@ -1,7 +1,7 @@
 //! The state of the cluster, for `outrigger state` and `outrigger recover`.
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::{SlotNeed, slot_millis_left};
+use outrigger_net::ShardConfig;
+use outrigger_replica::{SlotNeed, slot_millis_left};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::{CATALOG, Coordinator};
@@ -13,10 +13,10 @@ use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::CatalogState;
 use crate::catalog::state::SegmentStatus;
 use crate::catalog::tables::{Dbid, Instance};
-use crate::detect::{FailureReason, Health};
+use crate::config::settings;
+use crate::failover::detect::{FailureReason, Health};
 use crate::failover::{Decision, PrimaryChange};
 use crate::placement::Role;
-use crate::settings;
 
 impl Coordinator {
     /// Returns the state of every shard, host and instance, with the last reports of the replicas.

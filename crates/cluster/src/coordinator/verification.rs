@@ -7,7 +7,7 @@
 //! administrator has accepted the loss of what the others have (S10). The catalog is verified when
 //! all shards are.
 
-use outrigger_replica::rules::Rule;
+use outrigger_replica::Rule;
 use outrigger_wal::{Micros, ShardId};
 
 use super::PendingRecord;
@@ -15,7 +15,7 @@ use super::replica_reports::ReplicaReports;
 use super::served_catalog::ServedCatalog;
 use crate::catalog::state::{UNVERIFIED_EPOCH, VERIFIED_EPOCH};
 use crate::catalog::{CatalogState, Change};
-use crate::settings;
+use crate::config::settings;
 
 /// The pause before a record is proposed again after the catalog accepted no change.
 const RETRY_MICROS: u64 = 200_000;

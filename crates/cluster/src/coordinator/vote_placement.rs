@@ -6,10 +6,10 @@
 //! - The list grows to three voters, and to five, as soon as there are enough hosts.
 //!
 //! A change needs a majority of both lists, and all other changes wait for it. So none is proposed
-//! that would lack one. Safety does not depend on this: [`outrigger_replica::config::voters`] has
+//! that would lack one. Safety does not depend on this: [`outrigger_replica::voters`] has
 //! the protocol.
 
-use outrigger_replica::config::voters::{MAX_VOTERS, VoterChange, VoterId};
+use outrigger_replica::voters::{MAX_VOTERS, VoterChange, VoterId};
 
 use crate::admin::{VoteCount, VoteStatus};
 use crate::catalog::tables::Host;

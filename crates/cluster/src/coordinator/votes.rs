@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_wal::Micros;
 
 use super::Coordinator;

@@ -6,23 +6,18 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use outrigger_net::frame::{Limits, encode};
-use outrigger_net::handshake::{LocalIdentity, check_welcome};
-use outrigger_net::message::{
-    Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
-};
-use outrigger_net::path_monitor::PathOptions;
 use outrigger_net::rpc::{Encoding, Service};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_net::transport::tls::Tls;
-use outrigger_net::transport::{Dialer, Outbox, PeerEvent, TransportConfig, dial};
-use outrigger_replica::control::Identity;
-use outrigger_replica::runtime::{AcceptedVersion, ConfigSink, ConfigStore, SwitchoverRequest};
+use outrigger_net::{
+    Capabilities, ConfigVersion, Dialer, Envelope, FrameLimits, History, LocalIdentity, Message,
+    Outbox, PathOptions, PeerEvent, RefusalReason, Role, SessionId, ShardConfig, Tls,
+    TransportConfig, check_welcome, dial, encode_frame,
+};
+use outrigger_replica::{AcceptedVersion, ConfigSink, ConfigStore, Identity, SwitchoverRequest};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 
 use crate::daemon::heartbeat_responder::HeartbeatAnswers;
-use crate::detect::DiskVerdict;
+use crate::failover::detect::DiskVerdict;
 
 /// A connection that delivers nothing for this long is abandoned. An idle coordinator sends a
 /// keepalive every second.
@@ -248,9 +243,9 @@ impl CoordinatorClient {
         }
 
         connection.is_open = true;
-        connection.outbox.open(Limits::REQUESTS);
+        connection.outbox.open(FrameLimits::REQUESTS);
         let sent = Envelope { epoch: Epoch::NONE, ..connection.envelope };
-        if let Ok(keepalive) = encode(&sent, &Message::Keepalive) {
+        if let Ok(keepalive) = encode_frame(&sent, &Message::Keepalive) {
             connection.outbox.set_keepalive(keepalive);
         }
 
@@ -344,7 +339,7 @@ const fn switchover_request(
 }
 
 fn send(connection: &CoordinatorConnection, envelope: &Envelope, message: &Message) {
-    match encode(envelope, message) {
+    match encode_frame(envelope, message) {
         Ok(head) => {
             if connection.outbox.try_send(head, Vec::new()).is_err() {
                 tracing::debug!("the coordinator does not read; dropped a message");

@@ -5,7 +5,7 @@
 
 use std::process::Command;
 
-use outrigger_net::codec::truncated;
+use outrigger_net::truncated;
 use outrigger_node::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
@@ -74,6 +74,6 @@ pub fn is_child_of_agent() -> bool {
 
 /// Returns the report if the process was asked for one. It belongs on standard output.
 #[must_use]
-pub fn requested(error: &Error) -> Option<ExitReport> {
+pub fn requested_exit_report(error: &Error) -> Option<ExitReport> {
     if is_child_of_agent() { Some(ExitReport::of(error)) } else { None }
 }

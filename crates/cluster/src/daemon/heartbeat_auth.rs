@@ -16,7 +16,7 @@ use outrigger_node::Error;
 use parking_lot::Mutex;
 use ring::hmac;
 
-use crate::heartbeat::DATAGRAM_BYTES;
+use crate::failover::heartbeat::DATAGRAM_BYTES;
 
 const TAG_BYTES: usize = 32;
 const SEQUENCE_BYTES: usize = 8;
@@ -149,7 +149,7 @@ impl HeartbeatKeyring {
         let shared_keys = Arc::clone(&keys);
         let work = move || {
             while queue.recv().is_ok() {
-                match outrigger_node::data_dir::random() {
+                match outrigger_node::random() {
                     Ok(secret) => offer_key(secret, &shared_keys, &send_key),
                     Err(error) => tracing::error!(%error, "a new heartbeat key cannot be \
                                                            created; retrying later"),
@@ -159,7 +159,7 @@ impl HeartbeatKeyring {
             }
         };
 
-        outrigger_node::process::spawn_thread("heartbeat-key", work)?;
+        outrigger_node::spawn_thread("heartbeat-key", work)?;
         Ok(Self { keys, key_requests })
     }
 

@@ -15,18 +15,15 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_node::Error;
-use outrigger_node::host::ProbeAge;
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::Role;
-use outrigger_replica::runtime::{Replica, Status};
+use outrigger_net::ConfigVersion;
+use outrigger_node::{Error, ProbeAge};
+use outrigger_replica::{Identity, Replica, Role, Status};
 use outrigger_wal::Lsn;
 
 use crate::daemon::datagram;
 use crate::daemon::heartbeat_auth::{Direction, HeartbeatKeyring, SIGNED_BYTES};
 use crate::daemon::port_holder::{self, Protocol};
-use crate::heartbeat::{
+use crate::failover::heartbeat::{
     FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
 };
 use crate::service::usage::Usage;

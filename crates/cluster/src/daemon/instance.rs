@@ -10,24 +10,21 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use outrigger_archive::restore;
-use outrigger_net::message::Role as PeerRole;
 use outrigger_net::rpc::{RpcClient, RpcTarget};
-use outrigger_net::transport::tls::Tls;
-use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
-use outrigger_node::identity::{self, Certificates, ProcessKind};
-use outrigger_node::process::replica_error;
-use outrigger_node::{Error, data_dir};
-use outrigger_replica::compare::Comparison;
-use outrigger_replica::core::{Event, Role};
-use outrigger_replica::runtime::Replica;
+use outrigger_net::{Role as PeerRole, Tls};
+use outrigger_node::{
+    Certificates, Error, LockedReplica, ProcessKind, ReplicaHost, ReplicaParts, check_exposure,
+    create_data_dir, finish_data_dir, random, replica_error,
+};
+use outrigger_replica::{Comparison, Event, Replica, Role};
 use outrigger_wal::{InstanceId, Lsn};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::admin::{Answer, Request};
-use crate::admin_rpc;
 use crate::archive::{InstanceArchive, Order};
-use crate::comparison::compare;
+use crate::client::admin_rpc;
+use crate::client::comparison::compare_replicas;
 use crate::config::InstanceConfig;
 use crate::daemon::coordinator_client::CoordinatorClient;
 use crate::daemon::heartbeat_auth::HeartbeatKeyring;
@@ -54,7 +51,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// The instance could not start, or it failed.
-pub fn run(
+pub fn run_instance(
     config: &InstanceConfig,
     config_path: &Path,
     mode: StartMode,
@@ -62,12 +59,12 @@ pub fn run(
     open_application: OpenApplication<'_>,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
-    let runtime = outrigger_node::process::runtime()?;
+    let runtime = outrigger_node::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     crate::daemon::known_addresses::inherit();
-    identity::check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
+    check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
 
     let own = ProcessKind::Instance(config.identity.instance);
     let certificates = Certificates::load(config.agent.tls.as_deref(), own)?;
@@ -88,7 +85,7 @@ pub fn run(
             () = keep_connected(config, config_path, &running.coordinator, tls) => {
                 Ok(Stop::Terminated)
             }
-            () = outrigger_node::set_aside::remove_when_in_sync(dir, replica) => {
+            () = outrigger_node::remove_when_in_sync(dir, replica) => {
                 Ok(Stop::Terminated)
             }
             removed = own_directory::removed(dir) => Err(removed),
@@ -163,7 +160,7 @@ async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<Str
     let local = target(identity.instance, vec![replica.local_addr().to_string()]);
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let comparison =
-        compare(&client, Comparison::logs_only(), [&remote, &local], DIVERGENCE_TIMEOUT);
+        compare_replicas(&client, Comparison::logs_only(), [&remote, &local], DIVERGENCE_TIMEOUT);
     let report = tokio::time::timeout(DIVERGENCE_TIMEOUT, comparison).await.ok()?.ok()?;
     Some(report.difference?.describe(["the primary", "this replica"]))
 }
@@ -181,11 +178,11 @@ fn open(
     let failed = |error| replica_error(dir, error);
     let identity = own_directory::read_identity(dir, config.identity)?;
     let locked = LockedReplica::lock(dir, config.settings)?;
-    data_dir::finish(dir)?;
+    finish_data_dir(dir)?;
 
     let incarnation = match incarnation {
         Some(incarnation) => incarnation,
-        None => u64::try_from(data_dir::random()? >> 64).unwrap_or_default(),
+        None => u64::try_from(random()? >> 64).unwrap_or_default(),
     };
 
     // ORDER: heartbeats are answered before the log is recovered, which may take long.
@@ -267,7 +264,7 @@ fn heartbeat_keys(
 ) -> Result<HeartbeatKeyring, Error> {
     let configured = config.coordinators.clone();
     let config_path = config_path.to_owned();
-    let runtime = outrigger_node::process::runtime()?;
+    let runtime = outrigger_node::build_runtime()?;
     HeartbeatKeyring::start(move |key| {
         // A standby may have been added, or a coordinator moved, since the file was read.
         let coordinators = match InstanceConfig::read(&config_path) {
@@ -281,7 +278,13 @@ fn heartbeat_keys(
                 let client = client.clone();
                 requests.spawn(async move {
                     let request = Request::HeartbeatKey { key };
-                    admin_rpc::ask_once(&client, &coordinator, &request, REQUEST_TIMEOUT).await
+                    admin_rpc::ask_coordinator_once(
+                        &client,
+                        &coordinator,
+                        &request,
+                        REQUEST_TIMEOUT,
+                    )
+                    .await
                 });
             }
 
@@ -316,7 +319,7 @@ fn create(config: &InstanceConfig) -> Result<(), Error> {
         }
     }
 
-    data_dir::create(dir, identity)
+    create_data_dir(dir, identity)
 }
 
 /// Keeps the instance connected to a coordinator; never returns. While there is no connection, the

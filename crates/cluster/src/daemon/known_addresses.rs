@@ -11,9 +11,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use outrigger_net::rpc::Encoding;
-use outrigger_net::transport::{Resolver, join_address, split_address};
+use outrigger_net::{Resolver, join_address, split_address};
 use outrigger_node::Error;
-use outrigger_wal::disk::{plain, private};
+use outrigger_wal::disk::{replace, write_private};
 
 use crate::agent::AgentState;
 use crate::archive::{load, save};
@@ -79,8 +79,8 @@ impl KnownAddresses {
 
     fn write(&self, names: &Names) -> Result<(), Box<dyn std::error::Error>> {
         let new = self.path.with_extension("new");
-        private::write(&new, serde_json::to_vec(names)?)?;
-        Ok(plain::replace(&new, &self.path)?)
+        write_private(&new, serde_json::to_vec(names)?)?;
+        Ok(replace(&new, &self.path)?)
     }
 }
 

@@ -2,23 +2,24 @@
 //!
 //! They do the I/O for the step functions in [`crate::agent`] and [`crate::coordinator`].
 
-pub mod agent;
-pub mod coordinator;
+pub(crate) mod agent;
+pub(crate) mod cluster_instance;
+pub(crate) mod coordinator;
 mod coordinator_client;
 mod datagram;
-pub mod exit_report;
+pub(crate) mod exit_report;
 mod heartbeat_auth;
 mod heartbeat_prober;
 mod heartbeat_responder;
-pub mod instance;
+pub(crate) mod instance;
 pub(crate) mod instance_program;
 pub(crate) mod known_addresses;
-pub mod monitoring;
+pub(crate) mod monitoring;
 mod own_directory;
 mod port_holder;
-pub mod rebuild;
+pub(crate) mod rebuild;
 mod reserved_ports;
-pub mod signals;
+pub(crate) mod signals;
 
 /// Stands for `--init` when an agent starts this program. An option would show in `ps` for the
 /// whole life of the process, and from there find its way into service units.

@@ -3,11 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_node::process::replica_error;
-use outrigger_node::{Error, ErrorKind};
-use outrigger_replica::control::Identity;
-use outrigger_replica::runtime::Replica;
-use outrigger_wal::disk::plain::OpenDirectory;
+use outrigger_node::{Error, ErrorKind, replica_error};
+use outrigger_replica::{Identity, Replica};
+use outrigger_wal::disk::OpenDirectory;
 
 /// How often a process checks that its log still exists.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -1,8 +1,6 @@
 //! The process that rebuilds a stopped instance.
 
-use outrigger_node::Error;
-use outrigger_node::identity::{Certificates, ProcessKind};
-use outrigger_node::rebuild::{Options, claim_directory, rebuild};
+use outrigger_node::{Certificates, Error, ProcessKind, RebuildOptions, claim_directory, rebuild};
 
 use super::exit_report::is_child_of_agent;
 use super::reserved_ports::ReservedPorts;
@@ -14,8 +12,8 @@ use crate::config::InstanceConfig;
 ///
 /// # Errors
 /// The rebuild failed. The fetched data is kept, and the next attempt resumes.
-pub fn run(config: &InstanceConfig, options: &Options) -> Result<Stop, Error> {
-    let runtime = outrigger_node::process::runtime()?;
+pub fn run_rebuild(config: &InstanceConfig, options: &RebuildOptions) -> Result<Stop, Error> {
+    let runtime = outrigger_node::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;

@@ -2,7 +2,7 @@
 
 use outrigger_wal::{InstanceId, Lsn};
 
-use crate::detect::{FailureReason, Health};
+use super::detect::{FailureReason, Health};
 
 /// The decision about a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,4 +1,4 @@
-//! The failover decision for one shard, as one pure function: [`decide`].
+//! The failover decision for one shard, as one pure function: [`decide_failover`].
 //!
 //! # Guarantees
 //! - Only a member of the recorded in-sync set is promoted (S3), and never one whose log ends below
@@ -10,9 +10,11 @@
 //! - The same state yields the same decision, so a lost answer costs only a repetition.
 //!
 //! The coordinator carries the decisions out. For the catalog itself the voters decide
-//! ([`outrigger_replica::config::voters`]).
+//! ([`outrigger_replica::voters`]).
 
 mod decision;
+pub(crate) mod detect;
+pub(crate) mod heartbeat;
 mod view;
 
 use std::cmp::Reverse;
@@ -22,11 +24,11 @@ use outrigger_wal::{InstanceId, Micros};
 pub use decision::{Decision, ReplicaFault};
 pub use view::{CatalogTrust, Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer};
 
-use crate::detect::{DetectOptions, FailureReason, Health};
+use detect::{DetectOptions, FailureReason, Health};
 
 /// Returns what to do about a shard now.
 #[must_use]
-pub fn decide(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
+pub fn decide_failover(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     if let Some(decision) = finish_switchover(view) {
         return decision;
     }

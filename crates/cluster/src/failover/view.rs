@@ -1,9 +1,9 @@
-//! The state of a shard from which [`decide`](super::decide) derives its decision.
+//! The state of a shard from which [`decide`](super::decide_failover) derives its decision.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use crate::detect::{Detector, Health, Observation};
+use super::detect::{Detector, Health, Observation};
 
 /// A shard as the coordinator sees it. All times are of one clock.
 #[derive(Clone, Copy, Debug)]

@@ -7,10 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use outrigger_archive::MarkCodec;
+use outrigger_net::Tls;
 use outrigger_net::rpc::Services;
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_replica::{Replica, StateStore, StoreError};
 use tokio::sync::watch;
 
 use crate::config::InstanceConfig;

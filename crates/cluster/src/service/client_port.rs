@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outrigger_net::handshake::{LocalIdentity, check_hello, naming};
-use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::rpc::{
     ClientHandle, ConnectionHandle, ConnectionHandler, RequestHandler, Service, Services,
 };
-use outrigger_net::transport::ConnectionId;
+use outrigger_net::{
+    Capabilities, ConnectionId, Envelope, History, LocalIdentity, Message, RefusalReason, Role,
+    check_hello, naming,
+};
 use outrigger_wal::{ClusterId, LogId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -4,8 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_cluster::detect::{Action, DetectOptions, Detector, Health, Input, Observation};
-use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+use outrigger_cluster::{
+    DetectOptions, Detector, DetectorAction, DetectorInput, Health, Heartbeat, InstancePhase,
+    Observation, ReplicaProgress,
+};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros, ShardId};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xC1);
@@ -29,7 +31,7 @@ pub(crate) struct World {
     pub(crate) now: u64,
     pub(crate) answers: BTreeMap<InstanceId, Answers>,
     /// Inputs in flight, by time and order.
-    in_flight: BTreeMap<(u64, u64), Input>,
+    in_flight: BTreeMap<(u64, u64), DetectorInput>,
     order: u64,
     /// All reported changes, with their time.
     pub(crate) changes: Vec<(u64, InstanceId, Health)>,
@@ -56,7 +58,7 @@ pub(crate) fn beat(instance: InstanceId, incarnation: u64) -> Heartbeat {
         flapping: None,
         liveness_counter: 0,
         free_mib: None,
-        usage: outrigger_cluster::service::usage::Usage::NONE,
+        usage: outrigger_cluster::Usage::NONE,
     }
 }
 
@@ -109,7 +111,7 @@ impl World {
     }
 
     pub(crate) fn watch(&mut self, instance: InstanceId) {
-        self.tell(Input::Watch { instance, shard: shard_of(instance) });
+        self.tell(DetectorInput::Watch { instance, shard: shard_of(instance) });
     }
 
     pub(crate) fn set(&mut self, instance: u128, answers: Answers) {
@@ -121,20 +123,20 @@ impl World {
     }
 
     /// Handles one input and everything that follows from it.
-    pub(crate) fn tell(&mut self, event: Input) {
+    pub(crate) fn tell(&mut self, event: DetectorInput) {
         let mut out = Vec::new();
         self.detector.step(Micros(self.now), event, &mut out);
         for out in out {
             match out {
-                Action::Ping { instance, shard, counter } => {
+                DetectorAction::Ping { instance, shard, counter } => {
                     assert_eq!(shard, shard_of(instance));
                     self.asked.entry(instance).or_default().push(counter);
                     self.answer(instance, counter);
                 }
-                Action::HealthChanged { instance, health, .. } => {
+                DetectorAction::HealthChanged { instance, health, .. } => {
                     self.changes.push((self.now, instance, health));
                 }
-                Action::IdentityMismatch { instance, .. } => self.strangers.push(instance),
+                DetectorAction::IdentityMismatch { instance, .. } => self.strangers.push(instance),
             }
         }
 
@@ -148,10 +150,11 @@ impl World {
 
     fn answer(&mut self, instance: InstanceId, counter: u64) {
         let event = match self.answers.get(&instance) {
-            Some(Answers::With(beat)) => {
-                Input::Heartbeat { from: instance, heartbeat: Heartbeat { counter, ..*beat } }
-            }
-            Some(Answers::Refuses) => Input::ConnectionRefused { instance },
+            Some(Answers::With(beat)) => DetectorInput::Heartbeat {
+                from: instance,
+                heartbeat: Heartbeat { counter, ..*beat },
+            },
+            Some(Answers::Refuses) => DetectorInput::ConnectionRefused { instance },
             Some(Answers::Silent) | None => return,
         };
 
@@ -175,7 +178,7 @@ impl World {
                 }
                 _ if due <= until => {
                     self.now = self.now.max(due);
-                    self.tell(Input::Tick);
+                    self.tell(DetectorInput::Tick);
                 }
                 _ => break,
             }

@@ -4,21 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, Request};
-use outrigger_cluster::agent::{
-    AgentRequest, AgentResponse, ExitCause, InstanceSpec, InstanceStatus, ProcessState,
-};
-use outrigger_cluster::catalog::Change;
-use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
-use outrigger_cluster::coordinator::{Action, CATALOG, Input};
-use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
-use outrigger_cluster::placement;
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_net::message::{Envelope, Message, Role, SessionId};
-use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ShardConfig};
-use outrigger_replica::config::Denial;
-use outrigger_replica::config::register::{Initiator, first_config};
-use outrigger_replica::core::LinkId;
-use outrigger_replica::store::StateStore;
+use outrigger_cluster::{
+    Action, AgentRequest, AgentResponse, CATALOG, Change, ClusterRunState, Dbid, DesiredState,
+    ExitCause, Heartbeat, Host, Input, Instance, InstancePhase, InstanceSpec, InstanceStatus,
+    ProcessState, ReplicaProgress, placement,
+};
+use outrigger_net::{
+    AcceptedDataLoss, ConfigVersion, Envelope, Message, Role, SessionId, ShardConfig,
+};
+use outrigger_replica::{Denial, Initiator, LinkId, StateStore, first_config};
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
 use super::{CLUSTER, COORDINATOR, OPERATOR, World, epoch, hello, next};
@@ -46,7 +41,7 @@ pub(crate) struct FakeInstance {
     pub(crate) connects: bool,
     /// Its disk probe has not succeeded for a long time.
     pub(crate) disk_hangs: bool,
-    pub(crate) flapping: Option<outrigger_cluster::heartbeat::FlappingReplica>,
+    pub(crate) flapping: Option<outrigger_cluster::FlappingReplica>,
     pub(crate) free_mib: Option<u32>,
     /// Time since it last heard its primary.
     pub(crate) stream_age: Option<u64>,
@@ -566,7 +561,7 @@ impl Fleet {
             flapping: fake.flapping,
             liveness_counter: 0,
             free_mib: fake.free_mib,
-            usage: outrigger_cluster::service::usage::Usage::NONE,
+            usage: outrigger_cluster::Usage::NONE,
         })
     }
 

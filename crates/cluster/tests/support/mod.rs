@@ -13,20 +13,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
-use outrigger_cluster::coordinator::{
-    Action, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Event, Input,
-};
-use outrigger_net::message::{
-    Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
+use outrigger_cluster::{
+    Action, CATALOG, Catalog, Change, Coordinator, CoordinatorIdentity, CoordinatorOptions, Event,
+    Input, Record, Ticket,
 };
 use outrigger_net::rpc::{Call, Encoding};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::Denial;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::core::LinkId;
-use outrigger_replica::rules::Rules;
-use outrigger_replica::store::StateStore;
+use outrigger_net::{
+    Capabilities, ConfigVersion, Envelope, History, Message, RefusalReason, Role, SessionId,
+    ShardConfig,
+};
+use outrigger_replica::{Denial, LinkId, MemorySlots, Rules, StateStore};
 use outrigger_wal::format::{Record as LogRecord, RecordFlag};
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, ShardId};
 

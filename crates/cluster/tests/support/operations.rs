@@ -3,7 +3,7 @@
 use outrigger_cluster::admin::{
     Answer, ClusterSpec, OperationId, OperationState, ReplicaPlan, Request, Task,
 };
-use outrigger_cluster::catalog::tables::{Dbid, Host, Instance};
+use outrigger_cluster::{Dbid, Host, Instance};
 use outrigger_wal::InstanceId;
 
 use super::fleet::{Fleet, host};

@@ -1,7 +1,7 @@
 //! The bucket map as the catalog stores it. Reading accepts only states that a bucket can reach.
 
-use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
-use outrigger_net::codec::CodecError;
+use outrigger_cluster::{MoveProgress, PartitionMap};
+use outrigger_net::CodecError;
 
 use super::{BUCKETS, BucketAssignment, Buckets, MAX_PAST, MapVersion, MoveState};
 use crate::encoding;

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::encoding::bounded_list;
 
 /// Maximum number of past owners of a bucket.
-pub const MAX_PAST: usize = 64;
+pub(crate) const MAX_PAST: usize = 64;
 
 /// Number of buckets, the same in every cluster and release.
 pub const BUCKETS: usize = 1024;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use parking_lot::{Condvar, Mutex};
 
 use super::Shared;

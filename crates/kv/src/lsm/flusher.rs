@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_net::transport::Backoff;
-use outrigger_replica::store::StoreError;
+use outrigger_net::Backoff;
+use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use parking_lot::{Condvar, Mutex};
 

@@ -15,7 +15,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::tree::{corrupt, io_error};

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
-use outrigger_replica::store::StoreError;
+use outrigger_net::CodecError;
+use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 

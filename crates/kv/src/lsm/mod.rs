@@ -29,10 +29,9 @@ use bytes::Bytes;
 use compactor::Compactor;
 use flusher::Flusher;
 use meta::{META_KEY, Meta};
-use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError, run};
+use outrigger_replica::{KeyRange, MAX_LSN, Pair, Snapshot, StateStore, StoreError, StoreFiles};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::plain::free_bytes;
+use outrigger_wal::disk::free_bytes;
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use tree::{FIRST_SEQNO, Tree, seqno};
@@ -208,7 +207,7 @@ impl Shared {
         let writer = &mut *self.writer.lock();
         self.check_not_failed()?;
         let mut applied = self.tree.visible();
-        let mut batches = run::batches(run, applied)?;
+        let mut batches = outrigger_replica::batches(run, applied)?;
         let result = loop {
             let mut decided_end = None;
             let mut failed = None;
@@ -349,7 +348,7 @@ impl StateStore for LsmStore {
 
     fn advance(&self, to: Lsn) {
         let _writer = self.shared.writer.lock();
-        self.shared.tree.publish(to.min(run::MAX_LSN));
+        self.shared.tree.publish(to.min(MAX_LSN));
     }
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
@@ -406,8 +405,8 @@ impl StateStore for LsmStore {
         let mut writer = shared.writer.lock();
         store::check_empty(shared.tree.visible(), shared.tree.is_empty())?;
 
-        if at > run::MAX_LSN {
-            let fault = outrigger_replica::store::RunError::LsnTooLarge;
+        if at > MAX_LSN {
+            let fault = outrigger_replica::RunError::LsnTooLarge;
             return Err(StoreError::InvalidRun { lsn: at, fault });
         }
         if let Err(error) = writer.restore(shared, at, pairs) {

@@ -36,10 +36,9 @@ use lsm_tree::compaction::Leveled;
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SeqNo, SequenceNumberCounter,
 };
-use outrigger_replica::store::files::{FileSource, StoreFile};
-use outrigger_replica::store::{Pair, StoreError};
+use outrigger_replica::{FileSource, Pair, StoreError, StoreFile};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::plain::make_dir;
+use outrigger_wal::disk::make_dir;
 use parking_lot::RwLock;
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -190,7 +189,7 @@ impl Tree {
     }
 
     /// Reads the manifest and each table from the device, and verifies their checksums. See
-    /// [`StateStore::verify`](outrigger_replica::store::StateStore::verify).
+    /// [`StateStore::verify`](outrigger_replica::StateStore::verify).
     pub(super) fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
         // The version itself is not kept: as long as it exists, all files that were merged since
         // then use disk space.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::rpc::ClientHandle;
-use outrigger_replica::runtime::{PendingCommit, Replica};
+use outrigger_replica::{PendingCommit, Replica};
 use outrigger_wal::Lsn;
 
 use super::{Changes, MigrationReply, MigrationRequest};

@@ -40,7 +40,7 @@ mod mover;
 mod tests;
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
+use outrigger_net::CodecError;
 use outrigger_wal::{Micros, ShardId};
 use serde::{Deserialize, Serialize};
 

@@ -6,11 +6,9 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::catalog::PartitionMap;
-use outrigger_cluster::service::partition_map_writer::PartitionMapWriter;
-use outrigger_cluster::service::routing_table::MoveConditions;
+use outrigger_cluster::{MoveConditions, PartitionMap, PartitionMapWriter};
+use outrigger_net::Tls;
 use outrigger_net::rpc::{RpcError, Service};
-use outrigger_net::transport::tls::Tls;
 use outrigger_wal::{Micros, ShardId};
 use tokio::time::{Instant, sleep_until, timeout};
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use outrigger_replica::runtime::{ReadLevel, ReadToken, SyncLevel};
+use outrigger_replica::{ReadLevel, ReadToken, SyncLevel};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! The limits of keys, values and lists, which both the sender and the receiver of a message check.
 
-use outrigger_net::codec::CodecError;
+use outrigger_net::CodecError;
 
 use super::{Answer, Change, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_ROWS, MAX_VALUE_BYTES, Request};
 use crate::buckets::BUCKETS;

@@ -1,6 +1,6 @@
 //! Key-value protocol: what clients ask a router or an instance, and the answers. These are the
-//! bodies of [`Request`](outrigger_net::message::Message::Request) and
-//! [`Response`](outrigger_net::message::Message::Response).
+//! bodies of [`Request`](outrigger_net::Message::Request) and
+//! [`Response`](outrigger_net::Message::Response).
 //!
 //! # Encoding
 //! A message is a version byte (3), then the [`Request`] or [`Answer`] in [`postcard`]. So the order
@@ -29,9 +29,8 @@ mod limits;
 mod tests;
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
-use outrigger_net::peer_identity::PeerIdentity;
-use outrigger_replica::runtime::SyncLevel;
+use outrigger_net::{CodecError, PeerIdentity};
+use outrigger_replica::SyncLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::buckets::{BUCKETS, Bucket, Buckets, bucket_of};
@@ -44,7 +43,7 @@ pub const MAX_VALUE_BYTES: usize = 960 * 1024;
 /// Longest key, in bytes.
 pub const MAX_KEY_BYTES: usize = crate::store::MAX_KEY_BYTES;
 /// Most rows in one answer, and most changes in one write.
-pub const MAX_ROWS: usize = 4096;
+pub const MAX_ROWS: usize = encoding::MAX_LIST_ITEMS;
 /// An answer to a scan takes no further rows when it has this many bytes.
 pub const PAGE_BYTES: usize = 256 * 1024;
 /// Longest body, in bytes. The message around it adds a few more.
@@ -77,7 +76,7 @@ impl Change {
 }
 
 /// Returns the smallest key that is greater than this one.
-pub fn next_key(key: &[u8]) -> Bytes {
+pub(crate) fn next_key(key: &[u8]) -> Bytes {
     [key, &b"\0"[..]].concat().into()
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the key-value protocol's encoding.
 
-use outrigger_replica::runtime::ReadToken;
+use outrigger_replica::ReadToken;
 use outrigger_wal::{Epoch, Lsn};
 
 use super::*;

@@ -23,10 +23,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client_connection::{ClientConnection, SMALL_BYTES};
-use outrigger_cluster::service::client_port::RoutedRequests;
+use outrigger_cluster::RoutedRequests;
 use outrigger_net::rpc::{ClientHandle, RequestHandler};
-use outrigger_net::transport::ConnectionId;
-use outrigger_net::transport::tls::Tls;
+use outrigger_net::{ConnectionId, Tls};
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;

@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use outrigger_net::codec::CodecError;
-use outrigger_replica::store::StoreError;
+use outrigger_net::CodecError;
+use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ const MAX_TRACKED_BYTES: usize = 8 << 20;
 /// Returns the bucket of a row: the upper ten bits of the XXH3-64 (seed 0) of its key. This
 /// function never changes.
 #[must_use]
-pub fn bucket_of(key: &[u8]) -> u16 {
+pub(crate) fn bucket_of(key: &[u8]) -> u16 {
     // Ten bits remain, so the result is always less than [`BUCKETS`].
     u16::try_from(xxh3_64(key) >> 54).unwrap_or_default()
 }

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_node::sessions::{Known, SessionLimits, Sessions, WriteName};
-use outrigger_replica::store::{KeyRange, Pair, StoreError};
+use outrigger_node::{Known, SessionLimits, Sessions, WriteName};
+use outrigger_replica::{KeyRange, Pair, StoreError};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 

@@ -19,14 +19,14 @@
 use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use outrigger_net::codec::CodecError;
+use outrigger_net::CodecError;
 use serde::{Deserialize, Serialize};
 
 use super::bucket_ownership::{BUCKETS, MoveToken, OwnershipChange};
 use crate::encoding;
 
 /// Longest key of a row, in bytes.
-pub const MAX_KEY_BYTES: usize = 32 * 1024;
+pub(crate) const MAX_KEY_BYTES: usize = 32 * 1024;
 
 const VERSION: u8 = 1;
 const PUT: u8 = 1;
@@ -76,14 +76,14 @@ impl fmt::Debug for ClientId {
 pub enum Op {
     /// Sets the value of the row at `key`.
     Put {
-        /// Key of the row, at most [`MAX_KEY_BYTES`] long.
+        /// Key of the row, at most [`crate::MAX_KEY_BYTES`] long.
         key: Bytes,
         /// New value of the row.
         value: Bytes,
     },
     /// Deletes the row at `key`, if it exists.
     Delete {
-        /// Key of the row, at most [`MAX_KEY_BYTES`] long.
+        /// Key of the row, at most [`crate::MAX_KEY_BYTES`] long.
         key: Bytes,
     },
     /// Settles the write of this name: if its status is unknown, it is refused from now on.
@@ -99,7 +99,7 @@ pub enum Op {
     MoveRow {
         /// Token of the migration.
         token: MoveToken,
-        /// Key of the row, at most [`MAX_KEY_BYTES`] long.
+        /// Key of the row, at most [`crate::MAX_KEY_BYTES`] long.
         key: Bytes,
         /// Value of the row; `None` deletes it.
         value: Option<Bytes>,

@@ -9,7 +9,7 @@
 //! not remember the batch, as if it had never arrived.
 
 use bytes::Bytes;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use outrigger_archive::{FollowMark, MarkCodec};
-use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::ClusterId;
 
 use super::{ClientId, ClientSessions, Op, Rows, Write, WriteStatus};

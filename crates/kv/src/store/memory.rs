@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError, run};
+use outrigger_replica::{KeyRange, Pair, Snapshot, StateStore, StoreError, batches};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use parking_lot::RwLock;
@@ -80,7 +80,7 @@ impl StateStore for MemoryStore {
         }
 
         let mut changes = Vec::new();
-        for batch in run::batches(run, inner.live.applied)? {
+        for batch in batches(run, inner.live.applied)? {
             let state = &mut inner.live;
             if let Err(error) = decide(&mut state.sessions, &self.ownership, batch, &mut changes) {
                 inner.failed = Some(error.clone());

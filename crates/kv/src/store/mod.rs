@@ -21,23 +21,24 @@ mod decide;
 mod follow_mark;
 mod memory;
 
+pub(crate) use bucket_ownership::bucket_of;
 pub use bucket_ownership::{
     BucketOwnership, MoveToken, Ownership, OwnershipChange, OwnershipError, OwnershipVersion,
-    bucket_of,
 };
 pub(crate) use client_sessions::ClientSessions;
 pub use client_sessions::WriteStatus;
-pub use codec::{ClientId, MAX_KEY_BYTES, Op, Write, WriteError};
+pub(crate) use codec::MAX_KEY_BYTES;
+pub use codec::{ClientId, Op, Write, WriteError};
 pub(crate) use decide::{Change, decide};
 pub use follow_mark::FOLLOW_MARKS;
 pub(crate) use follow_mark::is_following;
 pub use memory::MemoryStore;
-pub use outrigger_node::sessions::SessionLimits;
+pub use outrigger_node::SessionLimits;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use outrigger_wal::Lsn;
 
-use outrigger_replica::store::{KeyRange, StoreError};
+use outrigger_replica::{KeyRange, StoreError};
 
 /// First byte of the exported key of a bucket's ownership.
 pub(crate) const OWNERSHIP_PREFIX: u8 = b'h';

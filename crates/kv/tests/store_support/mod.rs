@@ -7,11 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::store::{ClientId, MemoryStore, Op, SessionLimits, Write};
+use outrigger_kv::{ClientId, LsmOptions, LsmStore, MemoryStore, Op, SessionLimits, Write};
 use outrigger_replica::conformance::{StoreFactory, TestStore};
-use outrigger_replica::store::StoreError;
-use outrigger_replica::store::files::{FileChunk, StoreFiles};
+use outrigger_replica::{FileChunk, StoreError, StoreFiles};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 

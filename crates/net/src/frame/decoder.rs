@@ -7,7 +7,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use tokio_util::codec::Decoder;
 
-use super::head::{HEAD_BYTES, Head, MAGIC};
+use super::head::{FRAME_HEAD_BYTES, FRAME_MAGIC, Head};
 use super::page_aligned_body::{BodyBuffers, PageAlignedBody, page_aligned_bytes};
 use super::{Frame, SEPARATE_BODY_BYTES, body_bytes, meta};
 use crate::codec::FieldReader;
@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::message::{Envelope, Message};
 
 /// Largest meta part after the handshake, in bytes.
-pub const MAX_META_BYTES: u32 = 1024 * 1024;
+pub(crate) const MAX_META_BYTES: u32 = 1024 * 1024;
 /// Largest body in bytes, in addition to one block of the largest size.
 pub const MAX_BODY_BYTES: u32 = 8 * 1024 * 1024;
 /// Largest head and meta part before the handshake, in bytes. With everything decoded from it, an
@@ -23,17 +23,17 @@ pub const MAX_BODY_BYTES: u32 = 8 * 1024 * 1024;
 pub const MAX_GREETING_BYTES: u32 = 32 * 1024;
 
 #[expect(clippy::cast_possible_truncation, reason = "32 fits")]
-const HEAD_LEN: u32 = HEAD_BYTES as u32;
+const HEAD_LEN: u32 = FRAME_HEAD_BYTES as u32;
 
 /// Limits on the frames that a peer may send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
+pub struct FrameLimits {
     greeting_only: bool,
     meta_bytes: u32,
     body_bytes: u32,
 }
 
-impl Limits {
+impl FrameLimits {
     /// Before the handshake: only `Hello`, `Welcome` and `Refuse`, without a body.
     pub const GREETING: Self =
         Self { greeting_only: true, meta_bytes: MAX_GREETING_BYTES - HEAD_LEN, body_bytes: 0 };
@@ -77,7 +77,7 @@ enum State {
 /// Decoder for the frames of one connection.
 #[derive(Debug)]
 pub struct FrameDecoder {
-    limits: Limits,
+    limits: FrameLimits,
     state: State,
     defers_bodies: bool,
 }
@@ -85,12 +85,12 @@ pub struct FrameDecoder {
 impl FrameDecoder {
     /// Creates a decoder with these limits.
     #[must_use]
-    pub const fn new(limits: Limits) -> Self {
+    pub const fn new(limits: FrameLimits) -> Self {
         Self { limits, state: State::Head, defers_bodies: false }
     }
 
     /// Replaces the limits, from the next head on.
-    pub const fn set_limits(&mut self, limits: Limits) {
+    pub const fn set_limits(&mut self, limits: FrameLimits) {
         self.limits = limits;
     }
 
@@ -128,11 +128,11 @@ impl FrameDecoder {
 
     fn head(&self, src: &mut BytesMut) -> Result<Option<Head>, Error> {
         // Reject another protocol at its first byte, not at the deadline.
-        let begin = src.get(..src.len().min(MAGIC.len())).unwrap_or_default();
-        if !MAGIC.starts_with(begin) {
+        let begin = src.get(..src.len().min(FRAME_MAGIC.len())).unwrap_or_default();
+        if !FRAME_MAGIC.starts_with(begin) {
             return Err(Error::NotAFrame { found: begin.to_vec() });
         }
-        let Some(bytes) = src.first_chunk::<HEAD_BYTES>() else {
+        let Some(bytes) = src.first_chunk::<FRAME_HEAD_BYTES>() else {
             return Ok(None);
         };
 
@@ -153,7 +153,7 @@ impl FrameDecoder {
             return Err(Error::BodyLength { expected: 0, found: u64::from(head.body_len) });
         }
 
-        src.advance(HEAD_BYTES);
+        src.advance(FRAME_HEAD_BYTES);
         Ok(Some(head))
     }
 

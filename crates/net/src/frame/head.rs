@@ -1,15 +1,15 @@
 //! Head of a frame: 32 bytes with the lengths of the other parts, verified first.
 //!
 //! No length is used before the head's own checksum was verified. A newer layout is distinguished
-//! from garbage. [`super::Limits`] caps the lengths.
+//! from garbage. [`super::FrameLimits`] caps the lengths.
 
 use crate::error::Error;
 
 /// Length of a frame's head in bytes.
-pub const HEAD_BYTES: usize = 32;
+pub const FRAME_HEAD_BYTES: usize = 32;
 /// First bytes of a frame. The first one is neither ASCII nor a TLS record type, so other protocols
 /// fail on it.
-pub const MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'F'];
+pub const FRAME_MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'F'];
 /// Version of the head's layout.
 pub const FRAME_VERSION: u16 = 1;
 
@@ -23,9 +23,9 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    pub(crate) fn encode(self) -> [u8; HEAD_BYTES] {
-        let mut out = [0; HEAD_BYTES];
-        out[0..4].copy_from_slice(&MAGIC);
+    pub(crate) fn encode(self) -> [u8; FRAME_HEAD_BYTES] {
+        let mut out = [0; FRAME_HEAD_BYTES];
+        out[0..4].copy_from_slice(&FRAME_MAGIC);
         out[4..6].copy_from_slice(&FRAME_VERSION.to_le_bytes());
         out[6] = self.kind;
 
@@ -40,9 +40,9 @@ impl Head {
         out
     }
 
-    pub(crate) fn decode(bytes: &[u8; HEAD_BYTES]) -> Result<Self, Error> {
+    pub(crate) fn decode(bytes: &[u8; FRAME_HEAD_BYTES]) -> Result<Self, Error> {
         let magic = &bytes[0..4];
-        if magic != MAGIC {
+        if magic != FRAME_MAGIC {
             return Err(Error::NotAFrame { found: magic.to_vec() });
         }
 
@@ -69,7 +69,7 @@ impl Head {
 }
 
 /// The fixed array size proves that the indices are in range.
-const fn le_u32(bytes: &[u8; HEAD_BYTES], at: usize) -> u32 {
+const fn le_u32(bytes: &[u8; FRAME_HEAD_BYTES], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
@@ -83,7 +83,7 @@ mod tests {
     fn every_bit_flip_of_a_head_is_detected() {
         let good = HEAD.encode();
         assert_eq!(Head::decode(&good).unwrap(), HEAD);
-        for bit in 0..HEAD_BYTES * 8 {
+        for bit in 0..FRAME_HEAD_BYTES * 8 {
             let mut bad = good;
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(Head::decode(&bad).is_err(), "bit {bit}");

@@ -17,7 +17,7 @@ use crate::service::Service;
 /// Largest number of epochs that are sent; older ones are left out.
 pub const MAX_EPOCHS: usize = 256;
 /// Largest number of blocks in one `Data` frame.
-pub const MAX_BLOCKS: usize = 65_536;
+pub(crate) const MAX_BLOCKS: usize = 65_536;
 
 /// Longest text of a refusal in bytes; longer ones are truncated.
 const MAX_TEXT_BYTES: usize = 4096;

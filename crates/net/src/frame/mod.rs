@@ -19,14 +19,15 @@ use bytes::{Bytes, BytesMut};
 use outrigger_wal::format::Block;
 use outrigger_wal::{LogId, Lsn, PAGE_BYTES};
 
-pub use decoder::{FrameDecoder, Limits, MAX_BODY_BYTES, MAX_GREETING_BYTES, MAX_META_BYTES};
-pub use head::{FRAME_VERSION, HEAD_BYTES, MAGIC};
-pub use meta::{MAX_BLOCKS, MAX_EPOCHS};
+pub(crate) use decoder::MAX_META_BYTES;
+pub use decoder::{FrameDecoder, FrameLimits, MAX_BODY_BYTES, MAX_GREETING_BYTES};
+pub use head::{FRAME_HEAD_BYTES, FRAME_MAGIC, FRAME_VERSION};
+pub use meta::MAX_EPOCHS;
 
 use crate::codec::FieldWriter;
 use crate::error::Error;
 use crate::message::{Envelope, Message};
-pub use crate::shard_config::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_REPLICAS};
+pub use crate::shard_config::{MAX_ADDRESSES, MAX_REPLICAS};
 
 /// Size from which the body of a response is not copied. A smaller one is copied: one buffer is
 /// sent faster than two, and a small slice should not keep the read buffer alive.
@@ -51,17 +52,17 @@ pub struct Frame {
 ///
 /// # Errors
 /// [`Error::TooLong`] if a part exceeds its cap; the message cannot be sent.
-pub fn encode(envelope: &Envelope, message: &Message) -> Result<Bytes, Error> {
+pub fn encode_frame(envelope: &Envelope, message: &Message) -> Result<Bytes, Error> {
     let mut out = start_frame(envelope);
     meta::put_message(&mut out, message);
     finish_frame(out, &[], message).map(BytesMut::freeze)
 }
 
-/// Like [`encode`], for a response whose body is in parts, which are not copied if it is large.
+/// Like [`encode_frame`], for a response whose body is in parts, which are not copied if it is large.
 /// Returns the head and the buffers that must follow it.
 ///
 /// # Errors
-/// As for [`encode`].
+/// As for [`encode_frame`].
 pub fn encode_response(
     envelope: &Envelope,
     op: u64,
@@ -85,7 +86,7 @@ pub fn encode_response(
 
 fn start_frame(envelope: &Envelope) -> FieldWriter {
     let mut head = BytesMut::with_capacity(256);
-    head.resize(HEAD_BYTES, 0);
+    head.resize(FRAME_HEAD_BYTES, 0);
     let mut out = FieldWriter::new(head);
     meta::put_envelope(&mut out, envelope);
     out
@@ -94,7 +95,7 @@ fn start_frame(envelope: &Envelope) -> FieldWriter {
 /// Completes a frame: writes the head in front of the meta part, which ends with `rest`.
 fn finish_frame(out: FieldWriter, rest: &[Bytes], message: &Message) -> Result<BytesMut, Error> {
     let mut out = out.finish_mut()?;
-    let (head, meta) = out.split_at_mut(HEAD_BYTES);
+    let (head, meta) = out.split_at_mut(FRAME_HEAD_BYTES);
     let too_long = |what, len, cap: u32| Error::TooLong { what, len, cap: u64::from(cap) };
     let found = rest.iter().map(Bytes::len).fold(meta.len(), usize::saturating_add);
     let meta_len = match u32::try_from(found) {

@@ -88,7 +88,7 @@ impl RebuildReason {
     }
 
     /// Returns what a rebuild for this reason would cost. The histories are the ones that
-    /// [`compare`] was given.
+    /// [`compare_histories`] was given.
     #[must_use]
     pub fn risk(&self, primary: &History, replica: &History) -> RebuildRisk {
         // Without a common epoch, a replica whose whole history precedes the oldest epoch that the
@@ -191,7 +191,7 @@ pub fn find_divergence(primary: &History, replica: &History) -> Option<Divergenc
 
 /// Compares the log of a primary with the log of a replica.
 #[must_use]
-pub fn compare(primary: &History, replica: &History) -> Verdict {
+pub fn compare_histories(primary: &History, replica: &History) -> Verdict {
     if !is_valid(primary) || !is_valid(replica) {
         return Verdict::NeedsBaseBackup { reason: RebuildReason::MalformedHistory };
     }

@@ -1,7 +1,7 @@
 //! Checks of `Hello` and `Welcome` by their receivers.
 //!
 //! The checks follow the decision tables in `docs/design/replication.md` in their order; the first
-//! row that applies decides. [`super::compare`] compares the log histories.
+//! row that applies decides. [`super::compare_histories`] compares the log histories.
 
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
@@ -9,7 +9,7 @@ use crate::message::{Capabilities, Envelope, Message, RefusalReason, Role};
 use crate::service::Naming;
 
 /// Smallest block limit that can be negotiated: a control block takes one page.
-pub const MIN_BLOCK_BYTES: u32 = 4096;
+pub(crate) const MIN_BLOCK_BYTES: u32 = 4096;
 
 /// Identity and capabilities of this side.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -11,5 +11,5 @@
 mod compare;
 mod hello;
 
-pub use compare::{Divergence, RebuildReason, Verdict, compare, find_divergence};
-pub use hello::{LocalIdentity, MIN_BLOCK_BYTES, Negotiated, check_hello, check_welcome, naming};
+pub use compare::{Divergence, RebuildReason, Verdict, compare_histories, find_divergence};
+pub use hello::{LocalIdentity, Negotiated, check_hello, check_welcome, naming};

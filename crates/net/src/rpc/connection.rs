@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::{Call, Encoding, Service};
 use crate::codec::CodecError;
-use crate::frame::{Limits, encode};
+use crate::frame::{FrameLimits, encode_frame};
 use crate::message::{Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId};
 use crate::path_monitor::PathOptions;
 use crate::peer_identity::PeerIdentity;
@@ -124,10 +124,10 @@ impl RpcConnection {
             timeout(HANDSHAKE_TIMEOUT, handshake(target, tls, idle_timeout))
                 .await
                 .map_err(|_| RpcError("no handshake within 3 s".to_owned()))??;
-        connection.reader.open(Limits::REQUESTS);
+        connection.reader.open(FrameLimits::REQUESTS);
 
         let (outgoing, queue) = mpsc::unbounded_channel();
-        let keepalive = encode(&envelope, &Message::Keepalive).map_err(rpc_error)?;
+        let keepalive = encode_frame(&envelope, &Message::Keepalive).map_err(rpc_error)?;
         let shared = Arc::new(Shared {
             envelope,
             pending: Mutex::default(),
@@ -202,7 +202,7 @@ impl RpcConnection {
 
         pending.last_op += 1;
         let op = pending.last_op;
-        let head = encode(&self.shared.envelope, &Message::Request { op, service, body })
+        let head = encode_frame(&self.shared.envelope, &Message::Request { op, service, body })
             .map_err(rpc_error)?;
         let (sender, receiver) = oneshot::channel();
 
@@ -295,7 +295,7 @@ async fn handshake(
 
     let mut connection = Connection::new(stream, idle_timeout, idle_timeout);
     let (sent, hello) = hello(target)?;
-    let head = encode(&sent, &hello).map_err(rpc_error)?;
+    let head = encode_frame(&sent, &hello).map_err(rpc_error)?;
     connection.writer.send(head, Vec::new()).await.map_err(rpc_error)?;
 
     let Some(answer) = connection.reader.next().await.map_err(rpc_error)? else {

@@ -43,11 +43,11 @@ pub trait Encoding: Sized {
 macro_rules! derive_encoding {
     (@ $type:ty, $encode:ident, $decode:ident) => {
         impl $crate::rpc::Encoding for $type {
-            fn encode(&self) -> Result<::bytes::Bytes, $crate::codec::CodecError> {
+            fn encode(&self) -> Result<::bytes::Bytes, $crate::CodecError> {
                 $crate::rpc::$encode(self)
             }
 
-            fn decode(bytes: &::bytes::Bytes) -> Result<Self, $crate::codec::CodecError> {
+            fn decode(bytes: &::bytes::Bytes) -> Result<Self, $crate::CodecError> {
                 $crate::rpc::$decode(bytes)
             }
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use outrigger_wal::ClusterId;
 
 use super::{Call, Encoding, Naming, Principal, Service};
-use crate::frame::{Limits, encode, encode_response};
+use crate::frame::{FrameLimits, encode_frame, encode_response};
 use crate::handshake::{LocalIdentity, check_hello, naming};
 use crate::message::{Envelope, History, Message, RefusalReason, Role};
 use crate::peer_identity::PeerIdentity;
@@ -308,10 +308,10 @@ impl ConnectionHandle {
     /// Sends a message. A `Welcome` completes the handshake. A peer that does not read is
     /// disconnected.
     pub fn send(&self, envelope: &Envelope, message: &Message) {
-        match encode(envelope, message) {
+        match encode_frame(envelope, message) {
             Ok(head) => {
                 if matches!(message, Message::Welcome { .. }) {
-                    self.outbox.open(Limits::REQUESTS);
+                    self.outbox.open(FrameLimits::REQUESTS);
                 }
                 if self.outbox.try_send(head, Vec::new()).is_err() {
                     self.outbox.close();
@@ -333,7 +333,7 @@ impl ConnectionHandle {
 
     /// Sends keepalives with this envelope from now on, whenever the connection is quiet.
     pub fn keep_alive(&self, envelope: &Envelope) {
-        if let Ok(head) = encode(envelope, &Message::Keepalive) {
+        if let Ok(head) = encode_frame(envelope, &Message::Keepalive) {
             self.outbox.set_keepalive(head);
         }
     }

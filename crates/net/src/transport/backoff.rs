@@ -9,7 +9,7 @@ const REDIAL: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_s
 ///
 /// ```
 /// use std::time::Duration;
-/// use outrigger_net::transport::Backoff;
+/// use outrigger_net::Backoff;
 ///
 /// let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3));
 /// assert_eq!(backoff.next_delay().as_secs(), 1);
@@ -76,7 +76,7 @@ impl Backoff {
 /// return at once.
 ///
 /// ```
-/// use outrigger_net::transport::backoff_micros;
+/// use outrigger_net::backoff_micros;
 /// assert_eq!(backoff_micros(0, 0), 5_000);
 /// assert!((500_000..=1_000_000).contains(&backoff_micros(40, 12345)));
 /// ```

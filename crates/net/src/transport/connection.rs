@@ -1,7 +1,7 @@
 //! One connection as a stream of frames in each direction, over any byte stream.
 //!
 //! Reading uses no more memory than the decoder's limits and one read ahead. Writing copies nothing
-//! in user space. [`super::run`] adds queues and events.
+//! in user space. [`super::run_connection`] adds queues and events.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -16,7 +16,7 @@ use super::outbox::ProgressNotifier;
 use super::path_failover::LastReceived;
 use crate::error::Error;
 use crate::frame::page_aligned_body::{BodyBuffers, PageAlignedBody};
-use crate::frame::{Frame, FrameDecoder, Limits};
+use crate::frame::{Frame, FrameDecoder, FrameLimits};
 
 /// Size of a read before the handshake, while no length is known.
 const GREETING_READ_BYTES: usize = 4 * 1024;
@@ -67,7 +67,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             io,
             idle,
             buffer: BytesMut::with_capacity(GREETING_READ_BYTES),
-            decoder: FrameDecoder::new(Limits::GREETING),
+            decoder: FrameDecoder::new(FrameLimits::GREETING),
             body: None,
             body_buffers: BodyBuffers::default(),
             opened: false,
@@ -83,7 +83,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Completes the handshake: sets new limits, and starts to read ahead.
-    pub fn open(&mut self, limits: Limits) {
+    pub fn open(&mut self, limits: FrameLimits) {
         self.decoder.set_limits(limits);
         self.decoder.defer_bodies();
         self.opened = true;

@@ -59,7 +59,7 @@ impl ConnectionObserver for () {}
 ///
 /// # Cancel safety
 /// Dropping the future closes the connection and delivers `Closed`.
-pub async fn run<S: AsyncRead + AsyncWrite + Unpin>(
+pub async fn run_connection<S: AsyncRead + AsyncWrite + Unpin>(
     io: S,
     remote: String,
     side: Side,

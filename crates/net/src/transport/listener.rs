@@ -33,7 +33,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Statistics of a listener since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
-pub struct Counters {
+pub struct TransportCounters {
     /// Accepted connections.
     pub accepted: u64,
     /// Connections that were dropped at a limit, on arrival or after the peer had identified
@@ -170,9 +170,9 @@ impl Listener {
 
     /// Returns the statistics.
     #[must_use]
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> TransportCounters {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Counters {
+        TransportCounters {
             accepted: read(&self.counts.accepted),
             over_limit: read(&self.counts.over_limit),
             evicted: read(&self.counts.evicted),

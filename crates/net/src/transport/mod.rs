@@ -4,7 +4,7 @@
 //! a callback, and sends through an [`Outbox`], which accepts frames from any thread:
 //!
 //! 1. `Connected` delivers the outbox. The side that dialled sends its `Hello`.
-//! 2. One frame is read under [`Limits::GREETING`](crate::frame::Limits::GREETING) and delivered.
+//! 2. One frame is read under [`Limits::GREETING`](crate::frame::FrameLimits::GREETING) and delivered.
 //!    Nothing more is read until the state machine calls [`Outbox::open`] or [`Outbox::close`].
 //! 3. Then frames are delivered as they arrive, until `Closed`, which is always the last event.
 //!
@@ -27,7 +27,7 @@ mod outbox;
 mod path_failover;
 mod resolver;
 mod tcp;
-pub mod tls;
+pub(crate) mod tls;
 
 use std::sync::Arc;
 
@@ -35,14 +35,15 @@ use tokio::sync::OwnedSemaphorePermit;
 
 pub use backoff::{Backoff, backoff_micros};
 pub use connection::{Connection, Reader, Writer};
-pub use connection_task::{Side, run};
+pub use connection_task::{Side, run_connection};
 pub use dial::{Dialer, dial};
 pub use happy_eyeballs::{connect_to_any, connect_to_any_with, first_success};
-pub use listener::{Counters, Listener};
+pub use listener::{Listener, TransportCounters};
 pub use outbox::{Outbox, OutboxFull};
-pub use path_failover::{LastReceived, wait_for_path_failover};
+pub use path_failover::LastReceived;
+pub(crate) use path_failover::wait_for_path_failover;
 pub use resolver::{Resolver, join_address, split_address};
-pub use tcp::{TcpOptions, run_tcp};
+pub use tcp::{TcpOptions, run_tcp_connection};
 
 use crate::error::Error;
 use crate::frame::Frame;

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::connection::advance_pieces;
 use super::path_failover::LastReceived;
 use super::{ConnectionId, ReceivePermit};
-use crate::frame::Limits;
+use crate::frame::FrameLimits;
 use crate::peer_identity::PeerIdentity;
 
 /// Largest frame that the calling thread writes itself, in bytes: copying more would take longer
@@ -76,7 +76,7 @@ impl Outbox {
         self.shared.peer_identity.get()
     }
 
-    /// Queues a frame: a head from [`crate::frame::encode`], and the blocks after it. On a closing
+    /// Queues a frame: a head from [`crate::frame::encode_frame`], and the blocks after it. On a closing
     /// or closed connection the frame is dropped, like all frames in flight; the `Closed` event
     /// reports that.
     ///
@@ -112,7 +112,7 @@ impl Outbox {
     }
 
     /// Completes the handshake: from now on, frames within `limits` are read.
-    pub fn open(&self, limits: Limits) {
+    pub fn open(&self, limits: FrameLimits) {
         self.shared.lock().limits = Some(limits);
         self.shared.opened.notify_one();
     }
@@ -220,7 +220,7 @@ struct State {
     /// Total of the queued frames, and of those that are being written.
     bytes: u64,
     awaits_writable: bool,
-    limits: Option<Limits>,
+    limits: Option<FrameLimits>,
     closing: bool,
     closed: bool,
     keepalive: Option<Bytes>,
@@ -389,7 +389,7 @@ impl Shared {
         wake
     }
 
-    pub(super) fn limits(&self) -> Option<Limits> {
+    pub(super) fn limits(&self) -> Option<FrameLimits> {
         self.lock().limits
     }
 

@@ -54,7 +54,7 @@ impl LastReceived {
 ///
 /// # Cancel safety
 /// Dropping the future stops the watch and leaves nothing behind.
-pub async fn wait_for_path_failover(
+pub(crate) async fn wait_for_path_failover(
     last_received: &LastReceived,
     alternatives: &[String],
     options: &PathOptions,

@@ -66,13 +66,13 @@ impl Default for TcpOptions {
     }
 }
 
-/// Runs one TCP connection from `Connected` to `Closed`, like [`super::run`]; the calling thread
+/// Runs one TCP connection from `Connected` to `Closed`, like [`super::run_connection`]; the calling thread
 /// writes small frames directly to the socket. Returns `false` if the TLS handshake failed; there
 /// was no event then.
 ///
 /// # Cancel safety
 /// Dropping the future closes the connection and delivers `Closed`.
-pub async fn run_tcp(
+pub async fn run_tcp_connection(
     stream: TcpStream,
     remote: String,
     side: Side,

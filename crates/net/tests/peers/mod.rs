@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::Error;
-use outrigger_net::frame::{Frame, Limits, encode};
-use outrigger_net::message::{History, Message};
-use outrigger_net::transport::{ConnectionId, OnEvent, Outbox, PeerEvent, ReceivePermit};
+use outrigger_net::{
+    ConnectionId, Error, Frame, FrameLimits, History, Message, OnEvent, Outbox, PeerEvent,
+    ReceivePermit, encode_frame,
+};
 use outrigger_wal::InstanceId;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
@@ -54,7 +54,7 @@ impl Events {
 }
 
 pub(crate) fn head(message: &Message) -> Bytes {
-    encode(&envelope(), message).unwrap()
+    encode_frame(&envelope(), message).unwrap()
 }
 
 pub(crate) fn send(outbox: &Outbox, message: &Message) {
@@ -72,7 +72,7 @@ pub(crate) fn welcome() -> Message {
 
 pub(crate) fn open(outbox: &Outbox) {
     outbox.set_keepalive(head(&Message::Keepalive));
-    outbox.open(Limits::open(MAX_BLOCK_BYTES));
+    outbox.open(FrameLimits::open(MAX_BLOCK_BYTES));
 }
 
 /// Performs the handshake between the two sides and returns their outboxes.

@@ -2,17 +2,16 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 
 use bytes::Bytes;
-use outrigger_net::frame::encode;
-use outrigger_net::message::{
-    Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
-};
 use outrigger_net::rpc::Service;
-use outrigger_net::shard_config::{
-    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{
+    AcceptedDataLoss, Capabilities, ConfigVersion, Envelope, History, Message, MinInSync,
+    RebuildRisk, RefusalReason, ReplicaInfo, ReplicaKind, Role, SessionId, ShardConfig,
+    encode_frame,
 };
 use outrigger_wal::format::{Block, BlockBuilder, EpochEntry, RecordFlag, Seal};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, RunningHash, ShardId};
+use outrigger_wal::{
+    ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, RunningHash, ShardId,
+};
 
 pub(crate) const LOG: LogId = LogId(0x0123_4567_89AB_CDEF);
 pub(crate) const MAX_BLOCK_BYTES: u32 = 1024 * 1024;
@@ -121,9 +120,9 @@ pub(crate) fn data(start: Lsn, blocks: &[Block]) -> (Message, Vec<Bytes>) {
 }
 
 /// Returns the stored bytes of the blocks after a received message.
-pub(crate) fn stored(frame: &outrigger_net::frame::Frame) -> Vec<u8> {
+pub(crate) fn stored(frame: &outrigger_net::Frame) -> Vec<u8> {
     let Message::Data { start, lens, .. } = &frame.message else { return Vec::new() };
-    let blocks = outrigger_net::frame::split_blocks(*start, lens, frame.body.clone(), LOG).unwrap();
+    let blocks = outrigger_net::split_blocks(*start, lens, frame.body.clone(), LOG).unwrap();
     blocks.iter().flat_map(|block| block.stored().to_vec()).collect()
 }
 
@@ -222,7 +221,7 @@ pub(crate) fn all() -> Vec<(&'static str, Message, Vec<Bytes>)> {
 
 /// Encodes a frame with its body.
 pub(crate) fn on_wire(message: &Message, body: &[Bytes]) -> Vec<u8> {
-    let mut bytes = encode(&envelope(), message).unwrap().to_vec();
+    let mut bytes = encode_frame(&envelope(), message).unwrap().to_vec();
     body.iter().for_each(|piece| bytes.extend_from_slice(piece));
     bytes
 }

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use outrigger_net::Tls;
 use outrigger_net::rpc::{RpcError, RpcTarget};
-use outrigger_net::transport::tls::Tls;
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::time::{Instant, sleep};
 

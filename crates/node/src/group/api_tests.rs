@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_core::Stream;
-use outrigger_replica::runtime::{PauseAt, ReadLevel, Replica};
+use outrigger_replica::{PauseAt, ReadLevel, Replica};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -168,7 +168,7 @@ async fn a_feed_crosses_segments_and_ends_with_an_error_where_the_log_is_recycle
     let node = open(config).await;
     let [mut prompt, mut slow] = [Lsn::ZERO; 2].map(|from| node.subscribe(from));
     node.primary().await.unwrap();
-    let (replica, reason) = (replica(&node), outrigger_replica::runtime::RetainReason::Archive);
+    let (replica, reason) = (replica(&node), outrigger_replica::RetainReason::Archive);
     replica.retain_log(reason, Some(Lsn::ZERO));
     while replica.status().applied.0 < replica.identity().segment_bytes + (1 << 20) {
         let (lsn, ..) = node.write(vec![7; 900_000].into()).await.unwrap();

@@ -9,8 +9,8 @@ use outrigger_archive::restore::{self, STAGING_DIR, create_replica, is_staged};
 use outrigger_archive::{
     Archive, ArchiveError, ArchiveOptions, ArchiveStatus, Inventory, Location, Target,
 };
-use outrigger_replica::control::Identity;
-use outrigger_wal::disk::plain::{move_to, remove_all};
+use outrigger_replica::Identity;
+use outrigger_wal::disk::{move_to, remove_all};
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -21,7 +21,7 @@ use super::local_node::LocalNode;
 use crate::error::Error;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use crate::rebuild::OpenStore;
-use crate::settings::archive::options;
+use crate::settings::archive::archive_options;
 use crate::state_machine::ReplicatedState;
 
 /// Returns the archive that a node writes, with its options.
@@ -30,8 +30,11 @@ pub(super) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOption
     if config.restore.as_ref().is_some_and(|restore| restore.from == url) {
         return Err(ArchiveError::Foreign.into());
     }
-    let options =
-        options(config.archive_interval, config.archive_keep, config.archive_keep_snapshots);
+    let options = archive_options(
+        config.archive_interval,
+        config.archive_keep,
+        config.archive_keep_snapshots,
+    );
     options.check()?;
     Ok(Some((
         Archive::open(&Location { url, key_file: config.archive_key_file.clone() })?,

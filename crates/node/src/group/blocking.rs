@@ -1,6 +1,6 @@
 //! The methods of a node for threads without an async runtime.
 
-use outrigger_replica::runtime::{ReadLevel, ReadToken};
+use outrigger_replica::{ReadLevel, ReadToken};
 use outrigger_wal::Lsn;
 
 use super::{MemberKind, MemberStatus, Node, PrimaryGuard, WriteError};

@@ -1,6 +1,6 @@
 //! TLS for the embedder's own port, with the certificates of the group.
 
-use outrigger_net::peer_identity::PeerIdentity;
+use outrigger_net::PeerIdentity;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Node;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use outrigger_net::ConnectionId;
 use outrigger_net::rpc::ClientHandle;
-use outrigger_net::transport::ConnectionId;
 use outrigger_wal::format::MAX_RECORD_BYTES;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_net::shard_config::MAX_REPLICAS;
-use outrigger_net::transport::TcpOptions;
-use outrigger_replica::runtime::SyncLevel;
+use outrigger_net::{MAX_REPLICAS, TcpOptions};
+use outrigger_replica::SyncLevel;
 use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
@@ -20,7 +19,7 @@ use crate::state_machine::write::MAX_MESSAGE_BYTES;
 /// `min_in_sync`.
 ///
 /// ```
-/// use outrigger_node::group::NodeConfig;
+/// use outrigger_node::NodeConfig;
 ///
 /// let peers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
 /// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers).with_init(true);
@@ -128,18 +127,18 @@ pub struct NodeConfig {
     #[cfg(feature = "archive")]
     pub archive_key_file: Option<PathBuf>,
     /// The pause between two uploads of log. Default `"5s"`.
-    #[serde(default = "crate::settings::archive::interval", with = "humantime_serde")]
+    #[serde(default = "crate::settings::archive::archive_interval", with = "humantime_serde")]
     #[cfg(feature = "archive")]
     pub archive_interval: Duration,
     /// How far back any moment can be restored. Default `"14d"`.
     #[serde(
-        default = "crate::settings::archive::keep",
-        deserialize_with = "crate::settings::archive::retention"
+        default = "crate::settings::archive::archive_keep",
+        deserialize_with = "crate::settings::archive::archive_retention"
     )]
     #[cfg(feature = "archive")]
     pub archive_keep: Duration,
     /// The number of snapshots that stay, however old they are. Default 2.
-    #[serde(default = "crate::settings::archive::keep_snapshots")]
+    #[serde(default = "crate::settings::archive::archive_keep_snapshots")]
     #[cfg(feature = "archive")]
     pub archive_keep_snapshots: usize,
     /// The first state of a new group, the same on each node. It is read when the group is
@@ -226,11 +225,11 @@ impl NodeConfig {
             #[cfg(feature = "archive")]
             archive_key_file: None,
             #[cfg(feature = "archive")]
-            archive_interval: crate::settings::archive::interval(),
+            archive_interval: crate::settings::archive::archive_interval(),
             #[cfg(feature = "archive")]
-            archive_keep: crate::settings::archive::keep(),
+            archive_keep: crate::settings::archive::archive_keep(),
             #[cfg(feature = "archive")]
-            archive_keep_snapshots: crate::settings::archive::keep_snapshots(),
+            archive_keep_snapshots: crate::settings::archive::archive_keep_snapshots(),
             #[cfg(feature = "archive")]
             restore: None,
         }
@@ -287,7 +286,7 @@ impl NodeConfig {
         if let Some((_, peer)) = twice {
             return Err(invalid(format!("{peer} is listed twice among the peers")));
         }
-        if self.peers.len() > outrigger_replica::config::voters::MAX_VOTERS {
+        if self.peers.len() > outrigger_replica::voters::MAX_VOTERS {
             return Err(invalid(format!("{} peers are too many", self.peers.len())));
         }
         if self.min_in_sync.is_some_and(|count| !(1..=MAX_REPLICAS).contains(&count.into())) {

@@ -7,12 +7,9 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::config::voters::{Acceptor, VoterFile};
-use outrigger_replica::control::{ControlError, Identity};
-use outrigger_replica::rules::Rules;
-use outrigger_replica::runtime::{Replica, ReplicaError};
-use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
-use outrigger_wal::disk::{plain, private};
+use outrigger_replica::voters::{Acceptor, VoterFile};
+use outrigger_replica::{ControlError, Identity, Replica, ReplicaError, Rules};
+use outrigger_wal::disk::{DirLock, LOCK_NAME, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
 use super::config::NodeConfig;
@@ -49,13 +46,13 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         check_names_are_free(dir)?;
     }
     let _replica_lock = DirLock::acquire(dir)?;
-    release::check(dir)?;
+    release::check_release(dir)?;
     data_dir::create_dir(&vote_dir)?;
     let lock = DirLock::acquire(&vote_dir)?;
-    rebuild::settle_interrupted(dir, OpenStore::clone(open_store))?;
+    rebuild::settle_interrupted_rebuild(dir, OpenStore::clone(open_store))?;
     let vote = match VoterFile::open(vote_slots(&vote_dir), Rules::all()) {
         Ok(file) => Some(VoterHost::new(file)),
-        Err(outrigger_replica::config::Error::VoterLost { .. }) => None,
+        Err(outrigger_replica::ConfigError::VoterLost { .. }) => None,
         Err(error) => {
             return Err(Error::slots(dir, error, "move the directory away; the node joins again"));
         }
@@ -146,8 +143,8 @@ fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
         return Ok(instance);
     }
     let (instance, new) = (InstanceId(data_dir::random()?), path.with_extension("new"));
-    private::write(&new, format!("{instance} {}\n", config.address))
-        .and_then(|()| plain::replace(&new, &path).map_err(std::io::Error::other))
+    write_private(&new, format!("{instance} {}\n", config.address))
+        .and_then(|()| replace(&new, &path).map_err(std::io::Error::other))
         .map_err(|cause| Error::file("cannot be written", &path, cause))?;
     Ok(instance)
 }
@@ -205,7 +202,7 @@ mod tests {
     use std::fs;
     use std::sync::Arc;
 
-    use outrigger_replica::config::voters::{PaxosRequest, VoterRequest};
+    use outrigger_replica::voters::{PaxosRequest, VoterRequest};
     use outrigger_wal::Epoch;
 
     use super::super::founding::first_voter;

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_core::Stream;
-use outrigger_replica::transfer::{BlockRange, ReplicaSource, TransferResponse, read_blocks};
+use outrigger_replica::{BlockRange, ReplicaSource, TransferResponse, read_blocks};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, BlockError, RecordFlag};
 

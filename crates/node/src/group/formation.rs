@@ -8,7 +8,7 @@
 //!
 //! These are decisions without I/O, which `member` carries out.
 
-use outrigger_replica::config::voters::{RegisterValue, VoterId, VoterList};
+use outrigger_replica::voters::{RegisterValue, VoterId, VoterList};
 use outrigger_wal::InstanceId;
 
 use super::protocol::{Description, Survey};
@@ -149,7 +149,7 @@ fn absence(address: &str, others: &Survey) -> String {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::shard_config::AcceptedDataLoss;
+    use outrigger_net::AcceptedDataLoss;
     use outrigger_wal::Lsn;
 
     use super::super::founding::tests::{empty, first, member, survey};

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use outrigger_net::Tls;
 use outrigger_net::rpc::{Call, Encoding, PendingResponse, RpcConnection, RpcError, RpcTarget};
-use outrigger_net::transport::tls::Tls;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;

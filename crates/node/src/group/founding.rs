@@ -14,12 +14,9 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::shard_config::{
-    ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
-use outrigger_replica::config::voters::{RegisterValue, VoterId};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId};
+use outrigger_net::{ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::voters::{RegisterValue, VoterId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId};
 
 use super::protocol::{Description, Survey};
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use outrigger_replica::config::voters::RegisterValue;
+use outrigger_replica::voters::RegisterValue;
 use outrigger_wal::InstanceId;
 
 use super::formation::{Findings, FormationStep, next_step};

@@ -5,11 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::control::Identity;
-use outrigger_replica::runtime::seeded_log;
-use outrigger_wal::disk::DiskError;
-use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::disk::plain::{move_to, remove_all};
+use outrigger_replica::{Identity, create_seeded_log, seeded_log_start};
+use outrigger_wal::disk::{DirLock, DiskError, move_to, remove_all};
 use outrigger_wal::{Lsn, RunningHash};
 
 use super::directory::FOUNDING_DIR;
@@ -18,7 +15,7 @@ use crate::process::replica_error;
 use crate::state_machine::ReplicatedState;
 
 /// The LSN of an imported state.
-const START: Lsn = seeded_log::start_after(Lsn::ZERO);
+const START: Lsn = seeded_log_start(Lsn::ZERO);
 
 /// Returns the directory of the copy. It outlives the store in it, to show after a crash that the
 /// log has to begin at [`START`].
@@ -51,7 +48,7 @@ pub(super) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Err
     if store.exists() {
         move_to(&store, &dir.join("store")).map_err(disk_error)?;
     }
-    seeded_log::create(dir, identity, START, RunningHash(identity.log.0 | 1))
+    create_seeded_log(dir, identity, START, RunningHash(identity.log.0 | 1))
         .map_err(|error| replica_error(dir, error))?;
     remove_all(&dir.join(FOUNDING_DIR)).map_err(disk_error)?;
     Ok(true)

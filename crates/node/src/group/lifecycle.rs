@@ -14,12 +14,10 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_net::message::RebuildRisk;
-use outrigger_net::transport::TransportConfig;
-use outrigger_replica::config::voters::Acceptor;
-use outrigger_replica::runtime::RequestPort;
-use outrigger_replica::store::StateStore;
-use outrigger_wal::disk::lock::DirLock;
+use outrigger_net::{RebuildRisk, TransportConfig};
+use outrigger_replica::voters::Acceptor;
+use outrigger_replica::{RequestPort, StateStore};
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -32,7 +30,7 @@ use super::running::Running;
 use super::{Shared, blocking_task, directory};
 use crate::data_dir;
 use crate::error::{Error, ErrorKind};
-use crate::process::{replica_error, runtime};
+use crate::process::{build_runtime, replica_error};
 use crate::rebuild::{self, OpenStore, RebuildProgress};
 use crate::state_machine::ReplicatedState;
 
@@ -149,7 +147,7 @@ impl<S: ReplicatedState> Shared<S> {
                 local.instance,
             );
             let requests = NodeRequests::new(Arc::clone(local), self.control.handle().clone());
-            let handler = crate::release::serve(requests.services());
+            let handler = crate::release::serve_release(requests.services());
             let opened =
                 RequestPort::open(local.config.listen_address(), settings, identity, handler);
             *port = Some(opened.map_err(|error| replica_error(&local.config.data_dir, error))?);
@@ -217,7 +215,7 @@ impl<S: ReplicatedState> Shared<S> {
         vote.map_err(|cause| {
             Error::at(
                 &local.config.data_dir,
-                outrigger_replica::config::Error::Malformed { place: "vote".to_owned(), cause },
+                outrigger_replica::ConfigError::Malformed { place: "vote".to_owned(), cause },
             )
         })
     }
@@ -342,9 +340,9 @@ impl<S: ReplicatedState> Shared<S> {
 
     fn reopen_replica(&self) -> Result<(), Error> {
         let dir = &self.local.config.data_dir;
-        let settled = DirLock::acquire(dir)
-            .map_err(Error::from)
-            .and_then(|_lock| rebuild::settle_interrupted(dir, store_opener::<S>(&self.options)));
+        let settled = DirLock::acquire(dir).map_err(Error::from).and_then(|_lock| {
+            rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))
+        });
         settled.and_then(|()| self.open_replica()).or_else(|error| self.open_port().and(Err(error)))
     }
 
@@ -360,7 +358,7 @@ impl<S: ReplicatedState> Shared<S> {
                 progressed.notify_one();
             }
         };
-        let options = rebuild::Options {
+        let options = rebuild::RebuildOptions {
             from: primary,
             mode: None,
             bytes_per_second: None,
@@ -380,7 +378,7 @@ impl<S: ReplicatedState> Shared<S> {
                 error = self.source_replaced(&options.from, &progressed) => Err(error),
             }
         };
-        runtime()?.block_on(self.unless_closed(rebuilding)).unwrap_or(Ok(()))
+        build_runtime()?.block_on(self.unless_closed(rebuilding)).unwrap_or(Ok(()))
     }
 
     /// Returns once a rebuild stands still while another node than its source is the primary. A

@@ -7,11 +7,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_net::rpc::RpcTarget;
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::config::Error as VoteError;
-use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterReply, VoterRequest};
-use outrigger_wal::disk::lock::DirLock;
+use outrigger_net::{ShardConfig, Tls};
+use outrigger_replica::ConfigError as VoteError;
+use outrigger_replica::voters::{Acceptor, RegisterValue, VoterReply, VoterRequest};
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};

@@ -3,7 +3,7 @@
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use outrigger_replica::runtime::{ReadLevel, SyncLevel};
+use outrigger_replica::{ReadLevel, SyncLevel};
 use outrigger_testkit::eventually_async;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

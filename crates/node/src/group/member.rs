@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::config::Denial;
-use outrigger_replica::config::voters::membership::{self, MemberStep, NodeIdentity};
-use outrigger_replica::config::voters::{QuorumOptions, RegisterValue, VoterId, VoterList};
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::{HostFault, Role};
-use outrigger_replica::runtime::{BaseBackupNeed, ConfigStore, Replica, Status};
-use outrigger_replica::store::StateStore;
+use outrigger_net::{ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::voters::{
+    MemberStep, NodeIdentity, QuorumOptions, RegisterValue, VoterId, VoterList, admit_member,
+    release_member, remove_member,
+};
+use outrigger_replica::{
+    BaseBackupNeed, ConfigStore, Denial, HostFault, Identity, Replica, Role, StateStore, Status,
+};
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -288,10 +288,10 @@ impl Member {
         let (address, added) = match change {
             MemberChange::Remove { address } => {
                 let answers = |voter| answering.contains(&voter);
-                return membership::remove(value, address, answers);
+                return remove_member(value, address, answers);
             }
             MemberChange::Release { instance } => {
-                return membership::release(&value.config, InstanceId(*instance));
+                return release_member(&value.config, InstanceId(*instance));
             }
             MemberChange::Rejoin { address } => (address, None),
             MemberChange::Add { address, kind } => (address, Some(*kind)),
@@ -321,7 +321,7 @@ impl Member {
         {
             return MemberStep::Refuse("a node with the same files runs at another address");
         }
-        membership::admit(value, &node, added)
+        admit_member(value, &node, added)
     }
 
     /// Fails a primary that was rolled back to the time when it was the only voter. Its vote has

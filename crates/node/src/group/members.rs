@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use outrigger_replica::config::voters::membership::MemberKind;
+pub use outrigger_replica::voters::MemberKind;
 use tokio::time::{Instant, sleep};
 
 use super::protocol::{MemberChange, NodeRequest, NodeResponse, ask_within, outcome, target};

@@ -2,7 +2,7 @@
 //! coordinator.
 //!
 //! The nodes own the configuration of their shard together, by the same votes that own the
-//! coordinators' catalog ([`outrigger_replica::config::voters`]). No clock decides about writes.
+//! coordinators' catalog ([`outrigger_replica::voters`]). No clock decides about writes.
 //!
 //! # Guarantees
 //! - A write that was answered is durable on every replica that is in sync, which by default is at
@@ -13,7 +13,7 @@
 //!   replica in sync.
 
 #[cfg(feature = "admin")]
-pub mod admin;
+pub(crate) mod admin;
 #[cfg(test)]
 mod api_tests;
 #[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
@@ -70,8 +70,8 @@ mod transfer_tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::runtime::{ReadLevel, ReadToken, RequestPort};
+use outrigger_net::ShardConfig;
+use outrigger_replica::{ReadLevel, ReadToken, RequestPort};
 use outrigger_wal::{ClusterId, Epoch};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -178,8 +178,7 @@ impl NodeStatus {
 /// One node of a group, with its state machine. Clones are handles to the same node.
 ///
 /// ```no_run
-/// # use outrigger_node::state_machine::StateMachine;
-/// # use outrigger_node::group::{Node, NodeConfig};
+/// # use outrigger_node::{Node, NodeConfig, StateMachine};
 /// # use serde::{Deserialize, Serialize};
 /// # #[derive(Clone, Default, Serialize, Deserialize)]
 /// # struct Counter(u64);

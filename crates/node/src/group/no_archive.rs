@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use outrigger_replica::control::Identity;
+use outrigger_replica::Identity;
 
 use super::NodeConfig;
 use super::directory::FOUNDING_DIR;

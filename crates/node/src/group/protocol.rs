@@ -4,13 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::derive_encoding;
-use outrigger_net::message::Role;
 use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::config::voters::membership::MemberKind;
-use outrigger_replica::config::voters::{RegisterValue, VoterId};
-use outrigger_replica::runtime::ReadToken;
+use outrigger_net::{Role, Tls, derive_encoding};
+use outrigger_replica::ReadToken;
+use outrigger_replica::voters::{MemberKind, RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_replica::runtime::{ReadLevel, ReadToken, Replica};
+use outrigger_replica::{ReadLevel, ReadToken, Replica};
 use outrigger_wal::Lsn;
 use tokio::time::{Instant, sleep};
 

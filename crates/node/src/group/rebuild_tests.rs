@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
 use outrigger_archive::{Location, Target};
-use outrigger_replica::runtime::ReadLevel;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::{ReadLevel, StoreError};
 use outrigger_testkit::eventually_async;
 use outrigger_wal::Lsn;
 use parking_lot::Mutex;

@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_net::shard_config::ReplicaKind;
-use outrigger_net::transport::tls::Tls;
-use outrigger_replica::core::Fitness;
-use outrigger_replica::runtime::ReadLevel;
+use outrigger_net::{ReplicaKind, Tls};
+use outrigger_replica::{Fitness, ReadLevel};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 

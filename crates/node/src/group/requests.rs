@@ -5,10 +5,9 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::rpc::{ClientHandle, Reply, Services};
-use outrigger_net::transport::ConnectionId;
-use outrigger_replica::config::voters::{VoterReply, VoterRequest};
+use outrigger_net::{ConnectionId, PeerIdentity};
+use outrigger_replica::voters::{VoterReply, VoterRequest};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outrigger_archive::{Location, Target};
-use outrigger_replica::runtime::ReadLevel;
+use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 

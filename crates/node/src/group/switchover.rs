@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use outrigger_replica::core::Role;
-use outrigger_replica::runtime::ReadLevel;
+use outrigger_replica::{ReadLevel, Role};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::member::Member;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use outrigger_replica::runtime::ReadLevel;
+use outrigger_replica::ReadLevel;
 use outrigger_testkit::{TIMEOUT, eventually_async};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
@@ -477,7 +477,7 @@ async fn a_node_that_was_killed_while_it_entered_its_group_starts_again() {
     new.shutdown().await.unwrap();
     let dir = group.dir.path().join("3");
     for name in ["control-0", "control-1", "wal", "store"] {
-        outrigger_wal::disk::plain::remove_all(&dir.join(name)).unwrap();
+        outrigger_wal::disk::remove_all(&dir.join(name)).unwrap();
     }
     let new = group.open(3).await;
     wait_for_in_sync(&new, 3).await;
@@ -587,7 +587,7 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
             (config.settings.slot_max_bytes, config.tcp.keepalive.as_millis()),
             (64 << 30, 7_000)
         );
-        let weak = config.clone().with_sync_level(outrigger_replica::runtime::SyncLevel::Local);
+        let weak = config.clone().with_sync_level(outrigger_replica::SyncLevel::Local);
         assert!(Node::<Counters>::open_blocking(weak).is_err());
         Node::<Counters>::open_blocking(config.with_takeover(Duration::from_millis(60_000)))
             .unwrap()

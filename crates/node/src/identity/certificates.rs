@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_net::rpc::RpcClient;
-use outrigger_net::transport::tls::{Credentials, Tls};
+use outrigger_net::{Credentials, Tls};
 use parking_lot::Mutex;
 
 use super::ProcessKind;

@@ -10,8 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use outrigger_net::peer_identity::is_valid_name;
-use outrigger_wal::disk::{plain, private};
+use outrigger_net::is_valid_name;
+use outrigger_wal::disk::{make_dir, replace, write_private};
 use rcgen::{
     CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber, date_time_ymd,
 };
@@ -203,7 +203,7 @@ impl CertificateAuthority {
 
 /// Creates a directory that only its owner can use.
 fn make_private_dir(dir: &Path) -> Result<(), Error> {
-    plain::make_dir(dir).map_err(|error| ca_error(dir, error.to_string()))
+    make_dir(dir).map_err(|error| ca_error(dir, error.to_string()))
 }
 
 /// Writes or replaces a file that only its owner can read.
@@ -211,8 +211,8 @@ fn write_private_file(dir: &Path, name: &str, text: &str) -> Result<(), Error> {
     let new = dir.join(format!("{name}.new"));
     let path = dir.join(name);
     let failed = |cause| Error::file("cannot be written", &path, cause);
-    private::write(&new, text).map_err(failed)?;
-    plain::replace(&new, &path).map_err(|error| failed(std::io::Error::other(error.to_string())))
+    write_private(&new, text).map_err(failed)?;
+    replace(&new, &path).map_err(|error| failed(std::io::Error::other(error.to_string())))
 }
 
 fn ca_error(path: &Path, cause: String) -> Error {
@@ -224,8 +224,7 @@ mod tests {
     use super::super::ProcessKind;
     use super::super::directory::IdentityDirectory;
     use super::*;
-    use outrigger_net::peer_identity::PeerIdentity;
-    use outrigger_net::transport::tls::Tls;
+    use outrigger_net::{PeerIdentity, Tls};
     use outrigger_wal::InstanceId;
 
     fn subject(kind: fn(String) -> Subject, name: &str) -> Subject {

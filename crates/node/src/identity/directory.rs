@@ -11,8 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use outrigger_net::transport::tls::{Credentials, certificate_uri};
-use outrigger_wal::disk::private;
+use outrigger_net::{Credentials, certificate_uri};
+use outrigger_wal::disk::check_key;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
@@ -161,8 +161,8 @@ impl IdentityFiles {
 
 /// Reads a file with a private key.
 pub(super) fn read_key(path: &Path) -> Result<Vec<u8>, Error> {
-    private::check_key(path).map_err(|cause| Error::config(path, 0, cause))?;
-    private::read_key(path).map_err(|cause| Error::file("cannot be read", path, cause))
+    check_key(path).map_err(|cause| Error::config(path, 0, cause))?;
+    outrigger_wal::disk::read_key(path).map_err(|cause| Error::file("cannot be read", path, cause))
 }
 
 fn unusable(path: &Path, cause: String) -> Error {

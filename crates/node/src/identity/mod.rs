@@ -19,7 +19,7 @@
 #[cfg_attr(not(feature = "tls"), path = "plaintext.rs")]
 mod certificates;
 #[cfg(feature = "tls")]
-pub mod dev_ca;
+pub(crate) mod dev_ca;
 #[cfg(feature = "tls")]
 mod directory;
 #[cfg(feature = "tls")]
@@ -29,7 +29,7 @@ mod issue;
 
 use std::path::PathBuf;
 
-use outrigger_net::transport::Resolver;
+use outrigger_net::Resolver;
 use outrigger_wal::InstanceId;
 
 use crate::error::{Error, ErrorKind};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use outrigger_net::transport::tls::Tls;
+use outrigger_net::Tls;
 
 use super::ProcessKind;
 use crate::error::Error;

@@ -6,22 +6,22 @@ use outrigger_archive::ArchiveOptions;
 use serde::{Deserialize, Deserializer, de};
 
 /// Returns the default pause between two uploads.
-pub fn interval() -> Duration {
+pub fn archive_interval() -> Duration {
     ArchiveOptions::default().interval
 }
 
 /// Returns the default retention.
-pub fn keep() -> Duration {
+pub fn archive_keep() -> Duration {
     ArchiveOptions::default().keep
 }
 
 /// Returns the default number of snapshots that stay.
-pub fn keep_snapshots() -> usize {
+pub fn archive_keep_snapshots() -> usize {
     ArchiveOptions::default().keep_snapshots
 }
 
 /// Reads a retention as [`parse_retention`] does.
-pub fn retention<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+pub fn archive_retention<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     parse_retention(&String::deserialize(from)?).map_err(de::Error::custom)
 }
 
@@ -38,7 +38,11 @@ pub fn parse_retention(text: &str) -> Result<Duration, String> {
 }
 
 /// Combines the keys.
-pub fn options(interval: Duration, keep: Duration, keep_snapshots: usize) -> ArchiveOptions {
+pub fn archive_options(
+    interval: Duration,
+    keep: Duration,
+    keep_snapshots: usize,
+) -> ArchiveOptions {
     let mut options = ArchiveOptions::default();
     options.interval = interval;
     options.keep = keep;

@@ -3,17 +3,22 @@
 //! Each setting is defined once, as a typed field in a [`settings!`](crate::settings!) block.
 
 #[cfg(feature = "archive")]
-pub mod archive;
+pub(crate) mod archive;
 mod table;
 mod value;
 
 use std::time::Duration;
 
-use outrigger_replica::runtime::{AtLimit, ReplicaOptions, SlotBudget};
+use outrigger_replica::{AtLimit, ReplicaOptions, SlotBudget};
 use outrigger_wal::Compress;
 
 pub use self::table::{Setting, Settings, closest, deserialize, serialize};
 pub use self::value::{SettingValue, millis};
+#[cfg(feature = "archive")]
+pub use archive::{
+    archive_interval, archive_keep, archive_keep_snapshots, archive_options, archive_retention,
+    parse_retention,
+};
 
 /// The longest time that most settings accept.
 pub const DAY: Duration = Duration::from_secs(86_400);

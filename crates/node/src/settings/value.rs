@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outrigger_replica::runtime::AtLimit;
+use outrigger_replica::AtLimit;
 use outrigger_wal::Compress;
 
 /// The value of a setting. People read and write it as text, and a catalog stores it as a number.

@@ -14,10 +14,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_replica::panic;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::{StoreError, catch_panic};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{plain, private};
+use outrigger_wal::disk::{remove_all, write_private};
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -134,7 +133,7 @@ impl Comparison {
         let work = move || {
             let began = Instant::now();
             let is_open = || shared.is_open.load(Ordering::Acquire);
-            let hash = panic::catch(|| job?(&is_open)).map_err(StoreError::other).flatten();
+            let hash = catch_panic(|| job?(&is_open)).map_err(StoreError::other).flatten();
             // An interrupted job has hashed only a part of the state.
             if is_open() {
                 shared.finish(hash, began.elapsed());
@@ -179,7 +178,7 @@ impl Shared {
         if let (Some(own), Some(expected)) = (round.hash, round.expected) {
             // If the file cannot be changed, the next round corrects what a restart shows.
             if own == expected {
-                plain::remove_all(&self.file).ok();
+                remove_all(&self.file).ok();
                 round.diverged = None;
             } else {
                 let reason = format!(
@@ -189,7 +188,7 @@ impl Shared {
                     round.at
                 );
                 tracing::error!(%reason, "this replica has diverged");
-                private::write(&self.file, &reason).ok();
+                write_private(&self.file, &reason).ok();
                 round.diverged = Some(reason);
             }
         }

@@ -4,7 +4,7 @@
 //! stored by name. Commands and replies are encoded for every write, where CBOR would cost more
 //! than 5 % of the write rate (docs/design/performance.md).
 
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

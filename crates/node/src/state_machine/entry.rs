@@ -2,8 +2,7 @@
 
 use std::time::SystemTime;
 
-use outrigger_replica::panic;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use outrigger_wal::format::Record;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -75,7 +74,7 @@ pub(super) fn encode_reply(record: &Record, reply: &impl Serialize) -> Result<Ve
 
 /// Runs code of an embedder. A panic becomes an error that names the LSN.
 pub(super) fn catch_panic<T>(record: &Record, apply: impl FnOnce() -> T) -> Result<T, StoreError> {
-    panic::catch(apply)
+    outrigger_replica::catch_panic(apply)
         .map_err(|text| failure(record, &format!("the state machine panicked: {text}")))
 }
 

@@ -4,10 +4,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::store::StoreError;
-use outrigger_replica::store::files::{FileSource, StoreFile, StoreFiles, is_safe_name};
+use outrigger_replica::{FileSource, StoreError, StoreFile, StoreFiles, is_safe_name};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{plain, private};
+use outrigger_wal::disk::{create_private, make_dir, remove_all};
 
 /// The node's own names in the directory of a state.
 const OWN_NAMES: [&str; 3] = [SNAPSHOTS_DIR, NEW_MARKER, super::comparison::DIVERGED_FILE];
@@ -19,13 +18,13 @@ const NEW_MARKER: &str = "outrigger-new";
 pub(super) fn mark_if_new(dir: &Path) -> Result<bool, StoreError> {
     let marker = dir.join(NEW_MARKER);
     if fs::read_dir(dir).map_err(cannot("list", dir))?.next().is_none() {
-        plain::make_dir(&marker).map_err(StoreError::other)?;
+        make_dir(&marker).map_err(StoreError::other)?;
     }
     Ok(marker.exists())
 }
 
 pub(super) fn unmark_new(dir: &Path) -> Result<(), StoreError> {
-    plain::remove_all(&dir.join(NEW_MARKER)).map_err(StoreError::other)
+    remove_all(&dir.join(NEW_MARKER)).map_err(StoreError::other)
 }
 
 /// The directory of one snapshot, which is removed when this is dropped.
@@ -35,13 +34,13 @@ impl SnapshotDir {
     pub(super) fn create(store: &Path) -> Result<Self, StoreError> {
         let name = getrandom::u64().map_err(StoreError::other)?.to_string();
         let dir = store.join(SNAPSHOTS_DIR).join(name);
-        plain::make_dir(&dir).map_err(StoreError::other)?;
+        make_dir(&dir).map_err(StoreError::other)?;
         Ok(Self(dir))
     }
 
     /// Removes the snapshots of a process that was killed.
     pub(super) fn remove_abandoned(store: &Path) -> Result<(), StoreError> {
-        plain::remove_all(&store.join(SNAPSHOTS_DIR)).map_err(StoreError::other)
+        remove_all(&store.join(SNAPSHOTS_DIR)).map_err(StoreError::other)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -82,9 +81,9 @@ pub(super) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
         let source = from.join(&name);
         let target = to.join(&name);
         let parent = target.parent().unwrap_or(to);
-        plain::make_dir(parent).map_err(StoreError::other)?;
+        make_dir(parent).map_err(StoreError::other)?;
 
-        let copied = private::create(&target).and_then(|mut file| {
+        let copied = create_private(&target).and_then(|mut file| {
             io::copy(&mut File::open(&source)?, &mut file)?;
             file.sync_all()?;
             File::open(parent)?.sync_all()

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use serde::de::DeserializeOwned;

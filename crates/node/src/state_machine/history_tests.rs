@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_replica::{KeyRange, StateStore};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 

@@ -29,12 +29,12 @@ pub(crate) mod write;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use crate::sessions::WriteName;
+pub(crate) use crate::sessions::WriteName;
 pub use comparison::Comparison;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
@@ -55,7 +55,7 @@ pub use write::write_locally;
 /// by name, and it replaces the previous one only after it was read back unchanged.
 ///
 /// ```
-/// use outrigger_node::state_machine::StateMachine;
+/// use outrigger_node::StateMachine;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Clone, Default, Serialize, Deserialize)]

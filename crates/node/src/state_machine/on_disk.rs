@@ -15,11 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::run::batches;
-use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError};
+use outrigger_replica::{KeyRange, Pair, Snapshot, StateStore, StoreError, StoreFiles, batches};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::plain;
+use outrigger_wal::disk::make_dir;
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -167,7 +165,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     /// The state cannot be opened or read, or has rows that no command has written
     /// ([`StoreError::ForeignRows`]).
     pub fn open(dir: &Path, options: &Arc<M::Options>) -> Result<Self, StoreError> {
-        plain::make_dir(dir).map_err(StoreError::other)?;
+        make_dir(dir).map_err(StoreError::other)?;
         SnapshotDir::remove_abandoned(dir)?;
         let is_new = file_snapshot::mark_if_new(dir)?;
         let machine = M::open(dir, options)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, StoreFactory, TestStore};
-use outrigger_replica::store::{KeyRange, Pair, StateStore, StoreError};
+use outrigger_replica::{KeyRange, Pair, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::store::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{KeyRange, StateStore, StoreError};
 use outrigger_wal::Lsn;
 
 use super::{OnDiskStateMachine, OnDiskStore, Pairs};

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 

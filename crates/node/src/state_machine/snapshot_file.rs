@@ -12,10 +12,9 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_replica::store::StoreError;
+use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::private;
-use outrigger_wal::disk::{DiskError, plain};
+use outrigger_wal::disk::{DiskError, create_private, make_dir, replace};
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
@@ -34,7 +33,7 @@ pub(super) struct SnapshotFile {
 impl SnapshotFile {
     /// Creates the directory if it does not exist.
     pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
-        plain::make_dir(dir).map_err(StoreError::other)?;
+        make_dir(dir).map_err(StoreError::other)?;
         Ok(Self { dir: dir.to_owned() })
     }
 
@@ -90,7 +89,7 @@ impl SnapshotFile {
             }
         };
 
-        plain::replace(&new, &self.dir.join(FILE)).map_err(|error| match error {
+        replace(&new, &self.dir.join(FILE)).map_err(|error| match error {
             DiskError::NoSpace { .. } => failed(ErrorKind::StorageFull.into()),
             other => failed(io::Error::other(other.to_string())),
         })?;
@@ -110,7 +109,7 @@ impl SnapshotFile {
 }
 
 fn write(path: &Path, at: Lsn, body: &[u8]) -> io::Result<()> {
-    let mut file = private::create(path)?;
+    let mut file = create_private(path)?;
     let mut checksum = Xxh3::new();
     let head = [&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat();
     checksum.update(&head);

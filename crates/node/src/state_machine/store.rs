@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_replica::store::run::batches;
-use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError};
+use outrigger_replica::{KeyRange, Pair, Snapshot, StateStore, StoreError, batches};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use parking_lot::{Mutex, RwLock};

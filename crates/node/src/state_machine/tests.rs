@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, StoreFactory, TestStore};
-use outrigger_replica::store::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{KeyRange, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use outrigger_replica::runtime::{ReadToken, Replica, ReplicaError, SyncLevel};
+use outrigger_replica::{ReadToken, Replica, ReplicaError, SyncLevel};
 use outrigger_wal::Epoch;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};

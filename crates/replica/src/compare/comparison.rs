@@ -27,7 +27,7 @@ const MAX_MISSES: u32 = 20;
 
 /// The next step of the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NextAction {
+pub enum ComparisonAction {
     /// Send the requests, at most one to each replica, and pass the responses to
     /// [`Comparison::handle_responses`].
     Send([Option<TransferRequest>; 2]),
@@ -141,7 +141,7 @@ impl Comparison {
         Self { logs_only: true, ..Self::new() }
     }
 
-    /// Returns the result, which is complete after [`NextAction::Done`].
+    /// Returns the result, which is complete after [`ComparisonAction::Done`].
     #[must_use]
     pub const fn report(&self) -> &ComparisonReport {
         &self.report
@@ -153,13 +153,13 @@ impl Comparison {
         reason = "this is no iterator: the caller acts \
                                                        between two calls"
     )]
-    pub fn next(&mut self) -> NextAction {
+    pub fn next(&mut self) -> ComparisonAction {
         if std::mem::take(&mut self.must_wait) {
-            return NextAction::Wait(POLL_MILLIS);
+            return ComparisonAction::Wait(POLL_MILLIS);
         }
 
         let both = |request: TransferRequest| [Some(request.clone()), Some(request)];
-        NextAction::Send(match &self.phase {
+        ComparisonAction::Send(match &self.phase {
             Phase::Summaries => both(TransferRequest::Summary),
             Phase::Search { same, differing } => {
                 let from = Lsn(self.probe(*same, *differing).saturating_mul(self.segment_bytes()));
@@ -193,7 +193,7 @@ impl Comparison {
                 };
                 [next_part(0), next_part(1)]
             }
-            Phase::Done => return NextAction::Done,
+            Phase::Done => return ComparisonAction::Done,
         })
     }
 

@@ -13,7 +13,7 @@ mod comparison;
 mod difference;
 mod pairs;
 
-pub use comparison::{Comparison, ComparisonReport, NextAction};
+pub use comparison::{Comparison, ComparisonAction, ComparisonReport};
 pub use difference::Difference;
 
 /// Why a comparison ended without a result.

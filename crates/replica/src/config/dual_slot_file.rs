@@ -17,15 +17,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
+use outrigger_net::CodecError;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::config::Error;
+use crate::config::ConfigError;
 use crate::slot::{HEAD_BYTES, SlotError, SlotFormat};
 
 /// The largest file that is read, in bytes: 64 MiB.
-pub const MAX_BYTES: usize = 64 << 20;
+pub(crate) const MAX_BYTES: usize = 64 << 20;
 
 /// File sizes are rounded up to a multiple of this, so a value can grow a little on a full disk.
 const ALLOCATION_BYTES: usize = 64 << 10;
@@ -56,7 +56,7 @@ impl FileKind {
 /// Storage for two slots.
 pub trait SlotStorage: Send {
     /// Returns the bytes of slot 0 or 1, or `None` if it does not exist.
-    fn read(&mut self, slot: u8) -> Result<Option<Bytes>, Error>;
+    fn read(&mut self, slot: u8) -> Result<Option<Bytes>, ConfigError>;
 
     /// Replaces slot 0 or 1. After a crash the slot has the old bytes or the new ones, never a
     /// mixture.
@@ -66,7 +66,7 @@ pub trait SlotStorage: Send {
     ///
     /// # Durability
     /// The bytes and their name are durable when this returns.
-    fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), Error>;
+    fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), ConfigError>;
 
     /// Returns the location, for messages.
     fn location(&self) -> String;
@@ -77,7 +77,7 @@ pub struct DualSlotFile {
     slots: Box<dyn SlotStorage>,
     kind: FileKind,
     generation: u64,
-    failed: Option<Error>,
+    failed: Option<ConfigError>,
 }
 
 impl std::fmt::Debug for DualSlotFile {
@@ -92,11 +92,11 @@ impl DualSlotFile {
     /// returned value.
     ///
     /// # Errors
-    /// [`Error::Corrupt`], [`Error::UnknownVersion`] or an I/O error.
+    /// [`ConfigError::Corrupt`], [`ConfigError::UnknownVersion`] or an I/O error.
     pub fn open(
         slots: Box<dyn SlotStorage>,
         kind: FileKind,
-    ) -> Result<(Self, Option<Bytes>), Error> {
+    ) -> Result<(Self, Option<Bytes>), ConfigError> {
         let mut file = Self { slots, kind, generation: 0, failed: None };
         let mut best: Option<(u64, Bytes)> = None;
         let mut corruption = None;
@@ -112,7 +112,10 @@ impl DualSlotFile {
                     }
                 }
                 Err(SlotError::UnknownVersion(found)) => {
-                    return Err(Error::UnknownVersion { place: file.slots.location(), found });
+                    return Err(ConfigError::UnknownVersion {
+                        place: file.slots.location(),
+                        found,
+                    });
                 }
                 Err(SlotError::Corrupt(what)) => corruption = Some(what),
             }
@@ -120,7 +123,7 @@ impl DualSlotFile {
 
         let Some((generation, body)) = best else {
             return match corruption {
-                Some(what) => Err(Error::Corrupt { place: file.slots.location(), what }),
+                Some(what) => Err(ConfigError::Corrupt { place: file.slots.location(), what }),
                 None => Ok((file, None)),
             };
         };
@@ -143,14 +146,14 @@ impl DualSlotFile {
     ///
     /// # Durability
     /// Both slots are durable when this returns.
-    pub fn save(&mut self, body: &Bytes) -> Result<(), Error> {
+    pub fn save(&mut self, body: &Bytes) -> Result<(), ConfigError> {
         self.check_writable()?;
 
         let found = body.len();
         let cap = MAX_BYTES - HEAD_BYTES;
         if found > cap {
             let cause = CodecError::TooLong { what: "the value", found, cap };
-            return Err(Error::Malformed { place: self.location(), cause });
+            return Err(ConfigError::Malformed { place: self.location(), cause });
         }
 
         self.generation = self.generation.saturating_add(1);
@@ -168,7 +171,7 @@ impl DualSlotFile {
     ///
     /// # Errors
     /// The I/O error that made the file read-only.
-    pub fn check_writable(&self) -> Result<(), Error> {
+    pub fn check_writable(&self) -> Result<(), ConfigError> {
         match &self.failed {
             Some(error) => Err(error.clone()),
             None => Ok(()),
@@ -248,13 +251,13 @@ impl FileSlots {
     }
 }
 
-fn io_error(path: &Path, operation: &'static str) -> impl Fn(io::Error) -> Error {
+fn io_error(path: &Path, operation: &'static str) -> impl Fn(io::Error) -> ConfigError {
     let place = path.display().to_string();
-    move |cause| Error::Io { place: place.clone(), operation, cause: cause.to_string() }
+    move |cause| ConfigError::Io { place: place.clone(), operation, cause: cause.to_string() }
 }
 
 impl SlotStorage for FileSlots {
-    fn read(&mut self, slot: u8) -> Result<Option<Bytes>, Error> {
+    fn read(&mut self, slot: u8) -> Result<Option<Bytes>, ConfigError> {
         let path = self.path(&slot.to_string());
         let file = match File::open(&path) {
             Ok(file) => file,
@@ -269,7 +272,7 @@ impl SlotStorage for FileSlots {
         Ok(Some(Bytes::from(bytes)))
     }
 
-    fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), Error> {
+    fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), ConfigError> {
         let new = self.path("new");
         let path = self.path(&slot.to_string());
         let file = self.open_spare().map_err(io_error(&new, "creating"))?;
@@ -329,16 +332,20 @@ impl MemorySlots {
 }
 
 impl SlotStorage for MemorySlots {
-    fn read(&mut self, slot: u8) -> Result<Option<Bytes>, Error> {
+    fn read(&mut self, slot: u8) -> Result<Option<Bytes>, ConfigError> {
         Ok(self.inner.lock().slots.get(usize::from(slot)).cloned().flatten())
     }
 
-    fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), Error> {
+    fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), ConfigError> {
         let mut inner = self.inner.lock();
         match &mut inner.left {
             Some(0) => {
                 let cause = "no room".to_owned();
-                return Err(Error::Io { place: self.location(), operation: "writing", cause });
+                return Err(ConfigError::Io {
+                    place: self.location(),
+                    operation: "writing",
+                    cause,
+                });
             }
             Some(left) => *left = left.saturating_sub(1),
             None => {}

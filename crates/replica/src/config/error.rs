@@ -1,11 +1,11 @@
 //! Errors of the small files that coordinators, agents and voters keep.
 
-use outrigger_net::codec::CodecError;
+use outrigger_net::CodecError;
 
 /// An error of one of the small files that coordinators, agents and voters keep.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Error {
+pub enum ConfigError {
     /// The operating system reported an error.
     #[error(
         "{place}: {operation} failed: {cause}; no further writes are accepted until it is \

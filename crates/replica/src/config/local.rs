@@ -9,10 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
 
 use crate::config::register::{Conflict, DurableReport, Initiator, Register, first_config};

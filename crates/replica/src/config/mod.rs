@@ -5,14 +5,13 @@
 //! the memory of one process for tests.
 
 mod denial;
-pub mod dual_slot_file;
+pub(crate) mod dual_slot_file;
 mod error;
 #[cfg(feature = "testing")]
 mod local;
-pub mod register;
-pub mod voters;
+pub(crate) mod register;
 
 pub use denial::{Denial, DenialReason};
-pub use error::Error;
+pub use error::ConfigError;
 #[cfg(feature = "testing")]
 pub use local::LocalCluster;

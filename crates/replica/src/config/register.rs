@@ -16,11 +16,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::{
+use outrigger_net::{
     AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 use serde::{Deserialize, Serialize};
 
 use crate::rules::{Rule, Rules};
@@ -608,7 +607,7 @@ fn validate_min_in_sync(
 
 /// S10: lets a forced primary commit alone. The others have to join the in-sync set again, so that
 /// the floor returns only when enough of them really follow it.
-pub(super) fn waive_min_in_sync(config: &mut ShardConfig) {
+pub(crate) fn waive_min_in_sync(config: &mut ShardConfig) {
     let primary = config.primary;
     *config = config.with_kind(primary, ReplicaKind::Full);
     if config.promised_copies() > 1 {

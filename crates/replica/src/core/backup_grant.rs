@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::ConfigVersion;
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::Epoch;
 
 use super::ReplicaCore;

@@ -4,7 +4,7 @@
 //! own session and epoch.
 
 use bytes::Bytes;
-use outrigger_net::message::{
+use outrigger_net::{
     Capabilities, Envelope, Message, RebuildRisk, RefusalReason, Role as PeerRole, SessionId,
 };
 use outrigger_wal::{Error, Fetch, InstanceId, Lsn};

@@ -5,10 +5,9 @@
 //! and a new slot. Both are valid, because nothing was acted on yet.
 
 use bytes::Bytes;
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::ConfigVersion;
 use outrigger_wal::disk::{DiskError, DiskOutput, OpId};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, Log, Lsn};
+use outrigger_wal::{DurableMark, Epoch, Log, Lsn};
 
 use super::ReplicaCore;
 use super::event::Action;

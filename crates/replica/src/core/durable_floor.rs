@@ -2,10 +2,9 @@
 //!
 //! The floor never exceeds what is durable here. It is persisted and reported at regular intervals.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::format::EpochEntry;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
 use super::ReplicaCore;
 use super::event::Action;
@@ -130,7 +129,7 @@ impl ReplicaCore {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind};
+    use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind};
 
     use super::*;
 

@@ -3,12 +3,10 @@
 //! The runtime and the simulator carry out the actions and feed their results back as inputs.
 
 use bytes::Bytes;
-use outrigger_net::message::{Envelope, Message, RebuildRisk};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::{ConfigVersion, Envelope, Message, RebuildRisk, ShardConfig};
 use outrigger_wal::disk::{DiskError, DiskOp, DiskOutput, OpId};
 use outrigger_wal::format::Block;
-use outrigger_wal::recover::{RecoveredLog, SavedRange};
-use outrigger_wal::{Epoch, Error, InstanceId, Lsn, RunningHash};
+use outrigger_wal::{Epoch, Error, InstanceId, Lsn, RecoveredLog, RunningHash, SavedRange};
 
 use super::fitness::HostFault;
 use super::levels::SyncLevel;

@@ -6,12 +6,12 @@
 //! - S7: it marks a truncation in the control file before it removes anything.
 
 use bytes::Bytes;
-use outrigger_net::handshake::{LocalIdentity, check_hello};
-use outrigger_net::message::{Envelope, Message, RebuildRisk, RefusalReason, Role as PeerRole};
-use outrigger_net::receiver::Stage;
+use outrigger_net::{
+    Envelope, LocalIdentity, Message, RebuildRisk, ReceiverStage, RefusalReason, Role as PeerRole,
+    check_hello,
+};
 use outrigger_wal::format::Block;
-use outrigger_wal::recover::RecoveredLog;
-use outrigger_wal::{Epoch, Error, Fetch, InstanceId, Log, Lsn, RunningHash};
+use outrigger_wal::{Epoch, Error, Fetch, InstanceId, Log, Lsn, RecoveredLog, RunningHash};
 
 use super::ReplicaCore;
 use super::durable_floor::LogHistory;
@@ -179,7 +179,7 @@ impl ReplicaCore {
 
         stream.on_received(now);
         match (stream.stage(), message) {
-            (Stage::Negotiating, Message::Start { from, hash, in_sync }) => {
+            (ReceiverStage::Negotiating, Message::Start { from, hash, in_sync }) => {
                 if let Err(text) = self.check_start(from, hash) {
                     self.request_base_backup(text, RebuildRisk::LosesCommits, out);
                 } else if let Some(text) = self.store_corruption.clone() {
@@ -188,10 +188,10 @@ impl ReplicaCore {
                     self.begin_stream(from, hash, in_sync);
                 }
             }
-            (Stage::Negotiating, Message::Fetch { from, to }) if from < to.min(end) => {
+            (ReceiverStage::Negotiating, Message::Fetch { from, to }) if from < to.min(end) => {
                 stream.request_tail(from, to.min(end));
             }
-            (Stage::Streaming, Message::Data { start, commit, retain_from, lens }) => {
+            (ReceiverStage::Streaming, Message::Data { start, commit, retain_from, lens }) => {
                 match stream.blocks(log, start, &lens, body) {
                     Ok(blocks) => {
                         self.primary_marks.advance(commit, retain_from);
@@ -203,16 +203,16 @@ impl ReplicaCore {
                     }
                 }
             }
-            (Stage::Streaming, Message::Commit { commit, retain_from }) => {
+            (ReceiverStage::Streaming, Message::Commit { commit, retain_from }) => {
                 stream.on_commit(commit);
                 self.primary_marks.advance(commit, retain_from);
             }
             // The answer's envelope carries the epoch accepted here. If it is a newer one, the
             // asking primary steps down.
-            (Stage::Streaming, Message::ReadIndex { last_read }) => {
+            (ReceiverStage::Streaming, Message::ReadIndex { last_read }) => {
                 stream.send(Message::ReadIndexAck { last_read }, &mut output);
             }
-            (Stage::Streaming, Message::Join) => {
+            (ReceiverStage::Streaming, Message::Join) => {
                 // S4: persist the in-sync state and the durable LSN before answering.
                 self.control.in_sync = true;
                 stream.on_join(self.control_writer.persist());
@@ -292,7 +292,7 @@ impl ReplicaCore {
         match (stream.stage(), stream.start()) {
             // ORDER: the epoch is durable and no write is in flight before the end of the log is
             // told (S5).
-            (Stage::Handshake, _)
+            (ReceiverStage::Handshake, _)
                 if is_persisted
                     && (self.log.is_drained() || !self.rules.enforces(Rule::S5Drain)) =>
             {
@@ -302,8 +302,8 @@ impl ReplicaCore {
                     stream.send_welcome(from, history, &mut output);
                 }
             }
-            (Stage::Negotiating, _) => self.poll_tail_request(out),
-            (Stage::Truncating, Some((at, hash))) if is_persisted => {
+            (ReceiverStage::Negotiating, _) => self.poll_tail_request(out),
+            (ReceiverStage::Truncating, Some((at, hash))) if is_persisted => {
                 let epoch = stream.epoch();
                 if self.control.truncation.is_some() {
                     self.begin_truncation(epoch, at, Some(hash), out);
@@ -317,7 +317,7 @@ impl ReplicaCore {
                     stream.send_ready(end, &mut output);
                 }
             }
-            (Stage::Streaming, _) if is_persisted => {
+            (ReceiverStage::Streaming, _) if is_persisted => {
                 stream.answer_join(self.control.durable.lsn, &mut output);
             }
             _ => {}
@@ -514,7 +514,7 @@ const fn message_name(message: &Message) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::shard_config::ConfigVersion;
+    use outrigger_net::ConfigVersion;
 
     use super::*;
 

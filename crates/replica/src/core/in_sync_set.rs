@@ -3,7 +3,7 @@
 //! `peers` decides which replicas join and leave (S2, S4). This module supplies what that depends
 //! on, and acts on the recorded changes.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 
 use super::ReplicaCore;
 use super::event::{Action, Event};

@@ -5,7 +5,7 @@
 //! invariant: bad input gets an error. An invariant that rests on a safety rule is skipped while
 //! that rule is switched off, because the simulator must then run on until it finds the loss.
 
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::ConfigVersion;
 use outrigger_wal::Lsn;
 
 use super::ReplicaCore;

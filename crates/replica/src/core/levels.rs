@@ -4,7 +4,7 @@
 //! the primary asks by a `Commit` message. It asks only while a writer waits for such a level, so
 //! normal commits cost no extra message. Nothing here moves the commit LSN.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::Lsn;
 
 use super::output::Output;

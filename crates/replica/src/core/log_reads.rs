@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::message::RebuildRisk;
+use outrigger_net::RebuildRisk;
 use outrigger_wal::disk::{DiskError, DiskOp, DiskOutput, FileId, OpId};
 use outrigger_wal::format::Block;
 use outrigger_wal::{Error, Lsn};

@@ -76,12 +76,10 @@ mod switchover;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use outrigger_net::message::{Envelope, History, Message, RefusalReason, SessionId};
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{Envelope, History, Message, RefusalReason, SessionId, ShardConfig};
 use outrigger_wal::disk::{DiskError, DiskOutput, OpId};
 use outrigger_wal::format::Block;
-use outrigger_wal::recover::RecoveredLog;
-use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros};
+use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros, RecoveredLog};
 
 pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
 pub use commit::PauseAt;
@@ -94,8 +92,7 @@ pub use options::CoreOptions;
 pub use peers::{StreamState, StreamStatus};
 pub use phase::Role;
 pub use slots::{
-    AtLimit, Growth, Limit, SlotBudget, SlotNeed, SlotStatus,
-    exceeded_limit as exceeded_slot_limit, millis_left as slot_millis_left,
+    AtLimit, Growth, Limit, SlotBudget, SlotNeed, SlotStatus, millis_left as slot_millis_left,
 };
 pub use switchover::SwitchoverRequest;
 

@@ -9,7 +9,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use outrigger_net::message::SessionId;
+use outrigger_net::SessionId;
 use outrigger_wal::Micros;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

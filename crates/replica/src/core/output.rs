@@ -1,6 +1,6 @@
 //! Output of one step: actions for the driver, and messages with the fields that all of them share.
 
-use outrigger_net::message::{Envelope, Message, RebuildRisk, SessionId};
+use outrigger_net::{Envelope, Message, RebuildRisk, SessionId};
 use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, Lsn, Micros};
 

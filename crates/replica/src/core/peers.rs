@@ -25,10 +25,9 @@ mod status;
 
 use std::collections::BTreeMap;
 
-use outrigger_net::message::{History, Message, SessionId};
-use outrigger_net::path_monitor::PathMonitor;
-use outrigger_net::sender::{Sender, Stage};
-use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
+use outrigger_net::{
+    History, Message, PathMonitor, ReplicaInfo, Sender, SenderStage, SessionId, ShardConfig,
+};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 pub(super) use handshake::MostAdvanced;
@@ -291,7 +290,7 @@ impl Peer {
     }
 
     pub(super) fn is_streaming(&self) -> bool {
-        self.connection().is_some_and(|connection| connection.stage() == Stage::Streaming)
+        self.connection().is_some_and(|connection| connection.stage() == SenderStage::Streaming)
     }
 
     /// Returns the durable LSN that the replica acknowledged in this epoch.
@@ -324,7 +323,7 @@ impl ConnectedPeer {
         self.link
     }
 
-    pub(super) const fn stage(&self) -> Stage {
+    pub(super) const fn stage(&self) -> SenderStage {
         self.sender.stage()
     }
 

@@ -3,7 +3,7 @@
 //! The state of a phase is plain data of [`ReplicaCore`](super::ReplicaCore). Its parts, such as
 //! [`Peers`] and [`PrimaryStream`], have private fields.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 
 use super::event::LinkId;

@@ -4,9 +4,9 @@
 //! block that does not continue the log.
 
 use bytes::Bytes;
-use outrigger_net::Error;
-use outrigger_net::message::{Capabilities, Envelope, History, Message, SessionId};
-use outrigger_net::receiver::{Receiver, Stage};
+use outrigger_net::{
+    Capabilities, Envelope, Error, History, Message, Receiver, ReceiverStage, SessionId,
+};
 use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, RunningHash};
 
@@ -92,14 +92,14 @@ impl PrimaryStream {
         self.receiver.epoch()
     }
 
-    pub(super) const fn stage(&self) -> Stage {
+    pub(super) const fn stage(&self) -> ReceiverStage {
         self.receiver.stage()
     }
 
     /// Returns whether this mirror follows the primary of `epoch`: the two logs agree, and it
     /// accepts blocks.
     pub(super) fn is_following(&self, epoch: Epoch) -> bool {
-        self.epoch() == epoch && self.stage() == Stage::Streaming
+        self.epoch() == epoch && self.stage() == ReceiverStage::Streaming
     }
 
     pub(super) const fn last_received(&self) -> Micros {
@@ -130,7 +130,7 @@ impl PrimaryStream {
         history: History,
         output: &mut Output<'_>,
     ) {
-        self.receiver.set_stage(Stage::Negotiating);
+        self.receiver.set_stage(ReceiverStage::Negotiating);
         let protocol = Capabilities::CURRENT.protocols.1;
         let capabilities = Capabilities::CURRENT;
         self.send(Message::Welcome { from, protocol, capabilities, history }, output);
@@ -140,7 +140,7 @@ impl PrimaryStream {
     pub(super) const fn set_start(&mut self, from: Lsn, hash: RunningHash, generation: u64) {
         self.generation = generation;
         self.start = Some((from, hash));
-        self.receiver.set_stage(Stage::Truncating);
+        self.receiver.set_stage(ReceiverStage::Truncating);
     }
 
     pub(super) const fn start(&self) -> Option<(Lsn, RunningHash)> {
@@ -149,7 +149,7 @@ impl PrimaryStream {
 
     /// Tells the primary that this log ends at `end`, where it continues.
     pub(super) fn send_ready(&mut self, end: Lsn, output: &mut Output<'_>) {
-        self.receiver.set_stage(Stage::Streaming);
+        self.receiver.set_stage(ReceiverStage::Streaming);
         self.start = None;
         self.is_ack_due = true;
         self.send(Message::Ready { at: end }, output);

@@ -6,9 +6,7 @@
 //! `EpochBegin` block opens the epoch.
 
 use bytes::Bytes;
-use outrigger_net::frame::split_blocks;
-use outrigger_net::handshake::{Verdict, compare};
-use outrigger_net::message::Message;
+use outrigger_net::{Message, Verdict, compare_histories, split_blocks};
 use outrigger_wal::{InstanceId, Lsn};
 
 use super::ReplicaCore;
@@ -121,7 +119,7 @@ impl ReplicaCore {
 
         let link = connection.link();
         let Some(theirs) = connection.history().cloned() else { return };
-        let truncate_to = match compare(&theirs, &mine) {
+        let truncate_to = match compare_histories(&theirs, &mine) {
             Verdict::Continue { .. } => None,
             Verdict::Truncate { to } | Verdict::ReplicaAhead { at: to } => Some(to),
             _ => {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::{Appender, Epoch, InstanceId, Log, Lsn, Micros};
 
 use super::levels::Levels;

@@ -11,7 +11,7 @@
 //! answer confirms no later one. Each replica has at most one request in flight; further reads
 //! share the next one. No clock is involved.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 
 use super::output::Output;
 use super::peers::Peers;

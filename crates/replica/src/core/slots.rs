@@ -6,8 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::sender::Stage;
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{SenderStage, ShardConfig};
 use outrigger_wal::{InstanceId, Log, Lsn, Micros};
 
 use super::backup_grant::{RetainReason, RetentionHolds};
@@ -85,7 +84,7 @@ pub struct SlotNeed {
 /// Returns the limit that a slot exceeds, if any. `free_bytes` is the free space on the log's disk,
 /// if known.
 #[must_use]
-pub const fn exceeded_limit(
+pub(crate) const fn exceeded_limit(
     need: &SlotNeed,
     budget: &SlotBudget,
     segment_bytes: u64,
@@ -299,8 +298,8 @@ impl Slots {
     fn has_slot(&self, replica: InstanceId, peer: Option<&Peer>) -> bool {
         let Some(limit) = self.dropped.get(&replica) else { return true };
         match peer.and_then(Peer::connection).map(ConnectedPeer::stage) {
-            None | Some(Stage::NeedsBaseBackup) => false,
-            Some(Stage::Streaming) => *limit != Limit::DiskSpace,
+            None | Some(SenderStage::NeedsBaseBackup) => false,
+            Some(SenderStage::Streaming) => *limit != Limit::DiskSpace,
             Some(_) => true,
         }
     }

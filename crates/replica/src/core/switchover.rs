@@ -8,8 +8,7 @@
 //! a new epoch. Once the end is announced, nothing is sealed, committed or served in that epoch,
 //! whatever crashes.
 
-use outrigger_net::message::{Envelope, Message};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::{ConfigVersion, Envelope, Message, ShardConfig};
 use outrigger_wal::{Epoch, InstanceId, Micros};
 
 use super::ReplicaCore;

@@ -1,6 +1,6 @@
 //! Errors of a rebuild.
 
-use outrigger_net::codec::CodecError;
+use outrigger_net::CodecError;
 use outrigger_wal::Epoch;
 use outrigger_wal::disk::DiskError;
 

@@ -13,8 +13,8 @@ use outrigger_wal::disk::DiskExt;
 use super::RebuildError;
 use super::overlay::View;
 use super::staging::Staging;
-use super::state_file::Step;
-use super::target::{Phase, Target};
+use super::state_file::RebuildStep;
+use super::target::{Phase, RebuildTarget};
 use crate::store::{KeyRange, Pair};
 use crate::transfer::chunk::decode_verified;
 use crate::transfer::protocol::{MAX_CHUNK_BYTES, PART_BYTES};
@@ -26,8 +26,8 @@ const MAX_RANGE_BYTES: u64 = 64 << 20;
 /// transfer waits for it.
 const PROGRESS_MICROS: u64 = 1_000_000;
 
-impl Target {
-    /// Returns the request that [`Target::next`] will make `ahead` requests after the current one,
+impl RebuildTarget {
+    /// Returns the request that [`RebuildTarget::next`] will make `ahead` requests after the current one,
     /// if all responses are as expected. A caller that sends requests ahead does not wait for a
     /// round trip between two ranges. Ignore the response to a request that `next` does not make
     /// after all.
@@ -67,7 +67,7 @@ impl Target {
     /// request and its response, so that both sides work at the same time.
     ///
     /// # Errors
-    /// As [`Target::handle_response`], which otherwise does this work.
+    /// As [`RebuildTarget::handle_response`], which otherwise does this work.
     pub fn process_pending(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
         let Some((index, digest, encoded)) = self.pending_chunk.take() else { return Ok(()) };
         let is_kept = match &mut self.file_receiver {
@@ -240,7 +240,7 @@ impl Target {
                 return Ok(());
             }
             self.last_progress_write = now;
-            return self.set_step(Step::Fetching, staging);
+            return self.set_step(RebuildStep::Fetching, staging);
         }
 
         if let Some(session) = &self.session {
@@ -248,7 +248,7 @@ impl Target {
             self.state.total_bytes = session.listed_bytes.saturating_add(log_bytes);
         }
 
-        self.set_step(Step::FetchingLog, staging)?;
+        self.set_step(RebuildStep::FetchingLog, staging)?;
         self.start_log(staging)
     }
 }

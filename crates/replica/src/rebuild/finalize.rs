@@ -4,41 +4,43 @@
 //! Nothing of the old replica is touched before all three are complete, verified and durable.
 //! `staging` then moves the files into place.
 
-use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DiskExt, FileId};
-use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{DurableMark, Lsn};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::RebuildError;
 use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
 use super::overlay::{Overlay, View};
-use super::plan::{Mode, NextAction};
+use super::plan::{RebuildAction, RebuildMode};
 use super::staging::Staging;
-use super::state_file::Step;
+use super::state_file::RebuildStep;
 use super::streaming_restore::StreamingRestore;
-use super::target::{Phase, Target};
+use super::target::{Phase, RebuildTarget};
 use crate::control::{ControlFile, Identity};
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
 use crate::store::{KeyRange, StateStore, StoreError, hash_pair};
 use crate::transfer::SessionInfo;
 
-impl Target {
+impl RebuildTarget {
     /// Assembles the new store, and verifies it and the log before anything of the old replica is
     /// touched.
-    pub(super) fn verify(&mut self, staging: &mut dyn Staging) -> Result<NextAction, RebuildError> {
-        self.set_step(Step::Verifying, staging)?;
+    pub(super) fn verify(
+        &mut self,
+        staging: &mut dyn Staging,
+    ) -> Result<RebuildAction, RebuildError> {
+        self.set_step(RebuildStep::Verifying, staging)?;
         let Some(session) = &self.session else {
             self.phase = Phase::Open;
-            return Ok(NextAction::Continue);
+            return Ok(RebuildAction::Continue);
         };
 
         let info = session.info.clone();
         let expected_hash = session.state_hash;
         if !self.restore_store(staging, info.state_lsn, expected_hash)? {
             self.phase = Phase::Open;
-            return Ok(NextAction::Continue);
+            return Ok(RebuildAction::Continue);
         }
 
         let mut control = self.new_control(&info);
@@ -58,13 +60,13 @@ impl Target {
             self.count_failed_verification("the fetched log")?;
             LogReceiver::remove_log(staging.staging_dir())?;
             self.phase = Phase::Open;
-            return Ok(NextAction::Continue);
+            return Ok(RebuildAction::Continue);
         }
 
         // ORDER: the new replica is complete, verified and durable before the old files move.
-        self.set_step(Step::Placing, staging)?;
+        self.set_step(RebuildStep::Placing, staging)?;
         self.phase = Phase::ReleaseSnapshot { verified: true };
-        Ok(NextAction::Continue)
+        Ok(RebuildAction::Continue)
     }
 
     /// Builds the new store. Returns `false` if the fetched data does not match the digests and
@@ -122,7 +124,7 @@ impl Target {
                                         the whole state from the source");
                 self.count_failed_verification(&error.to_string())?;
                 self.old_store = None;
-                self.state.mode = Mode::Full;
+                self.state.mode = RebuildMode::Full;
                 return Ok(false);
             }
             Err(error) => return Err(error.into()),

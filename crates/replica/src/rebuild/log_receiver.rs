@@ -8,8 +8,7 @@
 use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId};
 use outrigger_wal::format::Block;
-use outrigger_wal::recover::{RecoverOptions, recover};
-use outrigger_wal::{Lsn, PAGE_BYTES, RunningHash};
+use outrigger_wal::{Lsn, PAGE_BYTES, RecoverOptions, RunningHash, recover};
 
 use super::RebuildError;
 use crate::control::Identity;

@@ -1,7 +1,7 @@
 //! Rebuild of a replica from another one, for when its log cannot be continued.
 //!
 //! The [source](crate::transfer) offers a snapshot of its state, as ranges with hashes, and the log
-//! around it. The [`Target`] compares the ranges with its old store and fetches those that differ.
+//! around it. The [`RebuildTarget`] compares the ranges with its old store and fetches those that differ.
 //! It then builds a new store, fetches the log, verifies both, and replaces the old files. After
 //! that the replica starts as a mirror that is not in sync, and streams the rest. A full rebuild
 //! fetches everything.
@@ -30,8 +30,8 @@ mod target;
 
 pub use error::RebuildError;
 pub use file_receiver::StoreFileSink;
-pub use plan::{Mode, NextAction, Plan, Progress};
+pub use plan::{Progress, RebuildAction, RebuildMode, RebuildPlan};
 pub use staging::{Staging, StagingDir};
-pub use state_file::Step;
+pub use state_file::RebuildStep;
 pub use streaming_restore::RestoreSink;
-pub use target::Target;
+pub use target::RebuildTarget;

@@ -2,21 +2,21 @@
 
 use outrigger_wal::{Lsn, Micros};
 
-use super::state_file::Step;
+use super::state_file::RebuildStep;
 use crate::control::Identity;
 use crate::transfer::TransferRequest;
 
 /// How the state is fetched.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
-pub enum Mode {
+pub enum RebuildMode {
     /// Only the ranges whose hash differs from that of the old store are fetched.
     Differential,
     /// Everything is fetched.
     Full,
 }
 
-impl Mode {
+impl RebuildMode {
     /// Returns the name for logs and progress lines.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -30,12 +30,12 @@ impl Mode {
 /// Options of a rebuild.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Plan {
+pub struct RebuildPlan {
     /// Identity of the replica. A segment size of 0 stands for that of the source.
     pub identity: Identity,
     /// How the state is fetched. `None`, the default, means differential if the old store can be
     /// opened, otherwise full.
-    pub mode: Option<Mode>,
+    pub mode: Option<RebuildMode>,
     /// Limit for the average rate, in bytes per second. Default none.
     pub bytes_per_second: Option<u64>,
     /// Approximate size of a range of pairs, in bytes. A range that differs is fetched as a whole.
@@ -46,7 +46,7 @@ pub struct Plan {
     pub keep_old: bool,
 }
 
-impl Plan {
+impl RebuildPlan {
     /// Creates the default options for this replica.
     #[must_use]
     pub const fn new(identity: Identity) -> Self {
@@ -62,7 +62,7 @@ impl Plan {
 
 /// The next step of the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NextAction {
+pub enum RebuildAction {
     /// Send this request to the source, and pass its response on.
     Send(TransferRequest),
     /// Wait until this time.
@@ -77,8 +77,8 @@ pub enum NextAction {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
     /// How the state is fetched.
-    pub mode: Mode,
-    pub step: Step,
+    pub mode: RebuildMode,
+    pub step: RebuildStep,
     /// Bytes of state and log that are present, whether fetched or reused.
     pub done_bytes: u64,
     /// Approximate final value of `done_bytes`.

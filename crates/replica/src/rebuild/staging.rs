@@ -15,14 +15,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::plain::{
-    PlainDisk, PlainOptions, free_bytes, make_dir, move_to, remove_all,
+use outrigger_wal::disk::{
+    Disk, DiskError, DiskExt, FileId, PlainDisk, PlainOptions, free_bytes, make_dir, move_to,
+    remove_all,
 };
-use outrigger_wal::disk::{Disk, DiskError, DiskExt, FileId};
 
 use super::file_receiver::StoreFileSink;
 use super::restore_thread::RestoreThread;
-use super::state_file::{RebuildState, Step};
+use super::state_file::{RebuildState, RebuildStep};
 use super::store_dir::StoreDir;
 use super::streaming_restore::RestoreSink;
 use crate::store::{StateStore, StoreError};
@@ -108,7 +108,7 @@ impl StagingDir {
             .flatten()
             .map(|state| state.step);
         let staging_disk = match step {
-            Some(step) if step < Step::Placing => {
+            Some(step) if step < RebuildStep::Placing => {
                 let staging = dir.join(STAGING);
                 make_dir(&staging)?;
                 open_disk(&staging, &staging.join("wal"), true)?

@@ -5,12 +5,12 @@
 //! missing one. It consists of one [slot](crate::slot) with generation 0.
 
 use bytes::Bytes;
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_net::{CodecError, FieldReader, FieldWriter};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{BlockingDisk, FileId};
 
 use super::RebuildError;
-use super::plan::Mode;
+use super::plan::RebuildMode;
 use crate::control::Identity;
 use crate::slot::SlotFormat;
 
@@ -20,7 +20,7 @@ const MAX_BYTES: u32 = 4096;
 /// A step of a rebuild.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
-pub enum Step {
+pub enum RebuildStep {
     /// The rebuild is planned, and nothing is fetched yet.
     Planned,
     /// Ranges of the state are compared and fetched.
@@ -37,7 +37,7 @@ pub enum Step {
     Ready,
 }
 
-impl Step {
+impl RebuildStep {
     const ALL: [Self; 7] = [
         Self::Planned,
         Self::Fetching,
@@ -66,8 +66,8 @@ impl Step {
 /// The fields of the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct RebuildState {
-    pub(super) step: Step,
-    pub(super) mode: Mode,
+    pub(super) step: RebuildStep,
+    pub(super) mode: RebuildMode,
     /// Whether any attempt was told to keep the old files.
     pub(super) keep_old: bool,
     /// Identity of the replica. The segment size is 0 until a source has reported it.
@@ -81,11 +81,11 @@ pub(super) struct RebuildState {
 
 impl RebuildState {
     pub(super) fn encode(&self) -> Bytes {
-        let step = Step::ALL.iter().position(|step| *step == self.step);
+        let step = RebuildStep::ALL.iter().position(|step| *step == self.step);
         let step = u8::try_from(step.unwrap_or_default()).unwrap_or_default();
         let mode = match self.mode {
-            Mode::Differential => 1,
-            Mode::Full => 2,
+            RebuildMode::Differential => 1,
+            RebuildMode::Full => 2,
         };
 
         let mut body = FieldWriter::with_head(&[step, mode]);
@@ -107,12 +107,12 @@ impl RebuildState {
 
     fn decode_body(fields: &mut FieldReader<'_>) -> Result<Self, CodecError> {
         Ok(Self {
-            step: *Step::ALL
+            step: *RebuildStep::ALL
                 .get(usize::from(fields.u8()?))
                 .ok_or(CodecError::Malformed { what: "an unknown step" })?,
             mode: match fields.u8()? {
-                1 => Mode::Differential,
-                2 => Mode::Full,
+                1 => RebuildMode::Differential,
+                2 => RebuildMode::Full,
                 _ => return Err(CodecError::Malformed { what: "an unknown mode" }),
             },
             keep_old: fields.flag()?,
@@ -145,12 +145,12 @@ mod tests {
 
     #[test]
     fn each_step_round_trips_and_corrupt_files_are_refused() {
-        for step in Step::ALL {
-            for mode in [Mode::Differential, Mode::Full] {
+        for step in RebuildStep::ALL {
+            for mode in [RebuildMode::Differential, RebuildMode::Full] {
                 let state = RebuildState {
                     step,
                     mode,
-                    keep_old: mode == Mode::Full,
+                    keep_old: mode == RebuildMode::Full,
                     identity: Identity { instance: InstanceId(7), ..Identity::default() },
                     state_lsn: Lsn(1),
                     done_bytes: 2,

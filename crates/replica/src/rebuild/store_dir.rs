@@ -14,8 +14,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use outrigger_wal::disk::DiskError;
-use outrigger_wal::disk::plain::{make_dir, remove_all};
+use outrigger_wal::disk::{DiskError, make_dir, remove_all};
 use rustix::fs::{Advice, fadvise};
 
 use super::file_receiver::StoreFileSink;

@@ -17,9 +17,9 @@ use super::checks::{check_identity, check_session, read_old_control, staleness};
 use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
 use super::overlay::Overlay;
-use super::plan::{Mode, NextAction, Plan, Progress};
+use super::plan::{Progress, RebuildAction, RebuildMode, RebuildPlan};
 use super::staging::Staging;
-use super::state_file::{RebuildState, Step};
+use super::state_file::{RebuildState, RebuildStep};
 use super::streaming_restore::StreamingRestore;
 use crate::control::{ControlFile, Identity};
 use crate::store::StateStore;
@@ -36,8 +36,8 @@ const FULL_DISK_POLL_MICROS: u64 = 2_000_000;
 const MAX_MISMATCHES: u32 = 5;
 
 /// A replica that is being rebuilt.
-pub struct Target {
-    pub(super) plan: Plan,
+pub struct RebuildTarget {
+    pub(super) plan: RebuildPlan,
     pub(super) state: RebuildState,
     pub(super) old_control: Option<ControlFile>,
     has_started: bool,
@@ -97,31 +97,31 @@ pub(super) enum Phase {
     Ready,
 }
 
-impl std::fmt::Debug for Target {
+impl std::fmt::Debug for RebuildTarget {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Target").field("state", &self.state).field("phase", &self.phase).finish()
     }
 }
 
-impl Target {
+impl RebuildTarget {
     /// Starts a rebuild, or continues the one that was started in this directory.
     ///
     /// # Errors
     /// Fails if the directory belongs to another replica, or if the disk fails. Also fails if the
     /// old store is required and cannot be opened.
-    pub fn open(staging: &mut dyn Staging, plan: Plan) -> Result<Self, RebuildError> {
+    pub fn open(staging: &mut dyn Staging, plan: RebuildPlan) -> Result<Self, RebuildError> {
         let begun = RebuildState::read(&mut staging.instance_dir().blocking())?;
         let identity = plan.identity;
         let phase = match begun.map(|state| state.step) {
-            Some(Step::Placing) => Phase::Install,
-            Some(Step::Clearing | Step::Ready) => Phase::CleanUp,
+            Some(RebuildStep::Placing) => Phase::Install,
+            Some(RebuildStep::Clearing | RebuildStep::Ready) => Phase::CleanUp,
             _ => Phase::Open,
         };
 
         let mut target = Self {
             state: begun.unwrap_or(RebuildState {
-                step: Step::Planned,
-                mode: plan.mode.unwrap_or(Mode::Differential),
+                step: RebuildStep::Planned,
+                mode: plan.mode.unwrap_or(RebuildMode::Differential),
                 keep_old: false,
                 identity,
                 state_lsn: Lsn::ZERO,
@@ -137,7 +137,7 @@ impl Target {
             pending_chunk: None,
             restore: None,
             wants_files: false,
-            has_staged_files: begun.is_some_and(|state| state.step > Step::Planned),
+            has_staged_files: begun.is_some_and(|state| state.step > RebuildStep::Planned),
             file_receiver: None,
             session: None,
             received_bytes: 0,
@@ -157,7 +157,7 @@ impl Target {
             }
 
             // A rebuild that is only planned has nothing to continue with.
-            if begun.is_some_and(|state| state.step > Step::Planned) {
+            if begun.is_some_and(|state| state.step > RebuildStep::Planned) {
                 target.load_staged(staging)?;
             }
         }
@@ -185,7 +185,7 @@ impl Target {
 
         // The rebuild ends here if the old store is required and cannot be opened.
         self.open_old_store(staging)?;
-        self.state.step = Step::Planned;
+        self.state.step = RebuildStep::Planned;
 
         // ORDER: from here on the instance does not start. Only then is anything of an earlier
         // rebuild deleted.
@@ -208,8 +208,8 @@ impl Target {
         }
 
         let old_store = match self.plan.mode {
-            Some(Mode::Full) => None,
-            Some(Mode::Differential) => staging.old_store()?,
+            Some(RebuildMode::Full) => None,
+            Some(RebuildMode::Differential) => staging.old_store()?,
             None => staging.old_store().unwrap_or_else(|error| {
                 tracing::warn!(%error, "the old store cannot be opened; fetching the whole state \
                                         from the source");
@@ -222,8 +222,8 @@ impl Target {
             old_store.filter(|store| store.applied() > Lsn::ZERO && store.restores_from_pairs());
 
         self.state.mode = match (&self.old_store, self.plan.mode) {
-            (None, None) | (_, Some(Mode::Full)) => Mode::Full,
-            _ => Mode::Differential,
+            (None, None) | (_, Some(RebuildMode::Full)) => RebuildMode::Full,
+            _ => RebuildMode::Differential,
         };
         Ok(())
     }
@@ -236,7 +236,7 @@ impl Target {
         &mut self,
         now: Micros,
         staging: &mut dyn Staging,
-    ) -> Result<NextAction, RebuildError> {
+    ) -> Result<RebuildAction, RebuildError> {
         let session = self.session.as_ref().map_or(0, |session| session.info.session);
         let Identity { cluster, shard, log, instance, .. } = self.plan.identity;
         let chunk_bytes = self.plan.chunk_bytes;
@@ -266,7 +266,7 @@ impl Target {
                 None => {
                     receiver.sync(staging.staging_dir())?;
                     self.phase = Phase::ReleaseSnapshot { verified: false };
-                    return Ok(NextAction::Continue);
+                    return Ok(RebuildAction::Continue);
                 }
             },
             Phase::ReleaseSnapshot { .. } => TransferRequest::ReleaseSnapshot { session },
@@ -275,26 +275,26 @@ impl Target {
                 // The old store must close its files before they move.
                 self.old_store = None;
                 if !staging.install_next()? {
-                    self.set_step(Step::Clearing, staging)?;
+                    self.set_step(RebuildStep::Clearing, staging)?;
                     self.phase = Phase::CleanUp;
                 }
-                return Ok(NextAction::Continue);
+                return Ok(RebuildAction::Continue);
             }
             Phase::CleanUp => {
                 staging.clean_up(self.state.keep_old)?;
                 // ORDER: this is the last change, because the replica can start from here on.
                 staging.instance_dir().blocking().remove(outrigger_wal::disk::FileId::Rebuild)?;
-                self.state.step = Step::Ready;
+                self.state.step = RebuildStep::Ready;
                 self.phase = Phase::Ready;
-                return Ok(NextAction::Continue);
+                return Ok(RebuildAction::Continue);
             }
-            Phase::Ready => return Ok(NextAction::Ready),
+            Phase::Ready => return Ok(RebuildAction::Ready),
         };
 
         if now < self.not_before {
-            return Ok(NextAction::Wait(self.not_before));
+            return Ok(RebuildAction::Wait(self.not_before));
         }
-        Ok(NextAction::Send(request))
+        Ok(RebuildAction::Send(request))
     }
 
     /// Handles the response to the latest request.
@@ -421,7 +421,7 @@ impl Target {
             Phase::ReleaseSnapshot { verified: true } => self.phase = Phase::Install,
             Phase::ReleaseSnapshot { verified: false } => {
                 // This step takes a while, so the progress shows it from the beginning.
-                self.state.step = Step::Verifying;
+                self.state.step = RebuildStep::Verifying;
                 self.phase = Phase::Verify;
             }
             _ => {}
@@ -495,7 +495,7 @@ impl Target {
 
         self.session = Some(Session { info, state_hash: None, listed_bytes: 0, present_bytes: 0 });
         self.phase = Phase::List(1);
-        self.set_step(Step::Fetching, staging)
+        self.set_step(RebuildStep::Fetching, staging)
     }
 
     pub(super) fn start_log(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
@@ -531,7 +531,7 @@ impl Target {
 
     pub(super) fn set_step(
         &mut self,
-        step: Step,
+        step: RebuildStep,
         staging: &mut dyn Staging,
     ) -> Result<(), RebuildError> {
         self.state.step = step;

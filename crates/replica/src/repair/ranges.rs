@@ -6,8 +6,7 @@
 use std::ops::{ControlFlow, Range};
 
 use outrigger_wal::disk::Disk;
-use outrigger_wal::salvage::salvage;
-use outrigger_wal::{Error, Lsn};
+use outrigger_wal::{Error, Lsn, salvage};
 
 /// Returns the corrupt ranges of a log that nobody writes to, the last one first. They are repaired
 /// in this order, because the blocks after a range prove what it contained.

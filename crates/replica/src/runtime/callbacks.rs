@@ -64,7 +64,7 @@ impl Callbacks {
     /// Makes all pending calls, unless a thread is already doing that.
     pub(super) fn run(&self) {
         while let Some((turn, action)) = self.next() {
-            if let Err(text) = panic::catch(|| self.call(action)) {
+            if let Err(text) = panic::catch_panic(|| self.call(action)) {
                 tracing::error!(%text, "the configuration store panicked, so its request is lost \
                     and commits may wait; correct the program");
             }
@@ -109,7 +109,7 @@ impl Callbacks {
         let Some(mut listeners) = listeners else { return };
 
         listeners.retain(|listener| {
-            panic::catch(|| listener(event)).unwrap_or_else(|text| {
+            panic::catch_panic(|| listener(event)).unwrap_or_else(|text| {
                 tracing::error!(%text, "a listener panicked and gets no more events; correct it");
                 false
             })

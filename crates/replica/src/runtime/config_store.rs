@@ -6,7 +6,7 @@
 
 use std::sync::Weak;
 
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
 use super::Status;

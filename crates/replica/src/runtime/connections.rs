@@ -14,12 +14,11 @@ use std::thread::{JoinHandle, current};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::frame::{Frame, Limits, encode};
-use outrigger_net::message::{Capabilities, Envelope, Message, RefusalReason, Role};
 use outrigger_net::rpc::{ClientHandle, ConnectionHandle, ConnectionHandler, Services};
-use outrigger_net::transport::{
-    ConnectionId, Listener, OnEvent, Outbox, PeerEvent, ReceivePermit, Side, TransportConfig,
-    connect_to_any_with, run_tcp,
+use outrigger_net::{
+    Capabilities, ConnectionId, Envelope, Frame, FrameLimits, Listener, Message, OnEvent, Outbox,
+    PeerEvent, ReceivePermit, RefusalReason, Role, Side, TransportConfig, connect_to_any_with,
+    encode_frame, run_tcp_connection,
 };
 use outrigger_wal::InstanceId;
 use parking_lot::{Mutex, RwLock};
@@ -273,7 +272,7 @@ impl Connections {
                         shared.links.on_event(&shared, Some(link), event);
                     }
                 });
-                if run_tcp(stream, address, Side::Dialled, &settings, &on_event).await {
+                if run_tcp_connection(stream, address, Side::Dialled, &settings, &on_event).await {
                     return;
                 }
             }
@@ -325,7 +324,7 @@ impl Connections {
         message: &Message,
         body: Vec<Bytes>,
     ) {
-        let head = match encode(envelope, message) {
+        let head = match encode_frame(envelope, message) {
             Ok(head) => head,
             Err(error) => {
                 tracing::error!(%error, "a message is too large for a frame; closing the \
@@ -347,8 +346,8 @@ impl Connections {
 
         let Some(outbox) = outbox else { return };
         if matches!(message, Message::Welcome { .. }) {
-            outbox.open(Limits::open(Capabilities::CURRENT.max_block_bytes));
-            if let Ok(keepalive) = encode(envelope, &Message::Keepalive) {
+            outbox.open(FrameLimits::open(Capabilities::CURRENT.max_block_bytes));
+            if let Ok(keepalive) = encode_frame(envelope, &Message::Keepalive) {
                 outbox.set_progress_keepalive(keepalive);
             }
         }
@@ -443,7 +442,7 @@ impl Connections {
                 let link = *link;
                 if matches!(message, Message::Welcome { .. }) {
                     entry.is_welcomed = true;
-                    entry.outbox.open(Limits::open(Capabilities::CURRENT.max_block_bytes));
+                    entry.outbox.open(FrameLimits::open(Capabilities::CURRENT.max_block_bytes));
                 }
                 drop(table);
                 shared.push_frame(Input::Frame { link, envelope, message, body }, permit);

@@ -1,7 +1,6 @@
 //! Errors of opening, using and closing a replica.
 
-use outrigger_wal::disk::DiskError;
-use outrigger_wal::disk::lock::LockError;
+use outrigger_wal::disk::{DiskError, LockError};
 
 use crate::control::ControlError;
 use crate::store::StoreError;

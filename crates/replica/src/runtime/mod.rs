@@ -12,9 +12,8 @@
 //! ([`StateStore`]).
 
 mod alarm;
-mod apply_thread;
+mod applier;
 mod callbacks;
-mod checkpoint_thread;
 mod commit;
 mod config_store;
 mod connections;
@@ -27,7 +26,7 @@ mod metrics;
 mod open;
 mod reads;
 mod request_port;
-pub mod seeded_log;
+pub(crate) mod seeded_log;
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -38,15 +37,9 @@ use std::time::Duration;
 
 use ::metrics::{Label, counter};
 use driver::Shared;
-use outrigger_net::message::RebuildRisk;
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_net::transport::TransportConfig;
-use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::disk::method::WriteMethod;
-use outrigger_wal::disk::plain::InlineDisk;
-use outrigger_wal::disk::{DiskError, MethodConstraints};
-use outrigger_wal::recover::SavedRange;
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_net::{ConfigVersion, RebuildRisk, ShardConfig, TransportConfig};
+use outrigger_wal::disk::{DirLock, DiskError, InlineDisk, MethodConstraints, WriteMethod};
+use outrigger_wal::{Epoch, InstanceId, Lsn, SavedRange};
 
 use crate::control::{ControlFile, Identity};
 use crate::core::{
@@ -62,10 +55,10 @@ pub use self::error::ReplicaError;
 pub use self::metrics::ReplicaMetrics;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
 pub use self::request_port::RequestPort;
-pub use crate::core::{
-    AtLimit, PauseAt, RetainReason, SlotBudget, SlotStatus, StreamState, StreamStatus,
-    SwitchoverRequest, SyncLevel,
-};
+pub(crate) use crate::core::PauseAt;
+pub(crate) use crate::core::RetainReason;
+pub(crate) use crate::core::StreamStatus;
+pub use applier::Replay;
 
 /// Options for opening a replica.
 #[derive(Clone, Debug)]

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-use outrigger_wal::disk::{Dir, DiskExt, FileId, MethodConstraints, choose_method};
+use outrigger_wal::disk::{
+    Dir, DirLock, DiskExt, FileId, MethodConstraints, PlainDisk, PlainOptions, choose_method,
+};
 use outrigger_wal::{ClusterId, CreateOptions, Error, Lsn, Micros, create};
 
-use super::apply_thread::Applier;
+use super::applier::Applier;
 use super::config_store::{ConfigSink, ConfigStore};
 use super::connections::Connections;
 use super::driver::{DriverState, Shared};

@@ -19,7 +19,7 @@ use crate::core::Input;
 /// Identifies a write, so that later reads on any replica can require its effect.
 ///
 /// ```
-/// use outrigger_replica::runtime::ReadToken;
+/// use outrigger_replica::ReadToken;
 /// use outrigger_wal::{Epoch, Lsn};
 ///
 /// let token = ReadToken { epoch: Epoch { number: 3, nonce: 0xAB }, end: Lsn(4200) };

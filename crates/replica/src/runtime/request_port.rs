@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::thread::JoinHandle;
 
-use outrigger_net::frame::Frame;
-use outrigger_net::message::{Message, RefusalReason, Role};
 use outrigger_net::rpc::{ClientHandle, ConnectionHandle, Services};
-use outrigger_net::transport::{ConnectionId, Listener, Outbox, PeerEvent, TransportConfig};
+use outrigger_net::{
+    ConnectionId, Frame, Listener, Message, Outbox, PeerEvent, RefusalReason, Role, TransportConfig,
+};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

@@ -5,11 +5,9 @@
 
 use std::path::Path;
 
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions, remove_all};
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
+use outrigger_wal::disk::{DiskExt, DiskOp, FileId, PlainDisk, PlainOptions, remove_all};
 use outrigger_wal::format::{Block, EpochEntry, MAX_SEGMENT_BYTES, Seal, SegmentHead};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
 
 use super::ReplicaError;
 use super::open::control_error;
@@ -17,7 +15,7 @@ use crate::control::{ControlFile, Identity};
 
 /// Returns where the log after a state at `applied` starts: a boundary for segments of any size.
 #[must_use]
-pub const fn start_after(applied: Lsn) -> Lsn {
+pub const fn seeded_log_start(applied: Lsn) -> Lsn {
     Lsn((applied.0 / MAX_SEGMENT_BYTES + 2).saturating_mul(MAX_SEGMENT_BYTES))
 }
 
@@ -27,7 +25,7 @@ pub const fn start_after(applied: Lsn) -> Lsn {
 ///
 /// # Errors
 /// The disk fails.
-pub fn create(
+pub fn create_seeded_log(
     data_dir: &Path,
     identity: Identity,
     start: Lsn,

@@ -5,18 +5,16 @@
 
 mod error;
 mod export;
-pub mod files;
+pub(crate) mod files;
 #[cfg(feature = "testing")]
 mod pairs;
-mod replay;
-pub mod run;
+pub(crate) mod run;
 
 pub use error::{RunError, StoreError};
 pub(crate) use export::hash_pair;
 pub use export::{KeyRange, Pair, Snapshot, StateHash};
 #[cfg(feature = "testing")]
 pub use pairs::PairStore;
-pub use replay::Replay;
 
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;

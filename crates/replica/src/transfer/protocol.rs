@@ -4,9 +4,8 @@
 //! little-endian), that head, and then these raw bytes, so that neither side copies them.
 
 use bytes::{Buf, Bytes};
-use outrigger_net::codec::CodecError;
 use outrigger_net::rpc::{self, Call, Encoding, Service};
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::{CodecError, ConfigVersion};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::transport::ConnectionId;
+use outrigger_net::ConnectionId;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::blocks::{read_blocks, read_digests};

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_wal::disk::plain::InlineDisk;
-use outrigger_wal::disk::{DiskError, DiskExt, FileId};
+use outrigger_wal::disk::{DiskError, DiskExt, FileId, InlineDisk};
 use outrigger_wal::{InstanceId, Lsn};
 
 use super::ReplicaSummary;

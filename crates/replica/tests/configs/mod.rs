@@ -1,10 +1,7 @@
 //! Sample ids and configurations. The tests of `outrigger-cluster` use them too.
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Lsn};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xC1);
 pub(crate) const A: InstanceId = InstanceId(0xA);

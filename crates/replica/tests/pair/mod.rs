@@ -5,18 +5,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
-use outrigger_net::message::Message;
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{ConfigVersion, Message, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{
+    Action, ControlFile, CoreOptions, Event, Identity, Input, LinkId, ReplicaCore, Rules,
 };
-use outrigger_replica::control::{ControlFile, Identity};
-use outrigger_replica::core::{Action, CoreOptions, Event, Input, LinkId, ReplicaCore};
-use outrigger_replica::rules::Rules;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Disk, DiskExt};
-use outrigger_wal::recover::{DurableMark, RecoverOptions, recover};
+use outrigger_wal::disk::{Disk, DiskExt, MemoryDisk};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Epoch, InstanceId, LogId, Lsn, Micros, ShardId, create,
+    ClusterId, CreateOptions, DurableMark, Epoch, InstanceId, LogId, Lsn, Micros, RecoverOptions,
+    ShardId, create, recover,
 };
 
 const CLUSTER: ClusterId = ClusterId(9);

@@ -4,11 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::rebuild::{NextAction, Plan, RebuildError, StagingDir, Target};
-use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::{KeyRange, StateStore, StoreError};
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-use outrigger_wal::verify::{VerifyOptions, verify};
+use outrigger_replica::{
+    KeyRange, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, Replica, StagingDir,
+    StateStore, StoreError,
+};
+use outrigger_wal::disk::{PlainDisk, PlainOptions};
+use outrigger_wal::{VerifyOptions, verify};
 
 use super::{FileStore, Primary, REPLICA, Wire, identity};
 
@@ -21,8 +22,8 @@ pub fn run_until(
     dir: &Path,
     wire: &mut Wire,
     primary: &mut Primary,
-    plan: &Plan,
-    ends: impl FnMut(&Target) -> bool,
+    plan: &RebuildPlan,
+    ends: impl FnMut(&RebuildTarget) -> bool,
 ) -> bool {
     let mut ground = StagingDir::new(dir, open_store).unwrap();
     run_in(&mut ground, wire, primary, plan, |_, answer| answer, ends).unwrap()
@@ -33,17 +34,17 @@ pub fn run_in(
     ground: &mut StagingDir,
     wire: &mut Wire,
     primary: &mut Primary,
-    plan: &Plan,
+    plan: &RebuildPlan,
     mut between: impl FnMut(&mut Primary, Bytes) -> Bytes,
-    mut ends: impl FnMut(&Target) -> bool,
+    mut ends: impl FnMut(&RebuildTarget) -> bool,
 ) -> Result<bool, RebuildError> {
-    let mut target = Target::open(ground, plan.clone())?;
+    let mut target = RebuildTarget::open(ground, plan.clone())?;
     loop {
         match target.next(wire.now, ground)? {
-            NextAction::Ready => return Ok(true),
-            NextAction::Continue => {}
-            NextAction::Wait(until) => wire.now = until,
-            NextAction::Send(body) => {
+            RebuildAction::Ready => return Ok(true),
+            RebuildAction::Continue => {}
+            RebuildAction::Wait(until) => wire.now = until,
+            RebuildAction::Send(body) => {
                 let answer = wire.carry(primary, body);
                 let answer = between(primary, answer);
                 target.handle_response(wire.now, ground, answer)?;

@@ -4,8 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
-use outrigger_replica::store::files::{FileSource, StoreFile, StoreFiles};
-use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError};
+use outrigger_replica::{
+    FileSource, KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError, StoreFile, StoreFiles,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use xxhash_rust::xxh3::xxh3_128;

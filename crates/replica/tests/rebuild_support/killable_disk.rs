@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use outrigger_wal::Micros;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, OpId};
+use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, MemoryDisk, OpId};
 
 /// Number of operations that a process still performs before it is killed.
 #[derive(Clone)]

@@ -19,27 +19,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_net::transport::ConnectionId;
-use outrigger_replica::control::{ControlFile, Identity};
-use outrigger_replica::core::{BackupGrant, BackupRefused, PauseAt};
-use outrigger_replica::log_recovery::recover_log;
-use outrigger_replica::rebuild::{NextAction, Plan, RebuildError, RestoreSink, Staging, Target};
-use outrigger_replica::rules::Rules;
-use outrigger_replica::runtime::UnrepairedRange;
-use outrigger_replica::store::{KeyRange, Pair, PairStore, StateStore, StoreError};
-use outrigger_replica::transfer::{
-    LogSource, ReplicaSummary, StateForm, TransferRequest, TransferResponse, TransferServer,
-    TransferSource,
+use outrigger_net::{ConfigVersion, ConnectionId};
+use outrigger_replica::{
+    BackupGrant, BackupRefused, ControlFile, Identity, KeyRange, LogSource, Pair, PairStore,
+    PauseAt, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaSummary, RestoreSink,
+    Rules, Staging, StateForm, StateStore, StoreError, TransferRequest, TransferResponse,
+    TransferServer, TransferSource, UnrepairedRange, recover_log,
 };
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, OpId};
+use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::format::Block;
-use outrigger_wal::recover::recover;
-use outrigger_wal::verify::{VerifyOptions, verify};
 use outrigger_wal::{
     ClusterId, CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, Lsn, Micros, ShardId,
-    create,
+    VerifyOptions, create, recover, verify,
 };
 
 pub use file_store::FileStore;
@@ -314,8 +305,7 @@ impl Directory {
         store.checkpoint().unwrap();
         directory.store = Some(store);
         let epoch = primary.log.epoch();
-        let mark =
-            outrigger_wal::recover::DurableMark { epoch: epoch.number, lsn: primary.log.durable() };
+        let mark = outrigger_wal::DurableMark { epoch: epoch.number, lsn: primary.log.durable() };
         let control = ControlFile {
             identity: identity(REPLICA),
             epoch,
@@ -490,20 +480,20 @@ impl Wire {
         &mut self,
         primary: &mut Primary,
         directory: &mut Directory,
-        plan: Plan,
-        mut between: impl FnMut(&mut Self, &mut Primary, &mut Target, Bytes) -> Bytes,
-    ) -> Result<Target, RebuildError> {
-        let mut target = Target::open(directory, plan)?;
+        plan: RebuildPlan,
+        mut between: impl FnMut(&mut Self, &mut Primary, &mut RebuildTarget, Bytes) -> Bytes,
+    ) -> Result<RebuildTarget, RebuildError> {
+        let mut target = RebuildTarget::open(directory, plan)?;
         let mut turn = 0;
         for _ in 0..100_000 {
             match target.next(self.now, directory)? {
-                NextAction::Ready => return Ok(target),
-                NextAction::Continue => {}
-                NextAction::Wait(until) => {
+                RebuildAction::Ready => return Ok(target),
+                RebuildAction::Continue => {}
+                RebuildAction::Wait(until) => {
                     assert!(until > self.now);
                     self.now = until;
                 }
-                NextAction::Send(request) => {
+                RebuildAction::Send(request) => {
                     let answer = self.carry(primary, request);
                     let answer = between(self, primary, &mut target, answer);
 
@@ -527,13 +517,13 @@ pub fn body(response: &TransferResponse) -> Bytes {
     response.encode().unwrap()
 }
 
-pub fn plan() -> Plan {
-    let mut plan = Plan::new(identity(REPLICA));
+pub fn plan() -> RebuildPlan {
+    let mut plan = RebuildPlan::new(identity(REPLICA));
     plan.chunk_bytes = 4096;
     plan
 }
 
-pub fn unchanged(_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes) -> Bytes {
+pub fn unchanged(_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes) -> Bytes {
     answer
 }
 

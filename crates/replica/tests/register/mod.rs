@@ -5,12 +5,9 @@
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
-use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{ConfigSink, ConfigStore, Replica};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 
 /// Returns this port on a loopback address that only the calling thread uses. So no other test can

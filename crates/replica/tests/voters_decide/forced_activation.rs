@@ -1,6 +1,6 @@
 //! The forced activation of a standby that is not in sync says that commits may be lost.
 
-use outrigger_replica::config::voters::ReplicaPosition;
+use outrigger_replica::voters::ReplicaPosition;
 
 use super::{A, ALL, B, FORCE, TestQuorum, without};
 

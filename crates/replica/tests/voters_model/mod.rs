@@ -10,9 +10,9 @@
 
 mod world;
 
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::config::voters::{PaxosRequest, RegisterValue};
-use outrigger_replica::rules::Rules;
+use outrigger_net::ConfigVersion;
+use outrigger_replica::Rules;
+use outrigger_replica::voters::{PaxosRequest, RegisterValue};
 use outrigger_wal::Epoch;
 use stateright::{Checker, Model, Property};
 use world::{Change, NODES, World};
@@ -318,7 +318,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "soak: needs a release build")]
 fn every_rule_is_necessary() {
-    use outrigger_replica::rules::Rule;
+    use outrigger_replica::Rule;
 
     let small = Bounds { proposals: 1, crashes: 0, ..BOUNDS };
     for rule in Rule::VOTERS {

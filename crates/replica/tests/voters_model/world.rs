@@ -18,17 +18,13 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::config::voters::{
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::voters::{
     Acceptor, Action, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
     VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_replica::rules::Rules;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, Micros};
+use outrigger_replica::{Initiator, Rules};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Micros};
 
 pub(crate) const VOTERS: usize = 3;
 const CLUSTER: ClusterId = ClusterId(0xC1);

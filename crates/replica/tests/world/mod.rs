@@ -2,18 +2,17 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 
 use bytes::Bytes;
-use outrigger_net::message::{Capabilities, Envelope, History, Message, Role as PeerRole};
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{
+    Capabilities, ConfigVersion, Envelope, History, Message, MinInSync, ReplicaInfo, ReplicaKind,
+    Role as PeerRole, ShardConfig,
 };
-use outrigger_replica::control::{ControlFile, Identity};
-use outrigger_replica::core::{Action, CoreOptions, Input, LinkId, ReplicaCore, Role};
-use outrigger_replica::rules::Rules;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, OpId};
-use outrigger_wal::recover::{DurableMark, recover};
+use outrigger_replica::{
+    Action, ControlFile, CoreOptions, Identity, Input, LinkId, ReplicaCore, Role, Rules,
+};
+use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Epoch, InstanceId, LogId, Lsn, Micros, ShardId, create,
+    ClusterId, CreateOptions, DurableMark, Epoch, InstanceId, LogId, Lsn, Micros, ShardId, create,
+    recover,
 };
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(9);

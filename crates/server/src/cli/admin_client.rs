@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches, arg};
 use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request, Task};
-use outrigger_cluster::admin_rpc::ask;
-use outrigger_cluster::catalog::tables::HistoryEntry;
+use outrigger_cluster::{HistoryEntry, ask_coordinator};
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::identity::{Certificates, ProcessKind};
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_node::{Certificates, ProcessKind};
+use outrigger_replica::{Denial, DenialReason};
 use serde_json::json;
 
 use super::context::{ClusterOptions, Context};
@@ -135,7 +134,13 @@ impl AdminClient {
     }
 
     async fn send(&self, request: &Request) -> Result<Answer, Error> {
-        Ok(ask(&self.cluster, &self.address.coordinator, request, self.timeouts.response()).await?)
+        Ok(ask_coordinator(
+            &self.cluster,
+            &self.address.coordinator,
+            request,
+            self.timeouts.response(),
+        )
+        .await?)
     }
 
     /// Returns the name for a plan. The coordinator is asked, because an address may lead to

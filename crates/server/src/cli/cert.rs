@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, value_parser};
-use outrigger_cluster::config::{self, ClusterConfig};
-use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+use outrigger_cluster::{ClusterConfig, read_config};
+use outrigger_node::{CertificateAuthority, Subject};
 use serde_json::json;
 
 use super::admin_client::DryRun;
@@ -54,7 +54,7 @@ impl Cert {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let mut hosts = self.host;
         if let Some(file) = &self.cluster {
-            let cluster: ClusterConfig = config::read(file)?;
+            let cluster: ClusterConfig = read_config(file)?;
             hosts.extend(cluster.hosts.iter().map(|host| host.name().to_owned()));
         }
 

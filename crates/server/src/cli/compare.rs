@@ -5,10 +5,10 @@
 
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::comparison::compare;
-use outrigger_net::message::Role;
+use outrigger_cluster::compare_replicas;
+use outrigger_net::Role;
 use outrigger_net::rpc::RpcTarget;
-use outrigger_replica::compare::{Comparison, ComparisonReport};
+use outrigger_replica::{Comparison, ComparisonReport};
 use outrigger_wal::ShardId;
 
 use super::admin_client::AdminClient;
@@ -60,7 +60,8 @@ impl Compare {
                 let targets = [&target(&state, primary), &target(&state, mirror)];
                 let patience = self.client.timeouts.response();
                 let report =
-                    compare(&self.client.cluster, Comparison::new(), targets, patience).await;
+                    compare_replicas(&self.client.cluster, Comparison::new(), targets, patience)
+                        .await;
 
                 let result = match &report {
                     Ok(ComparisonReport { difference: None, .. }) => "equal",

@@ -9,11 +9,10 @@ use std::{env, fs};
 
 use clap::{Args, Subcommand};
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::catalog::tables::Host;
-use outrigger_cluster::config::{self, ClusterConfig};
 use outrigger_cluster::placement::CATALOG;
-use outrigger_node::process;
-use outrigger_wal::disk::{plain, private};
+use outrigger_cluster::{ClusterConfig, Host, read_config};
+use outrigger_node::build_runtime;
+use outrigger_wal::disk::{replace, write_private};
 use serde::{Deserialize, Serialize};
 
 use super::admin_client::{AdminClient, DryRun};
@@ -129,7 +128,7 @@ impl Context {
     }
 
     pub(super) fn from_file(path: &Path) -> Result<Self, Error> {
-        let config: ClusterConfig = config::read(path)?;
+        let config: ClusterConfig = read_config(path)?;
         let agents = config.hosts.iter().map(|host| (host.name().to_owned(), host.agent.clone()));
         let places: Vec<_> = config.catalog_addresses().map(|list| list.join(",")).collect();
         Ok(Self {
@@ -258,13 +257,13 @@ fn current() -> Option<String> {
 fn write(path: &Path, text: &str) -> Result<(), Error> {
     let new = path.with_extension(std::process::id().to_string());
     fs::create_dir_all(directory())
-        .and_then(|()| private::write(&new, text))
-        .and_then(|()| plain::replace(&new, path).map_err(std::io::Error::other))
+        .and_then(|()| write_private(&new, text))
+        .and_then(|()| replace(&new, path).map_err(std::io::Error::other))
         .map_err(|cause| Error::file("cannot be written", path, cause))
 }
 
 fn parse_name(name: &str) -> Result<String, &'static str> {
-    if !outrigger_net::peer_identity::is_valid_name(name) {
+    if !outrigger_net::is_valid_name(name) {
         return Err("use letters, digits, '.', '_' and '-'");
     }
     Ok(name.to_owned())
@@ -308,7 +307,7 @@ impl Contexts {
                 return Ok(Verdict::Good);
             }
             Verb::Save(Named { name }) => {
-                let state = process::runtime()?.block_on(client.state())?;
+                let state = build_runtime()?.block_on(client.state())?;
                 (name, client.address.with_state(&state))
             }
             Verb::Use(Named { name }) | Verb::Delete(Named { name }) => {

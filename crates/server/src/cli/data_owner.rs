@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use outrigger_cluster::daemon::exit_report::is_child_of_agent;
+use outrigger_cluster::is_child_of_agent;
 
 use crate::Error;
 

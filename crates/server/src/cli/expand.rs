@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterSpec, ClusterState, Task};
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance};
 use outrigger_cluster::placement::{HostSpec, Layout, Mirroring, Role, expand};
+use outrigger_cluster::{Dbid, DesiredState, Instance};
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{

@@ -3,9 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use outrigger_node::group::admin::{GroupState, NodeReport};
-use outrigger_node::group::{MemberKind, NodeRole};
-use outrigger_node::process;
+use outrigger_node::{GroupState, MemberKind, NodeReport, NodeRole, build_runtime};
 use outrigger_wal::Lsn;
 
 use super::admin_client::{Caller, DryRun, Timeouts};
@@ -82,7 +80,7 @@ impl Group {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let caller = Caller::load(self.tls.as_deref())?;
         let limit = self.timeouts.stall();
-        let runtime = process::runtime()?;
+        let runtime = build_runtime()?;
         let state = runtime.block_on(GroupState::read(&self.peers, caller.tls()))?;
         let plan = |steps: String| self.dry_run.stop_for("", &steps, self.json);
 

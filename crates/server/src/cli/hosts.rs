@@ -3,14 +3,13 @@
 use std::path::Path;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_cluster::catalog::tables::{self, Dbid};
-use outrigger_cluster::config::{self, ClusterConfig};
-use outrigger_cluster::machine_rpc::{MachineRequest, PROBE_TIMEOUT, ask_machine};
 use outrigger_cluster::placement::HostSpec;
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, AgentTarget, ClusterConfig, Dbid, Host, Instance, MachineRequest,
+    PROBE_TIMEOUT, ask_agent, ask_machine, read_config,
+};
 use outrigger_net::rpc::RpcClient;
-use outrigger_replica::config::Denial;
+use outrigger_replica::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 
@@ -21,19 +20,19 @@ use crate::launcher::catalog_hosts;
 /// Returns the hosts of a cluster file, as the planner and as the catalog represent them.
 pub(super) fn hosts_from_file(
     path: &Path,
-) -> Result<(ClusterConfig, Vec<(HostSpec, tables::Host)>), Error> {
-    let config: ClusterConfig = config::read(path)?;
+) -> Result<(ClusterConfig, Vec<(HostSpec, Host)>), Error> {
+    let config: ClusterConfig = read_config(path)?;
     let hosts = catalog_hosts(&config).collect();
     Ok((config, hosts))
 }
 
 /// Returns those of these hosts that are not in the catalog.
-pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<tables::Host>) -> Vec<tables::Host> {
+pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<Host>) -> Vec<Host> {
     let known = |name: &str| state.hosts.iter().any(|member| member.host.name == name);
     // A file that only lists hosts must not make them run another program than the others.
     let program = state.hosts.first().map(|member| member.host.program.clone()).unwrap_or_default();
     let new = hosts.into_iter().filter(|host| !known(&host.name));
-    new.map(|host| tables::Host { program: program.clone(), ..host }).collect()
+    new.map(|host| Host { program: program.clone(), ..host }).collect()
 }
 
 /// Checks that the hosts which a command names belong to the coordinator that has answered. That
@@ -44,7 +43,7 @@ pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<tables::Host>) -> Vec<t
 pub(super) async fn check_same_cluster(
     client: &AdminClient,
     state: &ClusterState,
-    named: &[tables::Host],
+    named: &[Host],
 ) -> Result<(), Error> {
     if is_same_cluster(client, state, named).await? {
         Ok(())
@@ -57,7 +56,7 @@ pub(super) async fn check_same_cluster(
 pub(super) async fn is_same_cluster(
     client: &AdminClient,
     state: &ClusterState,
-    named: &[tables::Host],
+    named: &[Host],
 ) -> Result<bool, Error> {
     let listed: Vec<_> =
         state.hosts.iter().flat_map(|member| &member.host.agent_addresses).collect();
@@ -119,7 +118,7 @@ pub(super) async fn check_file_is_of_cluster(
 }
 
 /// Returns the agent of a host. A host that was given by an address alone has that as its name.
-pub(super) fn agent_of(cluster: &RpcClient, host: &tables::Host) -> AgentTarget {
+pub(super) fn agent_of(cluster: &RpcClient, host: &Host) -> AgentTarget {
     if host.agent_addresses.contains(&host.name) {
         AgentTarget::at(cluster, &host.agent_addresses)
     } else {
@@ -133,7 +132,7 @@ pub(super) fn agent_of(cluster: &RpcClient, host: &tables::Host) -> AgentTarget 
 /// The agent cannot be reached, or refuses.
 pub(super) async fn ask_host(
     client: &AdminClient,
-    host: &tables::Host,
+    host: &Host,
     ask: &AgentRequest,
 ) -> Result<AgentResponse, Error> {
     if host.agent_addresses.is_empty() {
@@ -156,8 +155,8 @@ pub(super) async fn ask_host(
 pub(super) async fn check_data_dirs(
     client: &AdminClient,
     state: &ClusterState,
-    new_hosts: &[tables::Host],
-    rows: &[(Dbid, tables::Instance)],
+    new_hosts: &[Host],
+    rows: &[(Dbid, Instance)],
 ) -> Result<(), Error> {
     for host in state.hosts.iter().map(|member| &member.host).chain(new_hosts) {
         let here = rows.iter().filter(|(_, row)| row.host == host.name);
@@ -176,7 +175,7 @@ pub(super) async fn check_data_dirs(
 pub(super) async fn claim_agents(
     client: &AdminClient,
     state: &ClusterState,
-    hosts: &[tables::Host],
+    hosts: &[Host],
 ) -> Result<(), Error> {
     if !hosts.is_empty() {
         let known =

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use outrigger_archive::{Location, Plan, Target};
-use outrigger_cluster::archive::restore::RestoreRequest;
+use outrigger_cluster::RestoreRequest;
 use outrigger_cluster::placement::{
     CATALOG, FailureImpact, HostLoss, Layout, PlacedInstance, Role, failure_impact,
 };
@@ -107,7 +107,7 @@ impl Init {
             ));
         }
 
-        let runtime = outrigger_node::process::runtime()?;
+        let runtime = outrigger_node::build_runtime()?;
         let request = request.or(follow);
         let prepare = |request: RestoreRequest| {
             let found = EarlierRestore::find(&caller, &config, &request, self.timeouts.response());

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
-use outrigger_cluster::daemon::signals::Signals;
-use outrigger_kv::client::{Client, ClientError, ClientOptions};
-use outrigger_kv::connector::Route;
-use outrigger_kv::export;
-use outrigger_kv::protocol::{Answer, Change, MAX_ROWS, ReadConsistency, Request};
-use outrigger_node::process;
-use outrigger_replica::runtime::SyncLevel;
+use outrigger_cluster::Signals;
+use outrigger_kv::{
+    Answer, Change, Client, ClientError, ClientOptions, MAX_ROWS, ReadConsistency, Request, Route,
+    row_to_json,
+};
+use outrigger_node::build_runtime;
+use outrigger_replica::SyncLevel;
 use outrigger_wal::ShardId;
 use serde_json::json;
 
@@ -173,7 +173,7 @@ impl Kv {
             tls: self.admin.cluster.tls().cloned(),
         })?;
 
-        let runtime = process::runtime()?;
+        let runtime = build_runtime()?;
         let change = match &self.verb {
             Verb::Put { key, .. } => Some(format!("write the row {key:?}")),
             Verb::Delete { key, .. } => Some(format!("delete the row {key:?}")),
@@ -238,7 +238,7 @@ impl Kv {
                     u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
                 match read(Request::Read { key: key.clone(), consistency, timeout_millis })? {
                     Answer::Value(Some(value)) if json => {
-                        print_json(&export::to_json(&key, &value))?;
+                        print_json(&row_to_json(&key, &value))?;
                         Ok(Verdict::Good)
                     }
                     Answer::Value(Some(value)) => {
@@ -284,7 +284,7 @@ fn scan(
         left = left.saturating_sub(rows.len() as u64);
         for (key, value) in &rows {
             if json {
-                lines.json(&export::to_json(key, value))?;
+                lines.json(&row_to_json(key, value))?;
                 continue;
             }
             let key = String::from_utf8_lossy(key);

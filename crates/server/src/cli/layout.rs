@@ -12,12 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::catalog::tables::{self, Dbid, DesiredState, Instance, Rebuild};
 use outrigger_cluster::placement::{
     Directories, HOST_PLACEHOLDER, HostSpec, InstanceLocation, Layout, Mirroring, PlacedInstance,
     Ports, Role,
 };
-use outrigger_cluster::settings;
+use outrigger_cluster::{Dbid, DesiredState, Host, Instance, Rebuild, setting_number};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::page::{Cell, Label, Page, Row};
@@ -53,11 +52,11 @@ pub(super) fn existing_layout(state: &ClusterState) -> Layout {
     let data = || instances.iter().filter(|placed| placed.shard != CATALOG);
     let lowest = data().filter(|placed| placed.role == Role::Primary);
     let lowest = lowest.map(|placed| placed.location.port).min().unwrap_or(0);
-    let port =
-        |name, other| match u16::try_from(settings::number(&state.settings, name).unwrap_or(0)) {
-            Ok(port) if port > 0 => port,
-            _ => other,
-        };
+    let port = |name, other| match u16::try_from(setting_number(&state.settings, name).unwrap_or(0))
+    {
+        Ok(port) if port > 0 => port,
+        _ => other,
+    };
 
     let after = free_port_base(&hosts, &instances, primaries_per_host);
     Layout {
@@ -74,7 +73,7 @@ pub(super) fn existing_layout(state: &ClusterState) -> Layout {
 }
 
 /// Returns a host of the catalog for the planner.
-fn host(row: &tables::Host, segments: bool) -> HostSpec {
+fn host(row: &Host, segments: bool) -> HostSpec {
     let agent = row.agent_addresses.first().and_then(|agent| agent.rsplit_once(':'));
     HostSpec {
         name: row.name.clone(),
@@ -226,7 +225,7 @@ pub(super) fn new_row(
 ) -> Result<Instance, Error> {
     Ok(Instance {
         shard,
-        instance: InstanceId(outrigger_node::data_dir::random()?),
+        instance: InstanceId(outrigger_node::random()?),
         preferred_role: preferred,
         host: place.host.clone(),
         addresses: layout.addresses(place),

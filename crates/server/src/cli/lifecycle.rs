@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterState, InstanceState, OperationId, Outcome, Task};
-use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceStatus, ProcessState};
-use outrigger_cluster::catalog::tables::{DesiredState, Host};
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, DesiredState, Host, InstanceStatus, ProcessState,
+};
 use outrigger_node::ErrorKind;
 use tokio::time::{Instant, sleep, timeout};
 

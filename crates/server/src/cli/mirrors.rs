@@ -9,12 +9,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterSpec, ClusterState, RecoverMode, Replacement, ReplicaPlan};
-use outrigger_cluster::catalog::tables::{Dbid, Instance};
 use outrigger_cluster::placement::{
     InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role, add_mirrors,
     move_mirrors,
 };
-use outrigger_cluster::settings::MirroringPolicy;
+use outrigger_cluster::{Dbid, Instance, MirroringPolicy};
 use outrigger_node::settings::SettingValue;
 use outrigger_wal::{InstanceId, ShardId};
 

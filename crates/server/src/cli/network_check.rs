@@ -6,11 +6,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use outrigger_cluster::agent::{AgentRequest, AgentResponse, NetworkView};
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_cluster::catalog::tables::Host;
+use outrigger_cluster::{AgentRequest, AgentResponse, AgentTarget, Host, NetworkView, ask_agent};
 use outrigger_net::rpc::RpcClient;
-use outrigger_net::transport::split_address;
+use outrigger_net::split_address;
 use outrigger_wal::ClusterId;
 
 use crate::Error;
@@ -113,7 +111,7 @@ fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Op
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::agent::ResolvedAddress;
+    use outrigger_cluster::ResolvedAddress;
 
     use super::*;
 

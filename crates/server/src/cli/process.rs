@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::config::{self, AgentConfig, InstanceConfig};
-use outrigger_cluster::daemon::signals::Stop;
-use outrigger_cluster::daemon::{self, StartMode};
+use outrigger_cluster::{
+    AgentConfig, INIT_VARIABLE, InstanceConfig, StartMode, Stop, read_config, run_agent,
+    run_coordinator, run_instance,
+};
 
 use super::monitoring::pages::{self, PageOptions};
 use crate::output::{self, announce};
@@ -19,7 +20,7 @@ pub(super) struct Process {
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// Create the data directory first; it must be empty or missing
-    #[arg(long, env = daemon::INIT_VARIABLE, hide_env = true)]
+    #[arg(long, env = INIT_VARIABLE, hide_env = true)]
     init: bool,
     /// Kill this process when its parent, which has this process id, ends
     #[arg(long, value_name = "PID", hide = true)]
@@ -41,16 +42,16 @@ pub(super) struct Agent {
 
 impl Agent {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let config: AgentConfig = config::read(&self.config)?;
+        let config: AgentConfig = read_config(&self.config)?;
         super::data_owner::become_owner(&config.data_dir)?;
         if let Some(parent) = self.die_with {
-            daemon::signals::die_with(parent)?;
+            outrigger_cluster::die_with(parent)?;
         }
 
         output::log_to_stderr(&config.log)?;
         pages::serve(&page_options(&config));
 
-        let stop = daemon::agent::run(&config, self.die_with.is_some(), announce)?;
+        let stop = run_agent(&config, self.die_with.is_some(), announce)?;
         verdict(stop, SHUT_DOWN)
     }
 }
@@ -59,7 +60,7 @@ impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
         let config = self.begin(true)?;
         let router = outrigger_kv::start_router;
-        let stop = daemon::coordinator::run(&config, self.start_mode(), router, announce)?;
+        let stop = run_coordinator(&config, self.start_mode(), router, announce)?;
         verdict(stop, SHUT_DOWN)
     }
 
@@ -67,8 +68,7 @@ impl Process {
         let config = self.begin(false)?;
         let mode = self.start_mode();
         let open = &outrigger_kv::open_application;
-        let stop =
-            daemon::instance::run(&config, &self.config, mode, self.incarnation, open, announce)?;
+        let stop = run_instance(&config, &self.config, mode, self.incarnation, open, announce)?;
         verdict(stop, SHUT_DOWN)
     }
 
@@ -88,10 +88,10 @@ impl Process {
 
     pub(super) fn restore(self) -> Result<Verdict, Error> {
         self.prepare("warn")?;
-        outrigger_cluster::archive::restore::run(
+        outrigger_cluster::run_restore(
             &self.config,
             &outrigger_kv::open_store,
-            Some(outrigger_kv::store::FOLLOW_MARKS),
+            Some(outrigger_kv::FOLLOW_MARKS),
         )?;
         Ok(Verdict::Good)
     }
@@ -102,7 +102,7 @@ impl Process {
 
     fn prepare(&self, log: &str) -> Result<(), Error> {
         if let Some(parent) = self.die_with {
-            daemon::signals::die_with(parent)?;
+            outrigger_cluster::die_with(parent)?;
         }
         output::log_to_stderr(log)
     }

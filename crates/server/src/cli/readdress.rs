@@ -10,21 +10,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::admin::Request;
-use outrigger_cluster::agent::{
-    AgentRequest, AgentResponse, InstanceSpec, ProcessState, StoredCatalogBackup,
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, CATALOG, CatalogBackup,
+    CatalogState, Dbid, DesiredState, Host, Instance, InstanceSpec, MachineReport, MachineRequest,
+    PROBE_TIMEOUT, ProcessState, StoredCatalogBackup, addresses_in_use, ask_agent, ask_machine,
+    find_neighbours, readdressed,
 };
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_cluster::archive::ArchiveSettings;
-use outrigger_cluster::catalog::addresses::{addresses_in_use, readdressed};
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Host, Instance};
-use outrigger_cluster::catalog::{CatalogBackup, CatalogState};
-use outrigger_cluster::coordinator::CATALOG;
-use outrigger_cluster::machine_rpc::{
-    MachineReport, MachineRequest, PROBE_TIMEOUT, ask_machine, find_neighbours,
-};
-use outrigger_net::message::Role;
+use outrigger_net::Role;
 use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
-use outrigger_replica::config::Denial;
+use outrigger_replica::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -277,7 +271,7 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
 
     match renamed {
         Some(cluster) => Ok(cluster),
-        None => Ok(ClusterId(outrigger_node::data_dir::random()?)),
+        None => Ok(ClusterId(outrigger_node::random()?)),
     }
 }
 

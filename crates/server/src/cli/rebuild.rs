@@ -4,11 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use outrigger_cluster::config::InstanceConfig;
-use outrigger_cluster::daemon::exit_report::is_child_of_agent;
-use outrigger_cluster::daemon::rebuild::run;
-use outrigger_node::rebuild::{Options, RebuildProgress};
-use outrigger_replica::rebuild::Mode;
+use outrigger_cluster::{InstanceConfig, is_child_of_agent, run_rebuild};
+use outrigger_node::{RebuildOptions, RebuildProgress};
+use outrigger_replica::RebuildMode;
 use serde::Serialize;
 
 use super::Timeouts;
@@ -73,7 +71,7 @@ impl Rebuild {
             super::data_owner::become_owner(existing)?;
         }
         if let Some(parent) = self.die_with {
-            outrigger_cluster::daemon::signals::die_with(parent)?;
+            outrigger_cluster::die_with(parent)?;
         }
         output::log_to_stderr(&config.agent.log)?;
 
@@ -93,12 +91,12 @@ impl Rebuild {
         }
 
         self.confirm.dry_run.stop_for("", &format!("rebuild {}", dir.display()), false)?;
-        let options = Options {
+        let options = RebuildOptions {
             from: self.from,
             mode: match self.mode {
                 ModeArg::Auto => None,
-                ModeArg::Differential => Some(Mode::Differential),
-                ModeArg::Full => Some(Mode::Full),
+                ModeArg::Differential => Some(RebuildMode::Differential),
+                ModeArg::Full => Some(RebuildMode::Full),
             },
             bytes_per_second: self.max_rate,
             identity: Some(config.identity),
@@ -115,7 +113,7 @@ impl Rebuild {
         };
 
         super::process::verdict(
-            run(&config, &options)?,
+            run_rebuild(&config, &options)?,
             "the fetched data is kept; run the same command again to resume",
         )
     }

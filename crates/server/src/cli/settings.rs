@@ -4,7 +4,7 @@
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterState, Request};
-use outrigger_cluster::settings;
+use outrigger_cluster::{LAYOUT, setting_number, settings_table};
 use outrigger_node::settings::Setting;
 
 use super::admin_client::{AdminClient, DryRun};
@@ -29,7 +29,7 @@ fn parse_assignment(text: &str) -> Result<(String, u64), String> {
     let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
     let name = name.trim();
     let value = value.trim();
-    let value = Setting::find(settings::table(), name)?.parse(value)?;
+    let value = Setting::find(settings_table(), name)?.parse(value)?;
     Ok((name.to_owned(), value))
 }
 
@@ -58,8 +58,8 @@ fn page(state: &ClusterState) -> Page {
         }
     };
     let row = |setting: &Setting| {
-        let value = match settings::number(&state.settings, setting.name) {
-            None if settings::LAYOUT.contains(&setting.name) => "not recorded".into(),
+        let value = match setting_number(&state.settings, setting.name) {
+            None if LAYOUT.contains(&setting.name) => "not recorded".into(),
             number => cell(setting, number.unwrap_or(setting.default)),
         };
         Row::new([
@@ -71,7 +71,7 @@ fn page(state: &ClusterState) -> Page {
     };
 
     let mut page = Page::default();
-    page.rows("settings", "", COLUMNS, settings::table().iter().map(row).collect());
+    page.rows("settings", "", COLUMNS, settings_table().iter().map(row).collect());
     page
 }
 

@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, ReplicaPlan, Request};
-use outrigger_cluster::admin_rpc::ask;
-use outrigger_cluster::catalog::tables::{DesiredState, Instance};
-use outrigger_cluster::placement::InstanceLocation;
-use outrigger_cluster::placement::Role;
+use outrigger_cluster::placement::{InstanceLocation, Role};
+use outrigger_cluster::{DesiredState, Instance, ask_coordinator};
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
@@ -200,7 +198,9 @@ impl ActivateStandby {
 
         // A coordinator that is forced still answers in its old epoch for a moment.
         let old_epoch = if self.force { self.serving_epoch().await } else { None };
-        let text = match ask(&self.client.cluster, &self.standby, &request, time_limit).await? {
+        let text = match ask_coordinator(&self.client.cluster, &self.standby, &request, time_limit)
+            .await?
+        {
             Answer::Done { text } => text,
             answer => return Err(answer_error(answer)),
         };
@@ -222,7 +222,8 @@ impl ActivateStandby {
     /// Returns the epoch in which the process serves as the coordinator, if it does.
     async fn serving_epoch(&self) -> Option<u64> {
         let max_wait = self.client.timeouts.response();
-        match ask(&self.client.cluster, &self.standby, &Request::State, max_wait).await {
+        match ask_coordinator(&self.client.cluster, &self.standby, &Request::State, max_wait).await
+        {
             Ok(Answer::State(state)) => Some(state.coordinator_epoch),
             _ => None,
         }

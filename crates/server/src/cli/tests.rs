@@ -71,7 +71,7 @@ fn the_help_has_daily_verbs_first_and_daemons_last() {
 
 #[test]
 fn a_read_is_linearizable_unless_asked_otherwise() {
-    use outrigger_kv::protocol::ReadConsistency;
+    use outrigger_kv::ReadConsistency;
     let matches = command().get_matches_from(["outrigger", "kv", "get", "a"]);
     let get = matches.subcommand_matches("kv").unwrap().subcommand_matches("get").unwrap();
     assert_eq!(get.get_one("read"), Some(&ReadConsistency::Linearizable));

@@ -3,10 +3,9 @@
 //! Each process is asked itself, so a program that is installed and not started yet does not show.
 
 use clap::Args;
-use outrigger_net::message::Role;
-use outrigger_net::peer_identity::agent_id;
 use outrigger_net::rpc::{RpcError, RpcTarget};
-use outrigger_node::release::{Release, ReleaseRequest};
+use outrigger_net::{Role, agent_id};
+use outrigger_node::{Release, ReleaseRequest};
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request, VoteState, VoteStatus};
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_replica::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, DryRun};

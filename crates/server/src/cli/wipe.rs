@@ -5,9 +5,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
-use outrigger_cluster::archive::ArchiveSettings;
-use outrigger_cluster::catalog::tables::Host;
+use outrigger_cluster::{AgentRequest, AgentResponse, ArchiveSettings, Host, ProcessState};
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{ask_host, hosts_from_file};

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use outrigger_archive::Time;
-use outrigger_kv::connector::Route;
-use outrigger_kv::protocol::Change;
+use outrigger_kv::{Change, Route};
 use outrigger_testkit::{Cluster, ClusterSpec, Error, Load, Row, ensure};
 use serde_json::json;
 use tokio::task::JoinSet;

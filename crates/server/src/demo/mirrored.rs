@@ -5,10 +5,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{DesiredState, Rebuild};
 use outrigger_cluster::placement::{CATALOG, Role};
-use outrigger_kv::protocol::ReplicaJoin;
+use outrigger_cluster::{DesiredState, ProcessState, Rebuild};
+use outrigger_kv::ReplicaJoin;
 use outrigger_testkit::{
     Ack, Error, Load, acting_replica, ensure, find_shard, longest_pause, retry, switched_shards,
 };

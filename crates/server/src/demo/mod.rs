@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use crate::{Error, Verdict};
 use clap::{Args, ValueEnum, value_parser};
-use outrigger_cluster::daemon::signals::Signals;
-use outrigger_node::process;
+use outrigger_cluster::Signals;
+use outrigger_node::build_runtime;
 use outrigger_testkit::{Cluster, ClusterSpec, MemorySampler};
 
 use self::story::Story;
@@ -108,7 +108,7 @@ impl Demo {
         let rows = rows.collect::<Result<_, _>>()?;
         let kill = self.choose_kill()?;
 
-        let runtime = process::runtime()?;
+        let runtime = build_runtime()?;
         let mut signals = {
             let _within = runtime.enter();
             Signals::new()?

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use outrigger_cluster::catalog::tables::Dbid;
+use outrigger_cluster::Dbid;
 use outrigger_cluster::placement::{CATALOG, Role};
 use outrigger_testkit::{
     Cluster, Error, Load, MemorySampler, Row, Verification, WritePath, Writer, ensure, retry,

@@ -4,11 +4,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid};
 use outrigger_cluster::placement::CATALOG;
+use outrigger_cluster::{ClusterRunState, Dbid, ProcessState};
 use outrigger_testkit::{Error, Load, ensure, retry};
-use outrigger_wal::disk::plain::move_to;
+use outrigger_wal::disk::move_to;
 
 use super::MAX_WAIT;
 use super::report::Summary;

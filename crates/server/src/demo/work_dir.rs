@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::Error;
-use outrigger_wal::disk::plain;
+use outrigger_wal::disk::remove_all;
 
 use crate::output::print_error;
 
@@ -58,7 +58,7 @@ impl WorkDir {
         for entry in std::fs::read_dir(&self.path)? {
             let entry = entry?;
             if entry.file_name().to_str().is_some_and(is_demo_entry) {
-                plain::remove_all(&entry.path()).map_err(std::io::Error::other)?;
+                remove_all(&entry.path()).map_err(std::io::Error::other)?;
             }
         }
         self.created.iter().try_for_each(std::fs::remove_dir)

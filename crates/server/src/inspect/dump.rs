@@ -7,8 +7,7 @@ use std::path::Path;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use outrigger_wal::format::{Block, Record, RecordFlag};
-use outrigger_wal::verify::blocks;
-use outrigger_wal::{Lsn, Wal};
+use outrigger_wal::{Lsn, Wal, scan_blocks};
 use serde::Serialize;
 
 use super::{log_directory, open};
@@ -77,7 +76,7 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
             .map_err(|error| Error::log(&directory, error))?,
     };
 
-    let mut walk = blocks(&mut disk, from).map_err(|error| Error::log(&directory, error))?;
+    let mut walk = scan_blocks(&mut disk, from).map_err(|error| Error::log(&directory, error))?;
     let limit = options.limit.unwrap_or(u64::MAX);
     let mut printed = 0;
     let mut failed = None;

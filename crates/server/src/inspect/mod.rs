@@ -9,7 +9,7 @@ mod verify;
 
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
+use outrigger_wal::disk::{PlainDisk, PlainOptions};
 
 use crate::Error;
 

@@ -7,10 +7,9 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::store as kv;
-use outrigger_replica::store::StateStore;
-use outrigger_wal::disk::lock::DirLock;
+use outrigger_kv::{LsmOptions, LsmStore, row_range};
+use outrigger_replica::StateStore;
+use outrigger_wal::disk::DirLock;
 use serde::Serialize;
 
 use crate::output::Lines;
@@ -48,7 +47,7 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
     let _lock = DirLock::acquire(dir)?;
     let failed = |error| Error::at(&directory, error);
     let store = LsmStore::open(&directory, LsmOptions::default()).map_err(failed)?;
-    let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
+    let rows = store.snapshot(&row_range()).map_err(failed)?;
     let mut lines = Lines::new();
     let head = Head { applied_lsn: rows.at().0 };
 

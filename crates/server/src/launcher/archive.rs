@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use outrigger_archive::{Archive, ArchiveError, Location, detached};
 use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::admin_rpc;
-use outrigger_cluster::archive::ArchiveReport;
+use outrigger_cluster::{ArchiveReport, ask_coordinator};
 use outrigger_net::rpc::RpcClient;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep, timeout};
@@ -40,7 +39,7 @@ pub(crate) async fn report(
     address: &str,
     max_wait: Duration,
 ) -> Result<Option<ArchiveReport>, Error> {
-    match admin_rpc::ask(cluster, address, &Request::Diagnostics, max_wait).await? {
+    match ask_coordinator(cluster, address, &Request::Diagnostics, max_wait).await? {
         Answer::Diagnostics(diagnostics) => Ok(ArchiveReport::of(&diagnostics)),
         _ => Err(Error::refused("the coordinator does not tell the status of its archive")),
     }

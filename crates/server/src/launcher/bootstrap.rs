@@ -10,23 +10,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, InstanceState, Request, Task};
-use outrigger_cluster::admin_rpc;
-use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent, read_voters};
-use outrigger_cluster::archive::{ArchiveSettings, FollowSettings};
-use outrigger_cluster::catalog::CatalogBackup;
-use outrigger_cluster::catalog::tables::{ClusterRunState, DesiredState, Host, Instance};
-use outrigger_cluster::config::{self, ClusterConfig};
 use outrigger_cluster::placement::{CATALOG, HostSpec, Layout, PlacedInstance, Role, plan};
-use outrigger_net::rpc::{Encoding, RpcClient};
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, CatalogBackup, ClusterConfig,
+    ClusterRunState, DesiredState, FollowSettings, Host, Instance, InstanceSpec, ProcessState,
+    ask_agent, ask_coordinator, read_config, read_voters,
 };
-use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterList};
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_net::rpc::{Encoding, RpcClient};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::voters::{Acceptor, RegisterValue, VoterList};
+use outrigger_replica::{Denial, DenialReason};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId};
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -47,7 +42,7 @@ const REPEAT: &str = "remove the cause, then run `outrigger init` again";
 /// # Errors
 /// The file is wrong, or its hosts do not suffice.
 pub(crate) fn plan_cluster(file: &Path) -> Result<(ClusterConfig, Layout), Error> {
-    let config: ClusterConfig = config::read(file)?;
+    let config: ClusterConfig = read_config(file)?;
     let layout = plan(&config.layout_request())
         .map_err(|refusal| Error::Plan { path: file.to_owned(), refusal: Box::new(refusal) })?;
     Ok((config, layout))
@@ -95,7 +90,7 @@ async fn wait_in_sync(
     address: &str,
 ) -> Result<ClusterState, Error> {
     let ClusterCreation { ref client, show_progress, timeout, .. } = *creation;
-    let ask = async |request| admin_rpc::ask(client, address, &request, REQUEST_TIMEOUT).await;
+    let ask = async |request| ask_coordinator(client, address, &request, REQUEST_TIMEOUT).await;
     let progress = WaitProgress::new("waiting for the instances", show_progress);
     let mut first_exit = None;
     let until = Instant::now() + timeout;
@@ -191,7 +186,7 @@ async fn existing_or_new_cluster(
     let mut found = found.into_iter();
     match (found.next(), found.next()) {
         (Some(cluster), None) => Ok(cluster),
-        (None, _) => Ok(ClusterId(outrigger_node::data_dir::random()?)),
+        (None, _) => Ok(ClusterId(outrigger_node::random()?)),
         (Some(one), Some(other)) => Err(Error::Partial(format!(
             "the agents belong to several clusters ({one}, {other}); give the new cluster its \
              own agents"
@@ -430,7 +425,7 @@ impl<'a> ClusterCreation<'a> {
         // The coordinator may be reachable on one network only.
         for address in addresses.iter().cycle() {
             let answer =
-                admin_rpc::ask(&self.client, address, &Request::State, REQUEST_TIMEOUT).await;
+                ask_coordinator(&self.client, address, &Request::State, REQUEST_TIMEOUT).await;
             if let Ok(Answer::State(_)) = answer {
                 return Ok(address.clone());
             }
@@ -492,7 +487,7 @@ impl<'a> ClusterCreation<'a> {
     }
 
     pub(super) async fn execute(&self, address: &str, request: &Request) -> Result<(), Error> {
-        match admin_rpc::ask(&self.client, address, request, self.timeout).await? {
+        match ask_coordinator(&self.client, address, request, self.timeout).await? {
             Answer::Done { .. } => Ok(()),
             Answer::Denied(Denial { text, .. }) => Err(Error::refused(text)),
             _ => Err(Error::Partial("the coordinator sent an unexpected answer".to_owned())),

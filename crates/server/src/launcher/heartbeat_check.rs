@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, InstanceCondition, Request};
-use outrigger_cluster::admin_rpc;
+use outrigger_cluster::ask_coordinator;
 use outrigger_net::rpc::RpcClient;
 use tokio::time::{Instant, sleep};
 
@@ -28,7 +28,7 @@ pub(super) async fn wait_for_heartbeats(
     let mut steady_since = started;
     loop {
         let Answer::State(state) =
-            admin_rpc::ask(cluster, address, &Request::State, timeout).await?
+            ask_coordinator(cluster, address, &Request::State, timeout).await?
         else {
             return Err(Error::Partial("the coordinator sent an unexpected answer".to_owned()));
         };

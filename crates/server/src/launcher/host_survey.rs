@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::agent::{
-    AgentRequest, AgentResponse, DataDirState, InstanceInventory, ProcessState,
-};
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_cluster::catalog::CatalogBackup;
-use outrigger_cluster::catalog::tables::{DesiredState, Host};
 use outrigger_cluster::placement::CATALOG;
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, AgentTarget, CatalogBackup, DataDirState, DesiredState, Host,
+    InstanceInventory, ProcessState, ask_agent,
+};
 use outrigger_net::rpc::{Encoding, RpcClient};
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
@@ -92,7 +90,7 @@ impl HostSurvey {
                 "no agent has sent the catalog, so an archive may lack commits".to_owned(),
             ];
         }
-        outrigger_cluster::archive::unarchived(&self.backup.rows, &Vec::from_iter(self.instances()))
+        outrigger_cluster::unarchived(&self.backup.rows, &Vec::from_iter(self.instances()))
     }
 
     pub(crate) fn instances(&self) -> impl Iterator<Item = &InstanceInventory> {

@@ -8,14 +8,11 @@ use std::time::Duration;
 
 use outrigger_archive::{Archive, FollowMode, FollowSource, Inventory, Plan, Time, detached};
 use outrigger_cluster::admin::Request;
-use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_cluster::archive::FollowSettings;
-use outrigger_cluster::archive::restore::{self, HostJob, RestoreRequest};
-use outrigger_cluster::catalog::PartitionMap;
-use outrigger_cluster::config::ClusterConfig;
 use outrigger_cluster::placement::{Layout, Role};
-use outrigger_cluster::settings::{RESTORED_EPOCH, RESTORED_SHARDS};
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, AgentTarget, ClusterConfig, FollowSettings, HostJob, PartitionMap,
+    RESTORED_EPOCH, RESTORED_SHARDS, RestoreRequest, ask_agent, ask_restore,
+};
 use outrigger_net::rpc::RpcClient;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep};
@@ -76,7 +73,7 @@ impl EarlierRestore {
                 _ => true,
             };
 
-            let job = restore::ask_agent(&agent, None, max_wait)
+            let job = ask_restore(&agent, None, max_wait)
                 .await?
                 .job
                 .filter(|job| job.request == *request);
@@ -203,7 +200,7 @@ impl<'a> ClusterRestore<'a> {
         for host in &self.config.hosts {
             let agent = AgentTarget::of_host(&creation.client, host.name(), &host.agent);
             let job = self.job(creation.cluster, host.name());
-            restore::ask_agent(&agent, Some(&job), timeout).await?;
+            ask_restore(&agent, Some(&job), timeout).await?;
             jobs.push((host.name(), agent, job));
         }
 
@@ -214,7 +211,7 @@ impl<'a> ClusterRestore<'a> {
             let mut total = 0_u64;
             let mut is_complete = true;
             for (host, agent, job) in &jobs {
-                let found = restore::ask_agent(agent, None, timeout).await?;
+                let found = ask_restore(agent, None, timeout).await?;
                 if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
                     return Err(Error::Partial(format!(
                         "the agent of {host} has restarted, or has another job; repeat the command"

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use ack_log::AckLog;
 use indicatif::{ProgressBar, ProgressStyle};
-use outrigger_cluster::daemon::signals::Signals;
-use outrigger_kv::client::Client;
+use outrigger_cluster::Signals;
+use outrigger_kv::Client;
 use rate_limiter::RateLimiter;
 use rows::{Input, Row};
 

@@ -10,8 +10,7 @@ use std::io::{BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_kv::export;
-use outrigger_kv::protocol::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use outrigger_kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES, parse_export_line};
 
 use super::read_ahead;
 use crate::Error;
@@ -110,8 +109,7 @@ impl Input {
             first_malformed: Vec::new(),
         };
 
-        let is_exported =
-            |line: &str| line == EXPORT_END_MARK || export::parse_line(line).is_some();
+        let is_exported = |line: &str| line == EXPORT_END_MARK || parse_export_line(line).is_some();
         input.is_export &=
             input.reader()?.headers().is_ok_and(|header| is_exported(header.as_slice()));
 
@@ -319,7 +317,7 @@ impl Rows<'_> {
     fn row(&self) -> Result<Row, Error> {
         if self.input.is_export {
             let cause = "is not a complete row of an export, or is too large";
-            return export::parse_line(self.record.as_slice())
+            return parse_export_line(self.record.as_slice())
                 .filter(|(key, value)| key.len() <= MAX_KEY_BYTES && value.len() <= MAX_VALUE_BYTES)
                 .map(|(key, value)| Row { key, value })
                 .ok_or_else(|| self.input.error_at(self.record.position(), cause.to_owned()));
@@ -385,6 +383,7 @@ pub(crate) fn airports() -> Result<Input, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outrigger_kv::{row_to_json, to_export_line};
 
     fn open(text: &[u8], key: &str) -> Result<Input, String> {
         open_with(text, key, false)
@@ -424,8 +423,7 @@ mod tests {
         ];
 
         for (key, value) in parts.into_iter().flat_map(|key| parts.map(|value| (key, value))) {
-            let text =
-                format!("{}\n{}\n", export::to_line(key, value), export::to_json(key, value));
+            let text = format!("{}\n{}\n", to_export_line(key, value), row_to_json(key, value));
             let input = Input::embedded("rows", text.leak(), EXPORT_KEY).unwrap();
             let rows: Vec<_> = input.rows().unwrap().map(Result::unwrap).collect();
             assert_eq!(rows, vec![Row { key: key.into(), value: value.into() }; 2]);

@@ -11,8 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
-use outrigger_kv::client::{Client, ClientError};
-use outrigger_kv::protocol::{BucketOwners, Change, CommitPosition};
+use outrigger_kv::{BucketOwners, Change, Client, ClientError, CommitPosition};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::ack_log::Ack;

@@ -12,8 +12,8 @@ use std::ops::RangeInclusive;
 use outrigger_archive::{
     Archive, ArchiveError, Inventory, Position, RestorePoint, Source, Target, Time, restore, verify,
 };
-use outrigger_kv::store::MemoryStore;
-use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_kv::MemoryStore;
+use outrigger_replica::{KeyRange, StateStore};
 
 use super::KEEP;
 use super::replicas::Shard;

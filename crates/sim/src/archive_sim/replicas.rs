@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use outrigger_archive::{ArchiveError, Position, Source, Time, View};
-use outrigger_kv::store::{MemoryStore, Op, Write};
-use outrigger_replica::control::Identity;
-use outrigger_replica::store::{KeyRange, Replay, StateStore};
+use outrigger_kv::{MemoryStore, Op, Write};
+use outrigger_replica::{Identity, KeyRange, Replay, StateStore};
 use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, RecordFlag, Seal};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES};
 use parking_lot::Mutex;

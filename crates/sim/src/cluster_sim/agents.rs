@@ -6,13 +6,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use outrigger_cluster::agent::{Action, Agent, AgentRequest, AgentResponse, AgentState, Input};
-use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_cluster::coordinator;
+use outrigger_cluster::{
+    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, Dbid, Input,
+};
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::config::voters::{Voter, VoterFile};
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_replica::voters::{Voter, VoterFile};
+use outrigger_replica::{Denial, DenialReason, MemorySlots};
 use outrigger_wal::Micros;
 
 use super::instances::dbid;
@@ -177,11 +176,11 @@ impl ClusterSim {
             if world.control.hosts[host].is_paused {
                 return world.start_again_after(100_000, host, dbid);
             }
-            world.step_agent(host, Input::StartAgain { dbid });
+            world.step_agent(host, AgentInput::StartAgain { dbid });
         });
     }
 
-    pub(super) fn step_agent(&mut self, host: usize, input: Input) {
+    pub(super) fn step_agent(&mut self, host: usize, input: AgentInput) {
         let Some(agent) = &mut self.control.hosts[host].agent else { return };
         let mut actions = Vec::new();
         agent.step(input, &mut actions);
@@ -189,7 +188,7 @@ impl ClusterSim {
     }
 
     /// Executes the actions of an agent as its process does: it saves the state before it answers.
-    fn perform_agent_actions(&mut self, host: usize, mut actions: Vec<Action>) {
+    fn perform_agent_actions(&mut self, host: usize, mut actions: Vec<AgentAction>) {
         while !actions.is_empty() {
             let input = self.perform_agent_action(host, actions.remove(0));
             let Some(agent) = &mut self.control.hosts[host].agent else { return };
@@ -202,11 +201,11 @@ impl ClusterSim {
     }
 
     /// Returns the result of the action, if the agent learns it at once.
-    fn perform_agent_action(&mut self, host: usize, action: Action) -> Option<Input> {
+    fn perform_agent_action(&mut self, host: usize, action: AgentAction) -> Option<AgentInput> {
         let nodes = self.nodes_on(host);
         let node_of = |wanted: Dbid| nodes.iter().copied().find(|node| dbid(*node) == wanted);
         match action {
-            Action::Save { number, state } => {
+            AgentAction::Save { number, state } => {
                 match state.encode() {
                     Ok(bytes) => self.control.hosts[host].agent_state = bytes,
                     Err(error) => self.record_violation(error),
@@ -215,34 +214,34 @@ impl ClusterSim {
                 if self.happens(self.control.plan.faults.kill_agent_saving) {
                     self.kill_agent(host);
                 }
-                Some(Input::Saved { number })
+                Some(AgentInput::Saved { number })
             }
-            Action::Start { dbid, spec } => Some(self.start_process(node_of(dbid)?, &spec)),
-            Action::StartAgain { dbid } => {
+            AgentAction::Start { dbid, spec } => Some(self.start_process(node_of(dbid)?, &spec)),
+            AgentAction::StartAgain { dbid } => {
                 let micros = self.faults.range(1_000_000..3_000_000);
                 self.start_again_after(micros, host, dbid);
                 None
             }
-            Action::Stop { dbid } => {
+            AgentAction::Stop { dbid } => {
                 self.stop_process(node_of(dbid)?);
                 None
             }
-            Action::Remove { dbid, .. } => {
+            AgentAction::Remove { dbid, .. } => {
                 self.on_data_removed(node_of(dbid)?);
-                Some(Input::Removed { dbid })
+                Some(AgentInput::Removed { dbid })
             }
-            Action::CheckDataDirs { op, specs } => {
+            AgentAction::CheckDataDirs { op, specs } => {
                 let unusable = specs.iter().filter_map(|(dbid, _)| {
                     let is_partial = self.control.instances[node_of(*dbid)?].is_partly_rebuilt;
                     is_partial.then(|| (*dbid, "it is only partly rebuilt".to_owned()))
                 });
-                Some(Input::DataDirsChecked { op, unusable: unusable.collect() })
+                Some(AgentInput::DataDirsChecked { op, unusable: unusable.collect() })
             }
             // This simulator never recovers a lost catalog.
-            Action::InspectDataDirs { op, .. } => {
-                Some(Input::DataDirsInspected { op, data: Vec::new() })
+            AgentAction::InspectDataDirs { op, .. } => {
+                Some(AgentInput::DataDirsInspected { op, data: Vec::new() })
             }
-            Action::Respond { op, response } => {
+            AgentAction::Respond { op, response } => {
                 self.send_agent_response(host, op, response);
                 None
             }
@@ -301,7 +300,7 @@ impl ClusterSim {
         receiver.pending_requests.insert(op, pending);
         match self.answer_for_voter(host, &request) {
             Some(response) => self.send_agent_response(host, op, response),
-            None => self.step_agent(host, Input::Request { op, request }),
+            None => self.step_agent(host, AgentInput::Request { op, request }),
         }
     }
 
@@ -360,7 +359,7 @@ impl ClusterSim {
                 );
             }
 
-            let input = coordinator::Input::AgentResponse { host: host_name(host), response };
+            let input = Input::AgentResponse { host: host_name(host), response };
             world.deliver_to_coordinator(node, input);
         });
     }
@@ -393,7 +392,7 @@ impl ClusterSim {
             None => return,
         };
 
-        let input = coordinator::Input::AgentConnection { host: host_name(host), connected };
+        let input = Input::AgentConnection { host: host_name(host), connected };
         self.step_coordinator(node, input);
         if connected {
             self.send_to_agent(node, host, AgentRequest::Watch { known_generation: 0 });

@@ -4,7 +4,7 @@
 //! agent was ordered to run it, the orders match the catalog, and the cluster status reports no
 //! problem.
 
-use outrigger_cluster::agent::ProcessState;
+use outrigger_cluster::ProcessState;
 
 use super::{CATALOG_NODES, ClusterSim};
 

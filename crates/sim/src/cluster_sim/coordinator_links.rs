@@ -5,14 +5,13 @@
 //! epoch begins. The replica core decides on requests, the coordinator on responses.
 
 use bytes::Bytes;
-use outrigger_cluster::detect::DiskVerdict;
-use outrigger_cluster::heartbeat::HeartbeatRequest;
-use outrigger_net::handshake::{LocalIdentity, check_welcome};
-use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
+use outrigger_cluster::{DiskVerdict, HeartbeatRequest};
 use outrigger_net::rpc::{Encoding, Service};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::{Action, Input, LinkId, SwitchoverRequest};
+use outrigger_net::{
+    Capabilities, ConfigVersion, Envelope, History, LocalIdentity, Message, Role, SessionId,
+    ShardConfig, check_welcome,
+};
+use outrigger_replica::{Action, Identity, Input, LinkId, SwitchoverRequest};
 use outrigger_wal::{Epoch, InstanceId, Micros};
 
 use super::{Bug, CATALOG_NODES, ClusterSim};

@@ -7,18 +7,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outrigger_cluster::agent::{AgentRequest, AgentState};
-use outrigger_cluster::coordinator::{
-    self, AlarmKind, Coordinator, CoordinatorIdentity, CoordinatorOptions,
+use outrigger_cluster::{
+    AgentRequest, AgentState, AlarmKind, Coordinator, CoordinatorIdentity, CoordinatorOptions,
+    Event,
 };
+use outrigger_net::ShardConfig;
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::config::voters::{
-    self, QuorumClient, QuorumOptions, RegisterValue, VoterList,
-};
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::{Action, Input};
+use outrigger_replica::voters::{self, QuorumClient, QuorumOptions, RegisterValue, VoterList};
+use outrigger_replica::{Action, Identity, Initiator, Input};
 use outrigger_wal::{Epoch, Micros};
 
 use super::agents::{AgentConnection, host_name};
@@ -40,7 +36,7 @@ pub(super) struct CoordinatorRuntime {
 
 pub(super) enum RuntimeInput {
     Quorum(voters::Input),
-    Coordinator(coordinator::Input),
+    Coordinator(outrigger_cluster::Input),
 }
 
 impl From<voters::Input> for RuntimeInput {
@@ -49,8 +45,8 @@ impl From<voters::Input> for RuntimeInput {
     }
 }
 
-impl From<coordinator::Input> for RuntimeInput {
-    fn from(input: coordinator::Input) -> Self {
+impl From<outrigger_cluster::Input> for RuntimeInput {
+    fn from(input: outrigger_cluster::Input) -> Self {
         Self::Coordinator(input)
     }
 }
@@ -109,7 +105,7 @@ impl ClusterSim {
             !self.is_paused(other) && self.can_reach(self.nodes[other].host, self.nodes[node].host);
         let core = if answers { self.core(other) } else { None };
         let commit = core.map(|core| core.commit()).unwrap_or_default();
-        let progress = coordinator::Input::CatalogReplicaProgress {
+        let progress = outrigger_cluster::Input::CatalogReplicaProgress {
             instance: instance(other),
             connected: core.is_some(),
             durable: commit,
@@ -128,7 +124,7 @@ impl ClusterSim {
         let progress = match request {
             Action::SteppedDown { .. } => return,
             Action::Report { durable, commit, applied, .. } => {
-                Some(coordinator::Input::CatalogReplicaProgress {
+                Some(outrigger_cluster::Input::CatalogReplicaProgress {
                     instance: instance(node),
                     connected: true,
                     durable,
@@ -154,7 +150,7 @@ impl ClusterSim {
             if epoch.is_some() && has_rival {
                 self.stats.rival_coordinators += 1;
             }
-            self.step_coordinator(node, coordinator::Input::Serving(epoch));
+            self.step_coordinator(node, outrigger_cluster::Input::Serving(epoch));
         }
     }
 
@@ -165,7 +161,7 @@ impl ClusterSim {
         {
             runtime.next_deadline.take_if(|due| *due <= self.now);
             self.step_coordinator(node, voters::Input::Tick);
-            self.step_coordinator(node, coordinator::Input::Tick);
+            self.step_coordinator(node, outrigger_cluster::Input::Tick);
         }
     }
 
@@ -246,13 +242,13 @@ impl ClusterSim {
                 }
 
                 let value = RegisterValue { config: config.clone(), voters };
-                waiting.push_back(coordinator::Input::Voters(value).into());
+                waiting.push_back(outrigger_cluster::Input::Voters(value).into());
                 let mut known = config.clone();
                 if self.control.has_bug(Bug::ForgetForce) && !runtime.was_forced {
                     known.accepted_loss = None;
                 }
 
-                waiting.push_back(coordinator::Input::CatalogConfig { config: known }.into());
+                waiting.push_back(outrigger_cluster::Input::CatalogConfig { config: known }.into());
                 let coordinator_epoch = config.epoch.number;
                 if config_order(&self.shards[0].config) < config_order(&config) {
                     self.record_config(0, coordinator_epoch, config.clone());
@@ -282,10 +278,10 @@ impl ClusterSim {
     fn perform_coordinator_action(
         &mut self,
         node: usize,
-        action: coordinator::Action,
+        action: outrigger_cluster::Action,
         waiting: &mut Waiting,
     ) {
-        use coordinator::Action;
+        use outrigger_cluster::Action;
 
         match action {
             Action::Append { ticket, record } => {
@@ -300,7 +296,9 @@ impl ClusterSim {
                     Ok(_) => self.deliver(node, Input::Tick),
                     Err(error) => {
                         let text = error.to_string();
-                        waiting.push_back(coordinator::Input::AppendFailed { ticket, text }.into());
+                        waiting.push_back(
+                            outrigger_cluster::Input::AppendFailed { ticket, text }.into(),
+                        );
                     }
                 }
             }
@@ -355,10 +353,10 @@ impl ClusterSim {
         self.send_to_agent(node, host, request);
     }
 
-    fn on_coordinator_event(&mut self, node: usize, event: &coordinator::Event) {
+    fn on_coordinator_event(&mut self, node: usize, event: &Event) {
         self.trace(|| format!("n{node} coordinator: {event:?}"));
         match event {
-            coordinator::Event::FailoverStarted { to, .. } => {
+            Event::FailoverStarted { to, .. } => {
                 self.stats.failovers += 1;
                 if self.happens(self.control.plan.faults.kill_promotion) {
                     self.stats.promotion_kills += 1;
@@ -370,8 +368,8 @@ impl ClusterSim {
                     self.kill_later(victim, micros);
                 }
             }
-            coordinator::Event::OperationStep { .. } => self.on_operation_step(node),
-            coordinator::Event::Alarm { kind, .. } => {
+            Event::OperationStep { .. } => self.on_operation_step(node),
+            Event::Alarm { kind, .. } => {
                 self.stats.alarms += 1;
                 if *kind == AlarmKind::Superseded {
                     self.stats.stale_coordinators += 1;

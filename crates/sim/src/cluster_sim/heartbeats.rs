@@ -1,12 +1,11 @@
 //! Simulated heartbeats: datagrams that are lost, delayed or duplicated, and the responses of
 //! instances. The production detector evaluates them.
 
-use outrigger_cluster::coordinator;
-use outrigger_cluster::heartbeat::{
-    FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
+use outrigger_cluster::{
+    FlappingReplica, Heartbeat, HeartbeatRequest, Input, InstancePhase, ReplicaProgress,
 };
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::core::Role;
+use outrigger_net::ConfigVersion;
+use outrigger_replica::Role;
 use outrigger_wal::Lsn;
 
 use super::ClusterSim;
@@ -44,7 +43,7 @@ impl ClusterSim {
             self.run_in(node, move |world| world.send_heartbeat(node, from, &request));
         } else if self.can_reach(host, from_host) {
             // The host reports that no process listens on the port.
-            let refused = coordinator::Input::ConnectionRefused { instance: request.to };
+            let refused = Input::ConnectionRefused { instance: request.to };
             let micros = self.network.delay();
             self.after_if_alive(micros, from, move |world| {
                 world.deliver_to_coordinator(from.node, refused);
@@ -90,7 +89,7 @@ impl ClusterSim {
             flapping: flapping.map(|(replica, attempts)| FlappingReplica { replica, attempts }),
             liveness_counter: own.liveness_counter(self.now),
             free_mib: None,
-            usage: outrigger_cluster::service::usage::Usage::NONE,
+            usage: outrigger_cluster::Usage::NONE,
         }
     }
 
@@ -112,7 +111,7 @@ impl ClusterSim {
         for micros in self.network.datagram_arrivals() {
             self.after_if_alive(micros, to, move |world| {
                 if world.can_reach(host, to_host) {
-                    let input = coordinator::Input::Heartbeat { from: instance(node), heartbeat };
+                    let input = Input::Heartbeat { from: instance(node), heartbeat };
                     world.deliver_to_coordinator(to.node, input);
                 }
             });

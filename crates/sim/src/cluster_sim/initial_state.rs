@@ -3,11 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_cluster::agent::{AgentState, InstanceSpec};
-use outrigger_cluster::catalog::tables::DesiredState;
-use outrigger_cluster::coordinator::CATALOG;
+use outrigger_cluster::{AgentState, CATALOG, DesiredState, InstanceSpec};
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterFile, VoterId, VoterList};
+use outrigger_replica::voters::{Acceptor, RegisterValue, VoterFile, VoterId, VoterList};
 use outrigger_wal::{Lsn, ShardId};
 
 use super::agents::{Host, agent_address, host_name};

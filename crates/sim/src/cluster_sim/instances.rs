@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_cluster::agent::{ExitCause, Input, InstanceSpec};
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
-use outrigger_replica::core::Input as CoreInput;
+use outrigger_cluster::{AgentInput, Dbid, DesiredState, ExitCause, InstanceSpec};
+use outrigger_replica::Input as CoreInput;
 use outrigger_wal::Micros;
 
 use super::coordinator_links::CoordinatorLink;
@@ -64,19 +63,19 @@ pub(super) fn dbid(node: usize) -> Dbid {
 }
 
 /// Returns what an agent learns when a process exits.
-fn exit_input(node: usize, exit: Exit) -> Input {
+fn exit_input(node: usize, exit: Exit) -> AgentInput {
     let (cause, text) = match exit {
         Exit::Killed | Exit::PowerCut => (ExitCause::Interrupted, "signal 9".to_owned()),
         Exit::Completed => (ExitCause::Completed, "it exited normally".to_owned()),
         Exit::MissingLog => (ExitCause::Failed, "exit status 2: it lacks log".to_owned()),
         Exit::Failed(reason) => (ExitCause::Failed, format!("exit status 2: {reason}")),
     };
-    Input::Exited { dbid: dbid(node), cause, text }
+    AgentInput::Exited { dbid: dbid(node), cause, text }
 }
 
 impl ClusterSim {
     /// Starts a process on the order of its agent, and returns what the agent learns at once.
-    pub(super) fn start_process(&mut self, node: usize, order: &InstanceSpec) -> Input {
+    pub(super) fn start_process(&mut self, node: usize, order: &InstanceSpec) -> AgentInput {
         let fail = |reason| exit_input(node, Exit::Failed(reason));
         if self.dead.contains(&node) {
             return fail("it stays dead");
@@ -96,9 +95,9 @@ impl ClusterSim {
             if !self.start_rebuild(node, order.run) {
                 let text = "no primary grants a base backup".to_owned();
                 let cause = ExitCause::SourceUnavailable;
-                return Input::Exited { dbid: dbid(node), cause, text };
+                return AgentInput::Exited { dbid: dbid(node), cause, text };
             }
-            return Input::RebuildProgress { dbid: dbid(node), done_bytes: 0, total_bytes: 0 };
+            return AgentInput::RebuildProgress { dbid: dbid(node), done_bytes: 0, total_bytes: 0 };
         }
 
         if !started.is_created {
@@ -118,7 +117,7 @@ impl ClusterSim {
         let micros = if self.happens(100) { 200_000..1_500_000 } else { 3_000..80_000 };
         let micros = self.rng.range(micros);
         self.run_process(node, micros, Self::open_replica);
-        Input::Started { dbid: dbid(node), pid }
+        AgentInput::Started { dbid: dbid(node), pid }
     }
 
     /// Lets a new process reach the end of its first task after a while, unless it exits before.

@@ -23,9 +23,8 @@ mod votes;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use outrigger_cluster::catalog::tables::DesiredState;
-use outrigger_cluster::coordinator;
-use outrigger_replica::core::{Action, Event as CoreEvent, LinkId, Role};
+use outrigger_cluster::{DesiredState, Input};
+use outrigger_replica::{Action, Event as CoreEvent, LinkId, Role};
 use outrigger_wal::Lsn;
 
 use self::agents::Host;
@@ -184,7 +183,7 @@ impl ControlPlane for Cluster {
     fn on_applied(world: &mut ClusterSim, node: usize) {
         if CATALOG_NODES.contains(&node) {
             world.record_shard_configs(node);
-            world.deliver_to_coordinator(node, coordinator::Input::Applied);
+            world.deliver_to_coordinator(node, Input::Applied);
         }
     }
 
@@ -211,9 +210,9 @@ impl ControlPlane for Cluster {
     fn receive(world: &mut ClusterSim, node: usize, link: LinkId, packet: Option<Packet>) {
         match (CATALOG_NODES.contains(&node), packet) {
             (true, Some(Packet { envelope, message, .. })) => {
-                world.step_coordinator(node, coordinator::Input::Frame { link, envelope, message });
+                world.step_coordinator(node, Input::Frame { link, envelope, message });
             }
-            (true, None) => world.step_coordinator(node, coordinator::Input::Closed(link)),
+            (true, None) => world.step_coordinator(node, Input::Closed(link)),
             (false, Some(packet)) => world.on_coordinator_message(node, link, packet),
             (false, None) => world.close_coordinator_link(node, link),
         }

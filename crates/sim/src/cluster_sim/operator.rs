@@ -9,16 +9,13 @@ use std::collections::BTreeMap;
 use outrigger_cluster::admin::{
     Answer, ClusterSpec, LossPolicy, RecoverMode, ReplicaPlan, Request, Task,
 };
-use outrigger_cluster::agent::AgentRequest;
-use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
-use outrigger_cluster::coordinator::{self, CATALOG};
-use outrigger_cluster::placement;
-use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
+use outrigger_cluster::{
+    AgentRequest, CATALOG, ClusterRunState, Dbid, DesiredState, Host, Input, Instance, placement,
+};
 use outrigger_net::rpc::{Call, Encoding};
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::config::DenialReason;
-use outrigger_replica::config::voters::{self, ElectionOutcome};
-use outrigger_replica::core::LinkId;
+use outrigger_net::{Capabilities, ConfigVersion, Envelope, History, Message, Role, SessionId};
+use outrigger_replica::voters::{self, ElectionOutcome};
+use outrigger_replica::{DenialReason, LinkId};
 use outrigger_wal::{Epoch, InstanceId, LogId, Micros, ShardId};
 
 use super::agents::{agent_address, host_name};
@@ -400,7 +397,7 @@ impl ClusterSim {
             version: ConfigVersion(0),
             session: session.id,
         };
-        let frame = coordinator::Input::Frame { link: session.link, envelope, message };
+        let frame = Input::Frame { link: session.link, envelope, message };
         self.step_coordinator(session.coordinator.node, frame);
     }
 

@@ -1,7 +1,7 @@
 //! The phase in which one host of a cluster stays dead, the disk of a voter may be slow, and the
 //! rest must commit.
 
-use outrigger_replica::config::voters::{Acceptor, VoterFile};
+use outrigger_replica::voters::{Acceptor, VoterFile};
 
 use super::{ClusterSim, DATA_SHARDS};
 use crate::world::config_order;

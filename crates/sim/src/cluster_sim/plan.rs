@@ -1,7 +1,7 @@
 //! The parameters of a run of a cluster: hosts, fault rates and scenarios. They are drawn from the
 //! seed.
 
-use outrigger_replica::rules::Rules;
+use outrigger_replica::Rules;
 use outrigger_wal::Micros;
 
 use crate::rng::Rng;
@@ -253,7 +253,7 @@ impl ClusterPlan {
     pub(super) fn rules(&self) -> Rules {
         #[cfg(all(feature = "seeded-bugs", debug_assertions))]
         {
-            use outrigger_replica::rules::Rule;
+            use outrigger_replica::Rule;
             match self.bug {
                 Some(Bug::FailoverUnproved) => return Rules::without(Rule::S8Proof),
                 Some(Bug::TrustStandby) => return Rules::without(Rule::S6Voters),

@@ -1,8 +1,8 @@
 //! The shards of a simulated cluster keep their rows in the store of the key-value server.
 
 use bytes::Bytes;
-use outrigger_kv::store::{self as kv, ClientId, MemoryStore, Rows};
-use outrigger_replica::store::{Pair, StateStore, StoreError};
+use outrigger_kv::{ClientId, MemoryStore, Rows, row_range};
+use outrigger_replica::{Pair, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
@@ -25,15 +25,15 @@ impl RowStore for MemoryStore {
     fn all_rows(&self) -> Result<Vec<Pair>, StoreError> {
         // The first byte of an exported key only says that the pair is a row.
         let without_prefix = |(key, value): Pair| (key.slice(1..), value);
-        self.snapshot(&kv::row_range())?.map(|pair| pair.map(without_prefix)).collect()
+        self.snapshot(&row_range())?.map(|pair| pair.map(without_prefix)).collect()
     }
 
     fn write_status(&self, write: WriteId) -> WriteStatus {
         match Rows::write_status(self, ClientId(write.client.into()), write.sequence) {
-            kv::WriteStatus::Unknown => WriteStatus::Unknown,
-            kv::WriteStatus::Applied { .. } => WriteStatus::Applied,
-            kv::WriteStatus::Refused { .. } => WriteStatus::Refused,
-            kv::WriteStatus::TooOld | kv::WriteStatus::SessionEnded { .. } => {
+            outrigger_kv::WriteStatus::Unknown => WriteStatus::Unknown,
+            outrigger_kv::WriteStatus::Applied { .. } => WriteStatus::Applied,
+            outrigger_kv::WriteStatus::Refused { .. } => WriteStatus::Refused,
+            outrigger_kv::WriteStatus::TooOld | outrigger_kv::WriteStatus::SessionEnded { .. } => {
                 WriteStatus::Forgotten
             }
         }

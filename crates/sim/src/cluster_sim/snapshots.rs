@@ -4,9 +4,8 @@
 //! file on the host, or a recorded durable floor. Without any of them no rule can prevent a loss.
 
 use bytes::Bytes;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::config::voters::{Acceptor, VoterFile};
-use outrigger_replica::control::ControlFile;
+use outrigger_replica::voters::{Acceptor, VoterFile};
+use outrigger_replica::{ControlFile, MemorySlots};
 use outrigger_wal::disk::DiskExt as _;
 
 use super::{CATALOG_NODES, ClusterSim};

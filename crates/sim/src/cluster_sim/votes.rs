@@ -1,9 +1,9 @@
 //! The voters of the simulated agents, in the production file format over slots in memory. The
 //! production coordinator creates and moves them.
 
-use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_cluster::{AgentRequest, AgentResponse};
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::config::voters::{Acceptor, Input, Voter, VoterFile, VoterReply};
+use outrigger_replica::voters::{Acceptor, Input, Voter, VoterFile, VoterReply};
 
 use super::agents::{Host, agent_address};
 use super::{Bug, Cluster, ClusterSim};

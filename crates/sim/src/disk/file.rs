@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_wal::PAGE_BYTES;
-use outrigger_wal::disk::memory::{Page, SparseBytes};
+use outrigger_wal::disk::{Page, SparseBytes};
 
 use super::survival::{CrashReport, Survival};
 use crate::rng::Rng;

@@ -2,7 +2,7 @@
 //!
 //! Some nodes still hear such a primary, so the group commits again only if it steps down.
 
-use outrigger_replica::core::{HostFault, Input};
+use outrigger_replica::{HostFault, Input};
 
 use super::GroupSim;
 use crate::disk::Latency;

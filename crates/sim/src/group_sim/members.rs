@@ -1,11 +1,12 @@
 //! Changes of a group's members. The administrator begins one at a time, and every node that serves
 //! as primary continues it with the production decisions.
 
-use outrigger_net::shard_config::ReplicaKind;
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::config::voters::membership::{self, MemberKind, MemberStep, NodeIdentity};
-use outrigger_replica::config::voters::{Acceptor, Input, RegisterValue, VoterId};
-use outrigger_replica::core::Role;
+use outrigger_net::ReplicaKind;
+use outrigger_replica::voters::{
+    Acceptor, Input, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member,
+    remove_member,
+};
+use outrigger_replica::{Initiator, Role};
 
 use super::{GroupSim, first_address};
 use crate::world::{CLUSTER, NodeState, instance};
@@ -108,7 +109,7 @@ impl GroupSim {
             let (address, voter) = (nodes[node].address.clone(), nodes[node].acceptor().id());
             let identity = NodeIdentity { address, instance: instance(node), voter };
             let is_learner = value.config.kind(identity.instance) == Some(ReplicaKind::Learner);
-            match membership::admit(&value, &identity, added) {
+            match admit_member(&value, &identity, added) {
                 MemberStep::Done if is_learner => MemberStep::Wait("it asks until it has a vote"),
                 step => step,
             }
@@ -120,10 +121,7 @@ impl GroupSim {
             MemberChange::Remove { node } => {
                 let answers =
                     |voter: VoterId| !dead.iter().any(|at| nodes[*at].acceptor().id() == voter);
-                (
-                    membership::remove(&value, &nodes[node].address, answers),
-                    &mut stats.removed_nodes,
-                )
+                (remove_member(&value, &nodes[node].address, answers), &mut stats.removed_nodes)
             }
         };
         match step {

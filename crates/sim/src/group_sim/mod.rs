@@ -8,13 +8,12 @@ mod lasting_faults;
 mod members;
 mod rollback;
 
-use outrigger_net::shard_config::{Copies, MinInSync, ReplicaKind, ShardConfig};
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::config::voters::{
+use outrigger_net::{Copies, MinInSync, ReplicaKind, ShardConfig};
+use outrigger_replica::voters::{
     Acceptor, Action, Event, Input, QuorumClient, QuorumOptions, RegisterValue, Voter, VoterFile,
     VoterId, VoterList, VoterRequest,
 };
-use outrigger_replica::core::{self as replica, ReplicaCore};
+use outrigger_replica::{MemorySlots, ReplicaCore};
 
 use self::members::MemberChange;
 use crate::rng::Rng;
@@ -117,7 +116,7 @@ fn first_address(node: usize) -> String {
 }
 
 impl ControlPlane for Group {
-    fn request(world: &mut GroupSim, node: usize, request: replica::Action) {
+    fn request(world: &mut GroupSim, node: usize, request: outrigger_replica::Action) {
         if let Some(input) = quorum_input(node, request) {
             world.send_to_quorum(50, world.process_id(node), input);
         }
@@ -269,7 +268,9 @@ impl GroupSim {
             match action {
                 Action::Send(request) => self.route_to_voter(node, &request),
                 Action::Recorded { config } => self.on_recorded(node, config),
-                Action::StepDown(epoch) => self.deliver(node, replica::Input::QuorumLost(epoch)),
+                Action::StepDown(epoch) => {
+                    self.deliver(node, outrigger_replica::Input::QuorumLost(epoch))
+                }
                 Action::Event(event) => {
                     self.stats.takeovers +=
                         u64::from(matches!(event, Event::TakeoverStarted { .. }));

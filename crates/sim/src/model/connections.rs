@@ -7,9 +7,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::frame::encode;
-use outrigger_net::message::{Envelope, Message};
-use outrigger_replica::core::{Input, LinkId};
+use outrigger_net::{Envelope, Message, encode_frame};
+use outrigger_replica::{Input, LinkId};
 
 use super::world::World;
 
@@ -71,7 +70,7 @@ impl World {
     ) {
         let Some((connection, side)) = self.find_connection(node, link) else { return };
         let mut hasher = DefaultHasher::new();
-        match encode(&envelope, &message) {
+        match encode_frame(&envelope, &message) {
             Ok(bytes) => bytes.hash(&mut hasher),
             Err(error) => self.record_violation(error.to_string()),
         }

@@ -14,7 +14,7 @@ mod world;
 use std::sync::Arc;
 use std::time::Instant;
 
-use outrigger_replica::rules::Rules;
+use outrigger_replica::Rules;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 pub use plans::{MODEL_PLANS, ModelPlan, with_links_down, without_rule};

@@ -8,16 +8,14 @@ use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::{Bytes, BytesMut};
-use outrigger_replica::control::{ControlError, ControlFile, Identity};
-use outrigger_replica::core::{CoreOptions, LinkId, ReplicaCore};
-use outrigger_replica::log_recovery::recover_log;
-use outrigger_replica::rules::Rules;
-use outrigger_wal::disk::memory::MemoryDisk;
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId, OpId};
+use outrigger_replica::{
+    ControlError, ControlFile, CoreOptions, Identity, LinkId, ReplicaCore, Rules, recover_log,
+};
+use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::format::Block;
-use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RunningHash, ShardId, create,
+    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RecoverOptions, RecoveredLog,
+    RunningHash, ShardId, create, recover,
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xC1);

@@ -2,7 +2,7 @@
 //!
 //! `steps` explains the bounds, docs/design/testing.md lists the results.
 
-use outrigger_replica::rules::Rule;
+use outrigger_replica::Rule;
 
 use super::{Bounds, StartState};
 

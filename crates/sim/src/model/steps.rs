@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use outrigger_replica::config::register::Initiator;
-use outrigger_replica::core::{Input, Role, SwitchoverRequest, Timer};
+use outrigger_replica::{Initiator, Input, Role, SwitchoverRequest, Timer};
 use outrigger_wal::Lsn;
 
 use super::connections::{Conn, Endpoint, Item};
@@ -527,8 +526,7 @@ impl World {
             return;
         }
 
-        let commit =
-            self.core(node).map_or(Lsn::ZERO, outrigger_replica::core::ReplicaCore::commit);
+        let commit = self.core(node).map_or(Lsn::ZERO, outrigger_replica::ReplicaCore::commit);
         let committed_end = self.committed.last().map_or(Lsn::ZERO, |(end, _)| *end);
         if commit > committed_end {
             self.record_violation(format!(

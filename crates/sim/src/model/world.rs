@@ -8,16 +8,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outrigger_net::message::SessionId;
-use outrigger_net::shard_config::{
-    ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+use outrigger_net::{
+    ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, SessionId, ShardConfig,
 };
-use outrigger_replica::config::register::{DurableReport, Initiator, Register};
-use outrigger_replica::core::{Action, Event, Input, ReplicaCore, Role};
-use outrigger_replica::rules::Rules;
+use outrigger_replica::{
+    Action, DurableReport, Event, Initiator, Input, Register, ReplicaCore, Role, Rules,
+};
 use outrigger_wal::disk::{DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, Lsn, RunningHash};
+use outrigger_wal::{DurableMark, Epoch, Lsn, RunningHash};
 
 use super::connections::{Conn, Item, StaleMessage};
 use super::node::{NOW, Node, Pending, instance, node_of};
@@ -279,7 +277,7 @@ impl World {
             // A replica dials again at once, because the network decides what happens first.
             if events.is_empty()
                 && let Some(core) = self.node(node).core.as_mut()
-                && core.expire_timer(outrigger_replica::core::Timer::Redial)
+                && core.expire_timer(outrigger_replica::Timer::Redial)
             {
                 events.push_back(Input::Tick);
             }

@@ -1,13 +1,10 @@
 //! Keeps the register of the simulated shard where a cluster keeps it: in the production catalog,
 //! which survives a restart by its checkpoint and the log after it.
 
-use outrigger_cluster::catalog::{Catalog, CatalogState, Change, Record, Ticket};
+use outrigger_cluster::{Catalog, CatalogState, Change, Record, Ticket};
+use outrigger_net::ShardConfig;
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::dual_slot_file::MemorySlots;
-use outrigger_replica::config::register::Register;
-use outrigger_replica::rules::Rules;
-use outrigger_replica::store::StateStore as _;
+use outrigger_replica::{MemorySlots, Register, Rules, StateStore as _};
 use outrigger_wal::format::{Record as LogRecord, RecordFlag};
 
 use super::ShardSim;

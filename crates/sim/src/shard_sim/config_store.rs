@@ -7,9 +7,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::config::register::{DurableReport, Initiator, Register};
-use outrigger_replica::rules::Rules;
+use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_replica::{DurableReport, Initiator, Register, Rules};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
 use crate::checker::Verdict;

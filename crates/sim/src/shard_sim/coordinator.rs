@@ -5,8 +5,8 @@
 //! can still send configurations that only it has recorded. Replicas that know its successor must
 //! refuse them (S0).
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::Action;
+use outrigger_net::ShardConfig;
+use outrigger_replica::Action;
 use outrigger_wal::Lsn;
 
 use super::ShardSim;

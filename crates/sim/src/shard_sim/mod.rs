@@ -14,8 +14,8 @@ mod script;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::{Action, SwitchoverRequest};
+use outrigger_net::ShardConfig;
+use outrigger_replica::{Action, SwitchoverRequest};
 use outrigger_wal::{Lsn, Micros};
 
 use self::config_store::{ConfigStore, DurableRegister};

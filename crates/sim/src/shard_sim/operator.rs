@@ -1,8 +1,7 @@
 //! The decisions that a failure detector or an operator would take: promotions, switchovers,
 //! excluded replicas and accepted losses.
 
-use outrigger_replica::core::{Input, SwitchoverRequest};
-use outrigger_replica::rules::Rule;
+use outrigger_replica::{Input, Rule, SwitchoverRequest};
 use outrigger_wal::Epoch;
 
 use super::ShardSim;

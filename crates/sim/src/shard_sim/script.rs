@@ -1,7 +1,7 @@
 //! What a scripted test can see of a shard, and the steps that only a script takes.
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::{HostFault, Input, SwitchoverRequest};
+use outrigger_net::ShardConfig;
+use outrigger_replica::{HostFault, Input, SwitchoverRequest};
 use outrigger_wal::format::{Block, COMPRESSION_NONE};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
@@ -68,7 +68,7 @@ impl ShardSim {
     pub fn compressed_blocks(&self, node: usize) -> usize {
         let mut disk = self.disk(node).duplicate(0).reopen();
         let start = self.core(node).map_or(Lsn::ZERO, |core| core.log().start());
-        let blocks = outrigger_wal::verify::blocks(&mut disk, start);
+        let blocks = outrigger_wal::scan_blocks(&mut disk, start);
         let is_compressed = |block: &Block| block.header().compression != COMPRESSION_NONE;
         blocks.map_or(0, |blocks| blocks.flatten().filter(is_compressed).count())
     }

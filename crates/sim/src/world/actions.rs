@@ -1,7 +1,7 @@
 //! Executes the actions of replica cores on the simulated disk, network and store.
 
-use outrigger_net::message::Message;
-use outrigger_replica::core::{Action, Event as CoreEvent, FailureCause, Input, LinkId};
+use outrigger_net::Message;
+use outrigger_replica::{Action, Event as CoreEvent, FailureCause, Input, LinkId};
 use outrigger_wal::disk::{Disk as _, DiskOp, FileId, OpId};
 use outrigger_wal::format::{Block, BlockHeader};
 use outrigger_wal::{Epoch, Lsn, RunningHash};

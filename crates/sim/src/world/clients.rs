@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use outrigger_replica::core::{Input, Role};
+use outrigger_replica::{Input, Role};
 use outrigger_wal::{Epoch, Lsn};
 use xxhash_rust::xxh3::xxh3_64;
 

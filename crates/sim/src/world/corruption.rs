@@ -5,7 +5,7 @@
 //! and never the only good slot. The checker verifies what recovery does with it.
 
 use bytes::Bytes;
-use outrigger_replica::control::ControlFile;
+use outrigger_replica::ControlFile;
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::FileId;
 use outrigger_wal::format::BlockHeader;

@@ -2,7 +2,7 @@
 //!
 //! They come from the host after the last node, and may be lost, repeated or very late.
 
-use outrigger_replica::core::{Input, SwitchoverRequest};
+use outrigger_replica::{Input, SwitchoverRequest};
 
 use super::node::instance;
 use super::{ControlPlane, RecordedConfig, World};

@@ -31,7 +31,7 @@ mod voting;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
-use outrigger_replica::core::{Action, Event as CoreEvent, LinkId};
+use outrigger_replica::{Action, Event as CoreEvent, LinkId};
 use outrigger_wal::Micros;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use outrigger_net::frame::{Frame, FrameDecoder, Limits, encode};
-use outrigger_net::message::{Envelope, Message};
-use outrigger_replica::core::{Input, LinkId};
+use outrigger_net::{Envelope, Frame, FrameDecoder, FrameLimits, Message, encode_frame};
+use outrigger_replica::{Input, LinkId};
 use outrigger_wal::Micros;
 use tokio_util::codec::Decoder as _;
 
@@ -49,9 +48,9 @@ impl Packet {
             return Ok(Self { envelope, message, body: joined });
         }
 
-        let head = encode(&envelope, &message).map_err(|error| error.to_string())?;
+        let head = encode_frame(&envelope, &message).map_err(|error| error.to_string())?;
         let stream = [head, joined].concat();
-        let mut decoder = FrameDecoder::new(Limits::open(1 << 20));
+        let mut decoder = FrameDecoder::new(FrameLimits::open(1 << 20));
         let mut buffer = BytesMut::new();
         let mut rest = stream.as_slice();
 
@@ -78,15 +77,16 @@ impl Packet {
 
 /// Checks that the beginning of a frame, cut at any byte, decodes to nothing.
 fn check_partial_frame(packet: &Packet, rng: &mut Rng) -> Result<(), String> {
-    let mut stream =
-        encode(&packet.envelope, &packet.message).map_err(|error| error.to_string())?.to_vec();
+    let mut stream = encode_frame(&packet.envelope, &packet.message)
+        .map_err(|error| error.to_string())?
+        .to_vec();
     stream.extend_from_slice(&packet.body);
 
     // Half of the cuts are near the end of the frame.
     let len = stream.len() as u64;
     let read = if rng.chance(500) { rng.below(len) } else { len - 1 - rng.below(len.min(64)) };
     stream.truncate(usize::try_from(read).unwrap_or(0));
-    let mut decoder = FrameDecoder::new(Limits::open(1 << 20));
+    let mut decoder = FrameDecoder::new(FrameLimits::open(1 << 20));
     let mut buffer = BytesMut::new();
     for piece in stream.chunks(60_000) {
         buffer.extend_from_slice(piece);

@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outrigger_replica::control::{ControlError, ControlFile, Identity};
-use outrigger_replica::core::{LinkId, ReplicaCore};
-use outrigger_replica::log_recovery::recover_log;
-use outrigger_replica::rules::Rules;
+use outrigger_replica::{
+    ControlError, ControlFile, Identity, LinkId, ReplicaCore, Rules, recover_log,
+};
 use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOutput, OpId};
-use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RunningHash, ShardId, create,
+    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RecoverOptions, RecoveredLog,
+    RunningHash, ShardId, create, recover,
 };
 
 use super::clients::PendingWrite;

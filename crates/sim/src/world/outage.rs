@@ -4,7 +4,7 @@
 //! Once every node is back, a primary needs no change of its configuration. So only this phase
 //! shows a primary, or a coordinator, that cannot record one.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::Lsn;
 
 use super::node::NodeState;

@@ -6,9 +6,8 @@
 
 use std::ops::Range;
 
-use outrigger_net::shard_config::{Copies, MinInSync};
-use outrigger_replica::core::CoreOptions;
-use outrigger_replica::rules::Rules;
+use outrigger_net::{Copies, MinInSync};
+use outrigger_replica::{CoreOptions, Rules};
 
 use super::network::NetworkConditions;
 use crate::rng::Rng;

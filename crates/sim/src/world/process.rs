@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use outrigger_replica::core::{Action, Event as CoreEvent, Input, ReplicaCore, Role};
+use outrigger_replica::{Action, Event as CoreEvent, Input, ReplicaCore, Role};
 use outrigger_wal::disk::Disk as _;
 use outrigger_wal::{Epoch, Lsn};
 

@@ -2,8 +2,9 @@
 //! them from another running replica, as a rebuild does first.
 
 use bytes::Bytes;
-use outrigger_replica::repair::{RepairError, RepairJob, find_corrupt_ranges};
-use outrigger_replica::transfer::{LogSource, ReplicaSummary, read_blocks};
+use outrigger_replica::{
+    LogSource, RepairError, RepairJob, ReplicaSummary, find_corrupt_ranges, read_blocks,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DiskError, FileId};
 

@@ -1,8 +1,8 @@
 //! The rows that simulated clients write, and the store that applies each write at most once.
 
 use bytes::{Buf, BufMut, Bytes};
-use outrigger_node::sessions::{Known, SessionLimits, Sessions, WriteName};
-use outrigger_replica::store::{KeyRange, Pair, PairStore, StateStore, StoreError};
+use outrigger_node::{Known, SessionLimits, Sessions, WriteName};
+use outrigger_replica::{KeyRange, Pair, PairStore, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 

@@ -3,12 +3,9 @@
 
 use std::ops::Range;
 
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
-use outrigger_replica::control::Identity;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::Identity;
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, ShardId};
 
 use super::node::{CLUSTER, LOG, Node, SEGMENT_BYTES, instance};
 use super::trace_format::format_config;

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use outrigger_net::message::Message;
+use outrigger_net::Message;
 
 use super::network::Packet;
 use super::{ControlPlane, World};

@@ -7,19 +7,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_replica::store::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{KeyRange, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, Record, RecordFlag};
 use xxhash_rust::xxh3::xxh3_64;
 
 #[cfg(feature = "simulators")]
-use {
-    outrigger_cluster::catalog::{self, Catalog},
-    outrigger_net::rpc::Encoding,
-    outrigger_replica::config::dual_slot_file::MemorySlots,
-    outrigger_replica::rules::Rules,
-    std::sync::Arc,
-};
+use outrigger_cluster::Catalog;
+use outrigger_net::rpc::Encoding;
+use outrigger_replica::{MemorySlots, Rules};
+use std::sync::Arc;
 
 use super::rows::{RowStore, Write};
 use crate::effects::{AppliedRecord, WriteEffect, WriteId, WriteStatus};
@@ -173,7 +170,8 @@ impl Store {
             #[cfg(feature = "simulators")]
             State::Catalog { catalog, .. } => {
                 for record in &run {
-                    catalog::Record::decode(&record.body).map_err(|error| error.to_string())?;
+                    outrigger_cluster::Record::decode(&record.body)
+                        .map_err(|error| error.to_string())?;
                 }
                 catalog.apply(&run).map_err(|error| error.to_string())?;
             }

@@ -5,9 +5,8 @@
 
 use std::ops::Range;
 
-use outrigger_replica::config::register::{DurableReport, Initiator};
-use outrigger_replica::config::voters::{Input, PaxosRequest, Voter, VoterReply, VoterRequest};
-use outrigger_replica::core::Action;
+use outrigger_replica::voters::{Input, PaxosRequest, Voter, VoterReply, VoterRequest};
+use outrigger_replica::{Action, DurableReport, Initiator};
 use outrigger_wal::Micros;
 
 use super::node::{ProcessId, instance};

@@ -1,7 +1,7 @@
 //! The initial state of scripted runs: replicas in sync, node 0 as primary, and one client that
 //! writes on request.
 
-use outrigger_replica::rules::Rules;
+use outrigger_replica::Rules;
 use outrigger_sim::{Plan, ShardSim};
 
 /// The node number of the configuration store in a shard with two replicas.

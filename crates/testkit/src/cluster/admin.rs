@@ -8,17 +8,14 @@ use bytes::Bytes;
 use outrigger_cluster::admin::{
     Answer, ClusterState, InstanceState, RecoverMode, Request, ShardState, Task,
 };
-use outrigger_cluster::admin_rpc;
-use outrigger_cluster::agent::{AgentRequest, ProcessState};
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_cluster::archive::ArchiveReport;
-use outrigger_cluster::catalog::tables::HistoryEntry;
 use outrigger_cluster::placement::{CATALOG, PlacedInstance, Role};
-use outrigger_kv::client::{Client, ClientOptions};
-use outrigger_kv::connector::Route;
-use outrigger_kv::protocol::{self as kv, Status};
+use outrigger_cluster::{
+    AgentRequest, AgentTarget, ArchiveReport, HistoryEntry, ProcessState, ask_agent,
+    ask_coordinator,
+};
+use outrigger_kv::{Client, ClientOptions, Route, Status};
 use outrigger_net::rpc::{RpcClient, RpcConnection, RpcTarget, Service};
-use outrigger_node::identity::{Certificates, ProcessKind};
+use outrigger_node::{Certificates, ProcessKind};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 use crate::{AGENT_PORT, Cluster, Error, ensure, retry};
@@ -41,7 +38,7 @@ impl Cluster {
 
     /// Sends a request to the first of these coordinators that serves. A refusal is an error.
     async fn ask_at(&self, addresses: &[String], request: &Request) -> Result<Answer, Error> {
-        match admin_rpc::ask(&self.rpc, &addresses.join(","), request, REQUEST_TIMEOUT).await? {
+        match ask_coordinator(&self.rpc, &addresses.join(","), request, REQUEST_TIMEOUT).await? {
             Answer::Denied(denial) => Err(denial.text.into()),
             answer => Ok(answer),
         }
@@ -198,9 +195,12 @@ impl Cluster {
                 None => Bytes::new(),
             };
 
-            match client.read(&kv::Request::Scan { from, limit: SCAN_ROWS, buckets: None }).await? {
-                kv::Answer::Rows(page) if page.is_empty() => return Ok(rows),
-                kv::Answer::Rows(page) => rows.extend(page),
+            match client
+                .read(&outrigger_kv::Request::Scan { from, limit: SCAN_ROWS, buckets: None })
+                .await?
+            {
+                outrigger_kv::Answer::Rows(page) if page.is_empty() => return Ok(rows),
+                outrigger_kv::Answer::Rows(page) => rows.extend(page),
                 _ => return Err("unexpected answer to a scan".into()),
             }
         }
@@ -211,11 +211,11 @@ impl Cluster {
         let exchange = async {
             let connection =
                 connect(&self.rpc, self.addresses(placed), placed.shard, REQUEST_TIMEOUT).await?;
-            call(&connection, &kv::Request::Status { shard: None }).await
+            call(&connection, &outrigger_kv::Request::Status { shard: None }).await
         };
 
         match tokio::time::timeout(REQUEST_TIMEOUT, exchange).await?? {
-            kv::Answer::Status(status) => Ok(status),
+            outrigger_kv::Answer::Status(status) => Ok(status),
             _ => Err(format!("dbid {} did not send its status", placed.dbid).into()),
         }
     }
@@ -233,7 +233,7 @@ pub(crate) async fn connect(
         cluster: ClusterId::default(),
         shard,
         instance: InstanceId::default(),
-        role: outrigger_net::message::Role::Client,
+        role: outrigger_net::Role::Client,
     };
 
     // A replica serves only clients that name it, and the first handshake tells its name.
@@ -244,10 +244,10 @@ pub(crate) async fn connect(
 
 pub(crate) async fn call(
     connection: &RpcConnection,
-    request: &kv::Request,
-) -> Result<kv::Answer, Error> {
+    request: &outrigger_kv::Request,
+) -> Result<outrigger_kv::Answer, Error> {
     let response = connection.request(Service::Rows, request.encode()?)?;
-    Ok(kv::Answer::decode(response.wait().await?)?)
+    Ok(outrigger_kv::Answer::decode(response.wait().await?)?)
 }
 
 /// Returns the state of one shard.

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::write_private;
 
 use crate::{Error, error_at};
 
@@ -72,6 +72,6 @@ pub(crate) fn write_agent_file(
 fn write(dir: &Path, name: &str, text: String) -> Result<PathBuf, Error> {
     let path = dir.join(name);
     std::fs::create_dir_all(dir).map_err(|cause| error_at(dir, cause))?;
-    private::write(&path, text).map_err(|cause| error_at(&path, cause))?;
+    write_private(&path, text).map_err(|cause| error_at(&path, cause))?;
     Ok(path)
 }

@@ -8,10 +8,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_kv::client::{Client, ClientError};
-use outrigger_kv::connector::Route;
-use outrigger_kv::protocol::{Answer, Change, CommitPosition, Request};
+use outrigger_cluster::Dbid;
+use outrigger_kv::{Answer, Change, Client, ClientError, CommitPosition, Request, Route};
 use outrigger_net::rpc::RpcClient;
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
@@ -107,7 +105,7 @@ pub struct Load {
 impl Load {
     /// Starts a load without writers. Their requests fail after `request_timeout`.
     pub fn start(request_timeout: Duration) -> Result<Self, Error> {
-        let runtime = outrigger_node::process::runtime()?;
+        let runtime = outrigger_node::build_runtime()?;
         let handle = runtime.handle().clone();
         let (keep_alive, dropped) = oneshot::channel();
         let thread = std::thread::Builder::new().name("writers".to_owned());
@@ -269,7 +267,7 @@ impl Tally {
         addresses: Vec<String>,
         limit: Duration,
     ) {
-        let Ok(client) = outrigger_node::data_dir::random() else { return };
+        let Ok(client) = outrigger_node::random() else { return };
         let mut connection = None;
         let mut sequence = 0;
         while let Some(rows) = self.next_batch(&mut writer) {

@@ -14,10 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_cluster::config::{self, ClusterConfig};
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
-use outrigger_kv::buckets::Buckets;
+use outrigger_cluster::{ClusterConfig, Dbid, read_config};
+use outrigger_kv::Buckets;
 use outrigger_net::rpc::RpcClient;
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};
@@ -127,7 +126,7 @@ impl Cluster {
         let ClusterSpec { segments_per_host, keys, .. } = &spec;
         let keys = format!("name = \"local\"\nsegments_per_host = {segments_per_host}\n{keys}");
         let file = write_cluster_file(&spec.dir, &hosts, Some("h2"), &keys)?;
-        let layout = plan(&config::read::<ClusterConfig>(&file)?.layout_request())?;
+        let layout = plan(&read_config::<ClusterConfig>(&file)?.layout_request())?;
         let buckets = Buckets::even(&data_shards(&layout))?;
         let mut cluster = Self {
             spec,
@@ -296,7 +295,7 @@ impl Cluster {
 
     /// Tells the guard to leave the files, so that a failure can be examined.
     pub fn keep_files(&self) {
-        drop(outrigger_wal::disk::private::write(self.spec.dir.join("keep"), ""));
+        drop(outrigger_wal::disk::write_private(self.spec.dir.join("keep"), ""));
     }
 }
 

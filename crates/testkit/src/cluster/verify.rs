@@ -11,13 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::placement::CATALOG;
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::store::{self as kv, Op, Rows, Write};
-use outrigger_replica::store::StateStore;
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
+use outrigger_kv::{LsmOptions, LsmStore, Op, Rows, Write, row_range};
+use outrigger_replica::StateStore;
+use outrigger_wal::disk::{PlainDisk, PlainOptions};
 use outrigger_wal::format::{Block, RecordFlag};
-use outrigger_wal::verify::blocks;
-use outrigger_wal::{Lsn, ShardId};
+use outrigger_wal::{Lsn, ShardId, scan_blocks};
 use serde::Serialize;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
@@ -227,11 +225,12 @@ impl Log {
     fn read(dir: &Path, shard: ShardId) -> Result<Self, Error> {
         let mut disk = PlainDisk::open(PlainOptions::new(dir.join("wal")))?;
         let mut log = Self::default();
-        if let Err(outrigger_wal::Error::Recycled { start, .. }) = blocks(&mut disk, Lsn::ZERO) {
+        if let Err(outrigger_wal::Error::Recycled { start, .. }) = scan_blocks(&mut disk, Lsn::ZERO)
+        {
             log.start = start.0;
         }
 
-        for block in blocks(&mut disk, Lsn(log.start))? {
+        for block in scan_blocks(&mut disk, Lsn(log.start))? {
             let block = block?;
             let stored_bytes = block.stored().len() as u64;
             let hash = xxh3_128(block.stored());
@@ -309,7 +308,7 @@ pub fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
     let dir = dir.join("store");
     let failed = |cause| error_at(&dir, cause);
     let store = LsmStore::open(&dir, LsmOptions::default()).map_err(failed)?;
-    let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
+    let rows = store.snapshot(&row_range()).map_err(failed)?;
     let lsn = rows.at();
     let mut count = 0;
     let mut hash = Xxh3::new();
@@ -327,8 +326,8 @@ pub fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::catalog::tables::Dbid;
-    use outrigger_kv::protocol::CommitPosition;
+    use outrigger_cluster::Dbid;
+    use outrigger_kv::CommitPosition;
 
     use super::*;
 

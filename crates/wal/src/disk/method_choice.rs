@@ -13,7 +13,7 @@ use super::probe::supports_direct_io;
 
 /// Environment variable with the method for all logs that set no backend: `io_uring`, `plain`, or
 /// `buffered`, which is `plain` without direct I/O.
-pub const BACKEND_VARIABLE: &str = "OUTRIGGER_WAL_BACKEND";
+pub(crate) const BACKEND_VARIABLE: &str = "OUTRIGGER_WAL_BACKEND";
 
 /// The file on which direct I/O is tried. Recovery removes it if a crash leaves it behind.
 const SCRATCH_FILE: FileId = FileId::Prepared(u32::MAX - 32);

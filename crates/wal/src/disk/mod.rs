@@ -8,7 +8,7 @@
 //!   directory.
 //! - An operation owns its buffers until its completion is reaped.
 //!
-//! Implementations: [`plain`] (files), [`memory`], and the simulator's. File names are derived from
+//! Implementations: [`PlainDisk`] (files), `MemoryDisk`, and the simulator's. File names are derived from
 //! a [`FileId`] only, never from a peer's input.
 
 use std::fmt;
@@ -18,17 +18,28 @@ use bytes::Bytes;
 use crate::lsn::{Lsn, Micros};
 
 mod blocking;
-pub mod lock;
+pub(crate) mod lock;
 #[cfg(feature = "testing")]
-pub mod memory;
-pub mod method;
-pub mod method_choice;
-pub mod plain;
-pub mod private;
-pub mod probe;
+pub(crate) mod memory;
+pub(crate) mod method;
+pub(crate) mod method_choice;
+pub(crate) mod plain;
+mod private;
+mod probe;
 
 pub use blocking::{BlockingDisk, DiskExt};
+pub use lock::{DirLock, LOCK_NAME, LockError};
+#[cfg(feature = "testing")]
+pub use memory::{MemoryDisk, Page, SparseBytes};
+pub use method::{Backend, SyncMode, WriteMethod};
+pub use method_choice::UnknownBackend;
 pub use method_choice::{MethodConstraints, choose_method};
+pub use plain::{
+    InlineDisk, OpenDirectory, PlainDisk, PlainOptions, free_bytes, link, make_dir, move_to,
+    remove_all, replace,
+};
+pub use private::{check_key, create_private, private_options, read_key, write_private};
+pub use probe::{PROBE_NAME, Probe};
 
 /// Id of a submitted operation. The caller chooses it, unique among the operations in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -11,20 +11,20 @@ use std::path::Path;
 
 /// Returns options that open a file for writing, and create a missing one with mode 0600.
 #[must_use]
-pub fn options() -> OpenOptions {
+pub fn private_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
     options
 }
 
 /// As [`File::create`], but a new file has mode 0600.
-pub fn create(path: impl AsRef<Path>) -> io::Result<File> {
-    options().truncate(true).open(path)
+pub fn create_private(path: impl AsRef<Path>) -> io::Result<File> {
+    private_options().truncate(true).open(path)
 }
 
 /// As [`std::fs::write`], but a new file has mode 0600.
-pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
-    create(path)?.write_all(bytes.as_ref())
+pub fn write_private(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+    create_private(path)?.write_all(bytes.as_ref())
 }
 
 /// Reads a file that holds a secret key.

@@ -10,7 +10,7 @@ use crate::format::Block;
 use crate::lsn::Lsn;
 use crate::recover::{Chain, LogBytes, LogDirectory, Step};
 
-/// Blocks of a log, ascending. [`blocks`] creates this iterator.
+/// Blocks of a log, ascending. [`scan_blocks`] creates this iterator.
 pub struct Blocks<'a> {
     disk: BlockingDisk<'a>,
     /// `None` if the log has no blocks, or if the iterator has ended.
@@ -26,7 +26,7 @@ pub struct Blocks<'a> {
 /// # Errors
 /// [`Error::Recycled`] if the log starts after `from`. Disk errors, and blocks that only a newer
 /// program can read.
-pub fn blocks(disk: &mut dyn Disk, from: Lsn) -> Result<Blocks<'_>, Error> {
+pub fn scan_blocks(disk: &mut dyn Disk, from: Lsn) -> Result<Blocks<'_>, Error> {
     let mut disk = disk.blocking();
     let directory = LogDirectory::scan(&mut disk)?;
     let mut walk = None;

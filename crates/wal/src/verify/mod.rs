@@ -15,7 +15,7 @@ use crate::format::EpochEntry;
 use crate::lsn::{LogId, Lsn, RunningHash, ShardId};
 use crate::recover::{CleanMarkState, LogBytes, LogDirectory};
 
-pub use blocks::{Blocks, blocks};
+pub use blocks::{Blocks, scan_blocks};
 
 /// Options of [`verify()`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

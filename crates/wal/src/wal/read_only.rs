@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::format::{Block, Record, RecordFlag};
 use crate::lsn::Lsn;
 use crate::salvage::{SalvageReport, salvage};
-use crate::verify::{VerifyOptions, VerifyReport, blocks, verify};
+use crate::verify::{VerifyOptions, VerifyReport, scan_blocks, verify};
 
 /// The files of a log, also of a replica's, and also while another process writes them.
 ///
@@ -38,7 +38,7 @@ impl ReadOnlyWal {
     /// # Errors
     /// Disk errors.
     pub fn start_lsn(&mut self) -> Result<Lsn, Error> {
-        match blocks(&mut self.disk, Lsn::ZERO) {
+        match scan_blocks(&mut self.disk, Lsn::ZERO) {
             Ok(_) => Ok(Lsn::ZERO),
             Err(Error::Recycled { start, .. }) => Ok(start),
             Err(error) => Err(error),
@@ -54,7 +54,7 @@ impl ReadOnlyWal {
         &mut self,
         from: Lsn,
     ) -> Result<impl Iterator<Item = Result<Record, Error>>, Error> {
-        let blocks = blocks(&mut self.disk, from)?;
+        let blocks = scan_blocks(&mut self.disk, from)?;
         let records = blocks.flat_map(|block| match block.and_then(|block| decode(&block)) {
             Ok(records) => records.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],

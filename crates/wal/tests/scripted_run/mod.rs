@@ -27,11 +27,9 @@ use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, 
 use outrigger_wal::format::{
     Block, BlockBuilder, BlockHeader, COMPRESSION_ZSTD, CleanMark, HEADER_BYTES, RecordFlag, Seal,
 };
-use outrigger_wal::recover::{RecoverOptions, recover};
-use outrigger_wal::verify::{VerifyOptions, verify};
 use outrigger_wal::{
-    CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Lsn, Micros, RunningHash,
-    ShardId, Wait, Watermark, create,
+    CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Lsn, Micros, RecoverOptions,
+    RunningHash, ShardId, VerifyOptions, Wait, Watermark, create, recover, verify,
 };
 
 const LOG: LogId = LogId(0xB0A7);

@@ -14,10 +14,10 @@ use outrigger_wal::format::{
     Block, BlockBuilder, BlockHeader, COMPRESSION_ZSTD, CleanMark, EpochBegin, EpochEntry,
     HEADER_BYTES, Kind, OpenMark, RecordFlag, Seal, SegmentHead,
 };
-use outrigger_wal::recover::{
-    CorruptionPolicy, DurabilityEvidence, DurableMark, RecoverOptions, RecoveredLog, recover,
+use outrigger_wal::{
+    CorruptionPolicy, DurabilityEvidence, DurableMark, Epoch, Error, InstanceId, LogId, Lsn,
+    RecoverOptions, RecoveredLog, RunningHash, ShardId, recover,
 };
-use outrigger_wal::{Epoch, Error, InstanceId, LogId, Lsn, RunningHash, ShardId};
 
 pub(crate) const LOG: LogId = LogId(0x5EED);
 pub(crate) const SHARD: ShardId = ShardId(3);

@@ -16,13 +16,10 @@ use std::collections::VecDeque;
 use outrigger_sim::{Rng, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, FileId, OpId};
 use outrigger_wal::format::{COMPRESSION_NONE, Kind, RecordFlag};
-use outrigger_wal::recover::{
-    DurabilityEvidence, DurableMark, RecoverOptions, RecoveredLog, recover,
-};
-use outrigger_wal::verify::{VerifyOptions, blocks, verify};
 use outrigger_wal::{
-    Compress, CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Lsn, LsnRange,
-    Micros, ShardId, create,
+    Compress, CreateOptions, DurabilityEvidence, DurableMark, Epoch, Error, InstanceId, Log, LogId,
+    LogOptions, Lsn, LsnRange, Micros, RecoverOptions, RecoveredLog, ShardId, VerifyOptions,
+    create, recover, scan_blocks, verify,
 };
 
 pub(crate) const LOG: LogId = LogId(0xA11CE);
@@ -289,7 +286,7 @@ impl Story {
     pub(crate) fn read_back(&mut self, start: Lsn, end: Lsn) -> Vec<(LsnRange, Vec<u8>)> {
         let mut read = Vec::new();
         let mut at = start;
-        for block in blocks(&mut self.handle, start).unwrap() {
+        for block in scan_blocks(&mut self.handle, start).unwrap() {
             let block = block.unwrap();
             assert_eq!(block.lsn(), at);
             at = block.end();

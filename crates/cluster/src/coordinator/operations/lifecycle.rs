@@ -1,7 +1,7 @@
 //! The steps that start and stop a cluster. [`crate::coordinator::instance_specs`] has the order in
 //! which processes stop.
 
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_replica::{Denial, DenialReason};
 
 use super::Turn;
 use super::start_check::StartCheck;

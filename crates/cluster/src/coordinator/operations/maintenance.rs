@@ -2,7 +2,7 @@
 //!
 //! They have a time limit, so that none happens long after its administrator has given up.
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::Turn;

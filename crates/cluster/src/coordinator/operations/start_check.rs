@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_replica::config::{Denial, DenialReason};
+use outrigger_replica::{Denial, DenialReason};
 
 use crate::agent::AgentRequest;
 use crate::catalog::tables::{Dbid, DesiredState, Instance};

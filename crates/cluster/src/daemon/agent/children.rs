@@ -13,18 +13,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use outrigger_net::transport::Backoff;
-use outrigger_node::Error;
-use outrigger_node::ownership::{self, Removal};
+use outrigger_net::Backoff;
+use outrigger_node::{Error, Removal, remove_owned};
 use outrigger_wal::ClusterId;
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::write_private;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::data_dirs::{DataDirs, Specs};
 use super::{AgentEvent, instance_config, log_files, obstacles};
-use crate::agent::{ExitCause, Input, InstanceSpec};
+use crate::agent::{AgentInput, ExitCause, InstanceSpec};
 use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
 use crate::config::AgentConfig;
 use crate::daemon::exit_report::{self, ExitReport};
@@ -158,7 +157,7 @@ impl ChildProcesses {
 
                 let text =
                     "it exited; how is unknown, because an earlier agent started it".to_owned();
-                let event = Input::Exited { dbid, cause: ExitCause::Unobserved, text };
+                let event = AgentInput::Exited { dbid, cause: ExitCause::Unobserved, text };
                 drop(events.send(AgentEvent::Agent(event)));
             });
             if is_watched {
@@ -224,7 +223,7 @@ impl ChildProcesses {
     }
 
     /// Starts a process and returns the event that tells the agent about it.
-    pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Input {
+    pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> AgentInput {
         if let Some(starts) = self.starts.get_mut(&dbid) {
             starts.last = Instant::now();
             starts.due = None;
@@ -232,15 +231,15 @@ impl ChildProcesses {
 
         match self.try_start(dbid, spec, all) {
             Ok(_) if matches!(spec.desired_state, DesiredState::Rebuild(_)) => {
-                Input::RebuildProgress { dbid, done_bytes: 0, total_bytes: 0 }
+                AgentInput::RebuildProgress { dbid, done_bytes: 0, total_bytes: 0 }
             }
-            Ok(pid) => Input::Started { dbid, pid },
+            Ok(pid) => AgentInput::Started { dbid, pid },
             Err(error) => {
                 tracing::error!(
                     %dbid, %error,
                     "an instance cannot be started; remove the cause, and the agent tries again"
                 );
-                Input::Exited { dbid, cause: ExitCause::Interrupted, text: error.to_string() }
+                AgentInput::Exited { dbid, cause: ExitCause::Interrupted, text: error.to_string() }
             }
         }
     }
@@ -378,8 +377,8 @@ impl ChildProcesses {
     }
 
     /// Updates the table of processes from an event for the agent.
-    pub(super) fn on_event(&mut self, event: Input) -> Input {
-        if let Input::Exited { dbid, cause, text } = &event {
+    pub(super) fn on_event(&mut self, event: AgentInput) -> AgentInput {
+        if let AgentInput::Exited { dbid, cause, text } = &event {
             let was_stopped =
                 self.running.remove(dbid).is_some_and(|child| child.stopping.is_some());
             if !was_stopped && *cause != ExitCause::Completed {
@@ -428,22 +427,22 @@ impl ChildProcesses {
     }
 
     /// Removes what provably belongs to an instance, and nothing else.
-    pub(super) fn remove(&self, dbid: Dbid, spec: &InstanceSpec) -> Input {
+    pub(super) fn remove(&self, dbid: Dbid, spec: &InstanceSpec) -> AgentInput {
         let dir = Path::new(&spec.data_dir);
         let removal = match self.data_dirs.check_permitted(dir) {
-            Ok(()) => ownership::remove(dir, spec.instance),
+            Ok(()) => remove_owned(dir, spec.instance),
             Err(_) => Ok(Removal::OtherFilesRemain),
         };
 
         match removal {
-            Ok(Removal::Complete) => Input::Removed { dbid },
+            Ok(Removal::Complete) => AgentInput::Removed { dbid },
             Ok(Removal::OtherFilesRemain) => {
                 tracing::warn!(
                     %dbid, dir = %dir.display(),
                     "the directory of a removed instance has files that are not provably its own, \
                      or lies outside `data_roots`; they were left alone"
                 );
-                Input::Removed { dbid }
+                AgentInput::Removed { dbid }
             }
             Err(error) => {
                 tracing::error!(
@@ -451,7 +450,7 @@ impl ChildProcesses {
                     "the data directory of an instance cannot be removed; it is no longer used, \
                      so remove it by hand"
                 );
-                Input::Exited { dbid, cause: ExitCause::Failed, text: error.to_string() }
+                AgentInput::Exited { dbid, cause: ExitCause::Failed, text: error.to_string() }
             }
         }
     }
@@ -463,7 +462,7 @@ impl ChildProcesses {
     fn write_pid(&self, dbid: Dbid, pid: Pid) -> Result<(), Error> {
         let path = self.pid_path(dbid);
         let start_time = start_time(pid).unwrap_or_default();
-        private::write(&path, format!("{} {start_time}\n", pid.as_raw_nonzero()))
+        write_private(&path, format!("{} {start_time}\n", pid.as_raw_nonzero()))
             .map_err(|cause| Error::file("cannot be written", &path, cause))
     }
 
@@ -496,7 +495,7 @@ fn own_program() -> PathBuf {
 pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
     let find_problem = |(dbid, spec): &(Dbid, InstanceSpec)| {
         let dir = Path::new(&spec.data_dir);
-        let reason = match outrigger_replica::runtime::Replica::read_identity(dir) {
+        let reason = match outrigger_replica::Replica::read_identity(dir) {
             Ok(found) if found.instance == spec.instance => return None,
             Ok(found) => format!("{} belongs to instance {}", dir.display(), found.instance),
             Err(error) => format!("{}: {error}", dir.display()),
@@ -508,7 +507,7 @@ pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
 
 /// Returns whether the data directory holds another instance, as of an earlier cluster.
 fn is_foreign(spec: &InstanceSpec) -> bool {
-    let found = outrigger_replica::runtime::Replica::read_identity(Path::new(&spec.data_dir));
+    let found = outrigger_replica::Replica::read_identity(Path::new(&spec.data_dir));
     found.is_ok_and(|found| found.instance != spec.instance)
 }
 
@@ -562,7 +561,7 @@ fn explain_exit(
     mut report: Option<ExitReport>,
     data_dir: &Path,
     log_path: &Path,
-) -> Input {
+) -> AgentInput {
     if let Some(report) = &mut report
         && let Some(cause) = obstacles::missing_inodes(data_dir)
     {
@@ -573,7 +572,7 @@ fn explain_exit(
         status.as_ref().is_ok_and(|status| status.signal() == Some(Signal::ABORT.as_raw()));
     let mut event = exit_event(dbid, status, report);
 
-    if let Input::Exited { cause, text, .. } = &mut event {
+    if let AgentInput::Exited { cause, text, .. } = &mut event {
         if has_aborted && let Some(reason) = obstacles::abort_message(log_path) {
             *text = format!("it aborted: {reason}");
         }
@@ -589,7 +588,11 @@ fn explain_exit(
 }
 
 /// Describes the exit of a process by its exit status and its own report.
-fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitReport>) -> Input {
+fn exit_event(
+    dbid: Dbid,
+    status: io::Result<ExitStatus>,
+    report: Option<ExitReport>,
+) -> AgentInput {
     let (cause, summary) = match status {
         Ok(status) => match (status.code(), status.signal()) {
             (Some(0), _) => (ExitCause::Completed, "it exited without an error".to_owned()),
@@ -602,7 +605,7 @@ fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitRep
     };
 
     match report {
-        Some(report) if cause == ExitCause::Failed => Input::Exited {
+        Some(report) if cause == ExitCause::Failed => AgentInput::Exited {
             dbid,
             cause: report.cause(),
             text: format!("{summary}: {}", report.error),
@@ -611,19 +614,19 @@ fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitRep
         None if cause == ExitCause::Failed => {
             let text =
                 format!("{summary} and gave no reason; see instances/{dbid}.log of its agent");
-            Input::Exited { dbid, cause: ExitCause::Interrupted, text }
+            AgentInput::Exited { dbid, cause: ExitCause::Interrupted, text }
         }
-        _ => Input::Exited { dbid, cause, text: summary },
+        _ => AgentInput::Exited { dbid, cause, text: summary },
     }
 }
 
 /// Parses a progress line of a rebuild.
-fn progress(dbid: Dbid, line: &str) -> Option<Input> {
+fn progress(dbid: Dbid, line: &str) -> Option<AgentInput> {
     let value: serde_json::Value = serde_json::from_str(line).ok()?;
     let number = |key| value.get(key).and_then(serde_json::Value::as_u64);
     let done_bytes = number("done_bytes")?;
     let total_bytes = number("total_bytes")?;
-    Some(Input::RebuildProgress { dbid, done_bytes, total_bytes })
+    Some(AgentInput::RebuildProgress { dbid, done_bytes, total_bytes })
 }
 
 #[cfg(test)]
@@ -645,7 +648,7 @@ mod tests {
             let line = serde_json::to_string(&ExitReport::of(&error)).unwrap();
             let status = ExitStatus::from_raw(2 << 8);
             let event = exit_event(Dbid(2), Ok(status), ExitReport::parse(&line));
-            let Input::Exited { cause, text, .. } = event else { panic!("{event:?}") };
+            let AgentInput::Exited { cause, text, .. } = event else { panic!("{event:?}") };
             assert_eq!(cause, expected);
             assert!(text.ends_with(&error.to_string()), "{text}");
         }
@@ -666,12 +669,18 @@ mod tests {
     #[test]
     fn a_killed_process_is_no_failure_of_its_replica() {
         let event = exit_event(Dbid(2), Ok(ExitStatus::from_raw(9)), None);
-        assert!(matches!(event, Input::Exited { cause: ExitCause::Interrupted, .. }), "{event:?}");
+        assert!(
+            matches!(event, AgentInput::Exited { cause: ExitCause::Interrupted, .. }),
+            "{event:?}"
+        );
     }
 
     #[test]
     fn a_missing_library_is_no_failure_of_the_replica() {
         let event = exit_event(Dbid(2), Ok(ExitStatus::from_raw(127 << 8)), None);
-        assert!(matches!(event, Input::Exited { cause: ExitCause::Interrupted, .. }), "{event:?}");
+        assert!(
+            matches!(event, AgentInput::Exited { cause: ExitCause::Interrupted, .. }),
+            "{event:?}"
+        );
     }
 }

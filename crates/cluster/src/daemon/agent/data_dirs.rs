@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
-use outrigger_node::{Error, ownership};
+use outrigger_node::{Error, check_available, directory_owner};
 use outrigger_wal::InstanceId;
 
 use crate::agent::InstanceSpec;
@@ -63,7 +63,7 @@ impl DataDirs {
         specs: &Specs,
     ) -> Result<(), Error> {
         self.check_permitted(dir)?;
-        if ownership::owner(dir) == Some(instance) {
+        if directory_owner(dir) == Some(instance) {
             return Ok(());
         }
 
@@ -82,13 +82,13 @@ impl DataDirs {
 
             // A specification whose own directory is refused must not block everything below it.
             if resolve(other).is_ok_and(|other| overlap(&resolved, &other))
-                && ownership::check_available(other, Some(spec.instance)).is_ok()
+                && check_available(other, Some(spec.instance)).is_ok()
             {
                 return Err(overlap_error(dir, other, &format!("the directory of dbid {dbid}")));
             }
         }
 
-        ownership::check_available(dir, Some(instance))
+        check_available(dir, Some(instance))
     }
 
     /// Checks the directories of several new instances, also against each other.
@@ -119,7 +119,7 @@ impl DataDirs {
         }
 
         for parent in resolved.ancestors().skip(1) {
-            if let Some(owner) = ownership::owner(parent) {
+            if let Some(owner) = directory_owner(parent) {
                 return Err(overlap_error(
                     dir,
                     parent,
@@ -155,6 +155,7 @@ fn resolve(path: &Path) -> Result<PathBuf, Error> {
 
 #[cfg(test)]
 mod tests {
+    use outrigger_node::{OWNER_MARKER, write_owner_marker};
     use std::fs;
     use std::os::unix::fs::symlink;
 
@@ -168,8 +169,7 @@ mod tests {
             fs::create_dir_all(path(dir)).unwrap();
         }
 
-        ownership::write_marker(&path("root/used"), ownership::OWNER_MARKER, InstanceId(9))
-            .unwrap();
+        write_owner_marker(&path("root/used"), OWNER_MARKER, InstanceId(9)).unwrap();
         for (link, to) in [("out", "root-2"), ("in", "root/used"), ("same", "root"), ("no", "x")] {
             symlink(path(to), path("root").join(link)).unwrap();
         }

@@ -4,9 +4,8 @@
 
 use std::path::Path;
 
-use outrigger_node::ownership;
-use outrigger_replica::control::ControlFile;
-use outrigger_replica::runtime::Replica;
+use outrigger_node::{directory_entries, is_without_data};
+use outrigger_replica::{ControlFile, Replica};
 
 use crate::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
 use crate::archive::InstanceArchive;
@@ -34,8 +33,8 @@ pub(super) fn followed_epoch(agent: &AgentState) -> u64 {
 }
 
 fn inspect_dir(dir: &Path) -> DataDirState {
-    match ownership::entries(dir) {
-        Ok(entries) if entries.iter().all(ownership::is_without_data) => {
+    match directory_entries(dir) {
+        Ok(entries) if entries.iter().all(is_without_data) => {
             return DataDirState::Empty;
         }
         Ok(_) => {}

@@ -6,18 +6,20 @@ use std::fs;
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use outrigger_net::transport::{join_address, split_address};
+use outrigger_net::{join_address, split_address};
 use outrigger_node::Error;
-use outrigger_replica::control::Identity;
+use outrigger_replica::Identity;
 use outrigger_wal::ClusterId;
-use outrigger_wal::disk::{plain, private};
+use outrigger_wal::disk::{replace, write_private};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 
 use crate::agent::InstanceSpec;
 use crate::catalog::tables::Dbid;
+use crate::config::settings::{
+    ClusterSettings, CoordinatorFailover, RESTORED_SHARDS, listed_settings, setting_number,
+};
 use crate::config::{AgentConfig, InstanceConfig};
 use crate::placement::CATALOG;
-use crate::settings::{ClusterSettings, CoordinatorFailover, RESTORED_SHARDS, listed, number};
 
 /// Returns the agent's configuration for its instances, which may have another working directory.
 pub(super) fn inherited(config: &AgentConfig) -> AgentConfig {
@@ -48,19 +50,19 @@ pub(super) fn write(
         return Ok(path);
     }
 
-    outrigger_node::data_dir::create_dir(directory)?;
+    outrigger_node::create_dir(directory)?;
 
     // The file is replaced atomically, because a process that is starting may be reading it.
     let new = directory.join(format!("{dbid}.toml.new"));
-    private::write(&new, text).map_err(failed)?;
-    plain::replace(&new, &path)
-        .map_err(|fault| failed(std::io::Error::other(fault.to_string())))?;
+    write_private(&new, text).map_err(failed)?;
+    replace(&new, &path).map_err(|fault| failed(std::io::Error::other(fault.to_string())))?;
     Ok(path)
 }
 
 fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig) -> InstanceConfig {
-    let ClusterSettings { coordinator_failover, coordinator_takeover, .. } = listed(&spec.settings);
-    let restored = number(&spec.settings, RESTORED_SHARDS).unwrap_or(0);
+    let ClusterSettings { coordinator_failover, coordinator_takeover, .. } =
+        listed_settings(&spec.settings);
+    let restored = setting_number(&spec.settings, RESTORED_SHARDS).unwrap_or(0);
     let InstanceSpec { shard, instance, log, .. } = *spec;
     let segment_bytes = if shard == CATALOG { MIN_SEGMENT_BYTES } else { spec.segment_bytes };
 
@@ -76,8 +78,8 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
         },
         restored_contents: u32::try_from(restored).unwrap_or(u32::MAX),
         identity: Identity { cluster, shard, instance, log, segment_bytes },
-        settings: listed(&spec.settings),
-        store: listed(&spec.settings),
+        settings: listed_settings(&spec.settings),
+        store: listed_settings(&spec.settings),
         agent: agent.clone(),
     }
 }

@@ -10,28 +10,27 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
-use outrigger_net::codec::truncated;
-use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
-use outrigger_net::peer_identity::agent_id;
 use outrigger_net::rpc::{ConnectionHandle, Naming, Reply, Services};
-use outrigger_net::transport::{
-    ConnectionId, Listener, PeerEvent, Resolver, TransportConfig, join_address,
+use outrigger_net::{
+    Capabilities, ConnectionId, Envelope, History, Listener, Message, PeerEvent, RefusalReason,
+    Resolver, Role, TransportConfig, agent_id, join_address, truncated,
 };
-use outrigger_node::identity::Certificates;
-use outrigger_node::{Error, ErrorKind};
-use outrigger_replica::config::voters::VoterRequest;
+use outrigger_node::{Certificates, Error, ErrorKind};
+use outrigger_replica::voters::VoterRequest;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::AgentEvent;
 use super::restores::Restores;
-use crate::agent::{AgentRequest, AgentResponse, AgentState, Input, NetworkView, ResolvedAddress};
+use crate::agent::{
+    AgentInput, AgentRequest, AgentResponse, AgentState, NetworkView, ResolvedAddress,
+};
 use crate::archive::restore::RestoreCall;
 use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
+use crate::client::machine_rpc::MachineRequest;
 use crate::config::AgentConfig;
 use crate::daemon::reserved_ports::ReservedPorts;
-use crate::machine_rpc::MachineRequest;
 
 /// A client with more unread bytes of answers is disconnected.
 const SEND_WINDOW_BYTES: u64 = 4 << 20;
@@ -172,7 +171,7 @@ fn services(
     let machine = events.clone();
     let restores = Arc::new(Mutex::new(Restores::new(config)));
 
-    outrigger_node::release::serve(Services::default())
+    outrigger_node::serve_release(Services::default())
         .serve(move |request: VoterRequest, reply| {
             drop(votes.send(AgentEvent::Vote(request, reply)))
         })
@@ -204,7 +203,7 @@ fn services(
                 pending.last_op += 1;
                 let op = pending.last_op;
                 pending.replies.insert(op, reply);
-                drop(events.send(AgentEvent::Agent(Input::Request { op, request })));
+                drop(events.send(AgentEvent::Agent(AgentInput::Request { op, request })));
             }
         })
 }

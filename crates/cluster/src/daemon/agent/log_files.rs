@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use outrigger_node::Error;
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::private_options;
 
 use crate::catalog::tables::Dbid;
 
@@ -21,7 +21,7 @@ const MAX_REMOVED: usize = 8;
 
 /// Opens the file for a process. If that fails, as on a full disk, it shares the agent's output.
 pub(super) fn open(path: &Path) -> Stdio {
-    match private::options().append(true).open(path) {
+    match private_options().append(true).open(path) {
         Ok(file) => file.into(),
         Err(error) => {
             tracing::warn!(

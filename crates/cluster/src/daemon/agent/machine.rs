@@ -10,25 +10,24 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use outrigger_net::rpc::{Encoding, RpcClient};
-use outrigger_net::transport::{Resolver, join_address, split_address};
-use outrigger_node::Error;
-use outrigger_node::process::replica_error;
-use outrigger_replica::runtime::Replica;
+use outrigger_net::{Resolver, join_address, split_address};
+use outrigger_node::{Error, replica_error};
+use outrigger_replica::Replica;
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::admission::{Evidence, Witness, is_in_lost_network, objection};
 use crate::agent::AgentState;
-use crate::agent_rpc::AgentTarget;
 use crate::archive::{InstanceArchive, load, save};
 use crate::catalog::addresses::addresses_in_use;
 use crate::catalog::tables::{DesiredState, Host};
 use crate::catalog::{CatalogBackup, CatalogState};
-use crate::daemon::known_addresses;
-use crate::machine_rpc::{
+use crate::client::agent_rpc::AgentTarget;
+use crate::client::machine_rpc::{
     MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
 };
+use crate::daemon::known_addresses;
 
 pub(super) const FILE_NAME: &str = "machine.json";
 /// Addresses that are reserved for documentation, so that only a default route leads to them.
@@ -79,7 +78,7 @@ impl Machine {
             client,
             dir: dir.to_owned(),
             listen: listen.flatten().map(|address| address.ip()).collect(),
-            incarnation: outrigger_node::data_dir::random()?,
+            incarnation: outrigger_node::random()?,
             recorded: load(&dir.join(FILE_NAME)).unwrap_or_default(),
             stays_out: None,
             cluster: state.cluster,

@@ -22,11 +22,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use outrigger_net::rpc::{Encoding, Reply, RpcClient};
-use outrigger_node::identity::{self, Certificates, ProcessKind};
-use outrigger_node::{Error, data_dir};
-use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
-use outrigger_replica::config::voters::{Acceptor, VoterRequest};
-use outrigger_wal::disk::lock::DirLock;
+use outrigger_node::{Certificates, Error, ProcessKind, check_exposure, create_dir};
+use outrigger_replica::voters::{Acceptor, VoterRequest};
+use outrigger_replica::{DualSlotFile, FileKind, FileSlots};
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -36,20 +35,22 @@ use self::listener::AgentListener;
 use self::log_files::LogLimiter;
 use self::machine::Machine;
 use self::voter::AgentVoter;
-use crate::agent::{Action, Agent, AgentRequest, AgentResponse, AgentState, ExitCause, Input};
+use crate::agent::{
+    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ExitCause,
+};
 use crate::catalog::tables::DesiredState;
+use crate::client::machine_rpc::{MachineReport, MachineRequest};
 use crate::config::AgentConfig;
 use crate::daemon::known_addresses::KnownAddresses;
 use crate::daemon::monitoring::report_agent;
 use crate::daemon::signals::{Signals, Stop};
-use crate::machine_rpc::{MachineReport, MachineRequest};
 use crate::service::application::OnListening;
 
 /// A watch request is answered after this time even if nothing has changed.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) enum AgentEvent {
-    Agent(Input),
+    Agent(AgentInput),
     /// The other voters that answered after the start.
     OtherVoters(Vec<Acceptor>),
     /// A request about the machine, and where its answer goes.
@@ -64,24 +65,24 @@ pub(crate) enum AgentEvent {
 ///
 /// # Errors
 /// The agent could not start, or it failed.
-pub fn run(
+pub fn run_agent(
     config: &AgentConfig,
     die_with_agent: bool,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
-    let runtime = outrigger_node::process::runtime()?;
+    let runtime = outrigger_node::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     let mut addresses = KnownAddresses::load(dir);
 
-    identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
+    check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     let certificates = Certificates::load(config.tls.as_deref(), ProcessKind::Agent)?;
-    data_dir::create_dir(dir)?;
+    create_dir(dir)?;
 
     let _lock = DirLock::acquire(dir)?;
-    outrigger_node::release::check(dir)?;
-    outrigger_node::release::record(dir);
+    outrigger_node::check_release(dir)?;
+    outrigger_node::record_release(dir);
 
     let advice = "move these two files away; the coordinator then sends its orders again";
     let failed = |error| Error::slots(dir, error, advice);
@@ -90,7 +91,7 @@ pub fn run(
     let mut state = match body {
         None => AgentState::default(),
         Some(body) => AgentState::decode(&body).map_err(|cause| {
-            failed(outrigger_replica::config::Error::Malformed {
+            failed(outrigger_replica::ConfigError::Malformed {
                 place: state_file.location(),
                 cause,
             })
@@ -207,7 +208,7 @@ impl AgentLoop {
             self.children.kill_overdue();
             while let Some(dbid) = self.children.take_due_start() {
                 restarts.increment(1);
-                self.agent.step(Input::StartAgain { dbid }, &mut out);
+                self.agent.step(AgentInput::StartAgain { dbid }, &mut out);
             }
 
             if last_watch.elapsed() >= WATCH_INTERVAL {
@@ -227,9 +228,9 @@ impl AgentLoop {
         }
     }
 
-    fn handle(&mut self, event: AgentEvent, out: &mut Vec<Action>) {
+    fn handle(&mut self, event: AgentEvent, out: &mut Vec<AgentAction>) {
         match event {
-            AgentEvent::Agent(Input::Request { op, request }) => {
+            AgentEvent::Agent(AgentInput::Request { op, request }) => {
                 self.handle_request(op, request, out)
             }
             AgentEvent::Agent(input) => {
@@ -255,16 +256,16 @@ impl AgentLoop {
     }
 
     /// Answers the requests that need the host's files, and passes the rest to the state machine.
-    fn handle_request(&mut self, op: u64, request: AgentRequest, out: &mut Vec<Action>) {
+    fn handle_request(&mut self, op: u64, request: AgentRequest, out: &mut Vec<AgentAction>) {
         let response = match request {
             AgentRequest::CheckNewDirs { dirs } => self.check_new_dirs(&dirs),
             AgentRequest::Wipe => {
                 self.wipe().unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
             }
             request if AgentVoter::handles(&request) => self.ask_voter(&request),
-            request => return self.agent.step(Input::Request { op, request }, out),
+            request => return self.agent.step(AgentInput::Request { op, request }, out),
         };
-        out.push(Action::Respond { op, response });
+        out.push(AgentAction::Respond { op, response });
     }
 
     fn examine_later(&self) {
@@ -282,7 +283,7 @@ impl AgentLoop {
         self.voter.ask_others(&self.client, self.events.clone());
         let mut out = Vec::new();
         for dbid in self.agent.state().specs.keys().copied().collect::<Vec<_>>() {
-            self.agent.step(Input::StartAgain { dbid }, &mut out);
+            self.agent.step(AgentInput::StartAgain { dbid }, &mut out);
         }
         self.perform(out)
     }
@@ -320,45 +321,48 @@ impl AgentLoop {
         Ok(())
     }
 
-    fn perform(&mut self, actions: Vec<Action>) -> Result<(), Error> {
+    fn perform(&mut self, actions: Vec<AgentAction>) -> Result<(), Error> {
         let mut waiting = std::collections::VecDeque::from(actions);
         while let Some(action) = waiting.pop_front() {
             let mut next_actions = Vec::new();
             match action {
-                Action::Save { number, state } => {
+                AgentAction::Save { number, state } => {
                     self.save(&state)?;
 
                     // An agent that has lost its state learns only now which processes it has.
                     // ORDER: they are adopted before `Saved` lets the agent start a second one.
                     for (dbid, pid) in self.children.adopt_running(&state.specs) {
-                        self.agent.step(Input::Started { dbid, pid }, &mut next_actions);
+                        self.agent.step(AgentInput::Started { dbid, pid }, &mut next_actions);
                     }
 
                     self.children.configure(&state.specs);
-                    self.agent.step(Input::Saved { number }, &mut next_actions);
+                    self.agent.step(AgentInput::Saved { number }, &mut next_actions);
                 }
-                Action::Start { dbid, spec } => {
+                AgentAction::Start { dbid, spec } => {
                     let event = match self.machine.stays_out().map(str::to_owned) {
-                        Some(text) => Input::Exited { dbid, cause: ExitCause::Interrupted, text },
+                        Some(text) => {
+                            AgentInput::Exited { dbid, cause: ExitCause::Interrupted, text }
+                        }
                         None => self.children.start(dbid, &spec, &self.agent.state().specs),
                     };
                     self.agent.step(event, &mut next_actions);
                 }
-                Action::StartAgain { dbid } => self.children.start_later(dbid),
-                Action::Stop { dbid } => self.children.stop(dbid),
-                Action::Remove { dbid, spec } => {
+                AgentAction::StartAgain { dbid } => self.children.start_later(dbid),
+                AgentAction::Stop { dbid } => self.children.stop(dbid),
+                AgentAction::Remove { dbid, spec } => {
                     let event = self.children.remove(dbid, &spec);
                     self.agent.step(event, &mut next_actions);
                 }
-                Action::CheckDataDirs { op, specs } => {
+                AgentAction::CheckDataDirs { op, specs } => {
                     let unusable = children::check(&specs);
-                    self.agent.step(Input::DataDirsChecked { op, unusable }, &mut next_actions);
+                    self.agent
+                        .step(AgentInput::DataDirsChecked { op, unusable }, &mut next_actions);
                 }
-                Action::InspectDataDirs { op, specs } => {
+                AgentAction::InspectDataDirs { op, specs } => {
                     let data = inspection::inspect(&specs);
-                    self.agent.step(Input::DataDirsInspected { op, data }, &mut next_actions);
+                    self.agent.step(AgentInput::DataDirsInspected { op, data }, &mut next_actions);
                 }
-                Action::Respond { op, response } => {
+                AgentAction::Respond { op, response } => {
                     if let Some(listener) = &self.listener {
                         listener.respond(op, &response);
                     }
@@ -398,7 +402,7 @@ impl AgentLoop {
         let place = self.state_file.location();
         let failed = |error| Error::at(place.clone(), error);
         let body = state.encode().map_err(|cause| {
-            failed(outrigger_replica::config::Error::Malformed { place: place.clone(), cause })
+            failed(outrigger_replica::ConfigError::Malformed { place: place.clone(), cause })
         })?;
 
         self.children.set_cluster(state.cluster);

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::children::instance_command;
 use super::data_dirs::DataDirs;
-use crate::archive::restore::{COMMAND, HostJob, HostProgress, Progress, Task};
+use crate::archive::restore::{HostJob, HostProgress, RESTORE_COMMAND, RestoreProgress, Task};
 use crate::archive::{load, save};
 use crate::config::AgentConfig;
 use crate::daemon::exit_report::{self, ExitReport};
@@ -21,7 +21,7 @@ use crate::daemon::exit_report::{self, ExitReport};
 #[derive(Default)]
 struct Process {
     child: Option<Child>,
-    progress: Progress,
+    progress: RestoreProgress,
 }
 
 pub(super) struct Restores {
@@ -53,7 +53,7 @@ impl Restores {
                 for process in self.processes.drain(..) {
                     cancel(&mut process.lock());
                 }
-                outrigger_node::data_dir::create_dir(&self.dir)?;
+                outrigger_node::create_dir(&self.dir)?;
                 save(&path, &job)?;
             }
 
@@ -87,7 +87,7 @@ impl Restores {
             self.data_dirs.check_permitted(dir)?;
             unstage(dir)?;
         }
-        outrigger_node::data_dir::remove_entry(&path)
+        outrigger_node::remove_entry(&path)
     }
 
     fn start(
@@ -100,7 +100,7 @@ impl Restores {
         save(&path, task)?;
         let mut command = instance_command(&self.program, &job.program)?;
         command
-            .args([COMMAND, "--config"])
+            .args([RESTORE_COMMAND, "--config"])
             .arg(&path)
             .args(["--die-with", &std::process::id().to_string()]);
         exit_report::request(command.stdin(Stdio::null()).stdout(Stdio::piped()));

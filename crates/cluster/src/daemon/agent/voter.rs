@@ -8,17 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::{Encoding, Reply, RpcClient};
-use outrigger_node::voter_host::{VoterHost, vote_slots};
-use outrigger_replica::config::Error;
-use outrigger_replica::config::voters::{
-    Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest,
-};
-use outrigger_replica::rules::Rules;
+use outrigger_node::{VoterHost, vote_slots};
+use outrigger_replica::voters::{Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest};
+use outrigger_replica::{ConfigError, Rules};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::AgentEvent;
 use crate::agent::{AgentRequest, AgentResponse, AgentState, is_plausible_epoch};
-use crate::agent_rpc::read_voters;
+use crate::client::agent_rpc::read_voters;
 
 /// How long the other voters are waited for. A host that is down must not stop the rest.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +35,7 @@ impl AgentVoter {
         let file = VoterFile::open(vote_slots(dir), Rules::all());
         match &file {
             Ok(_) => {}
-            Err(Error::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
+            Err(ConfigError::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
             Err(error) => tracing::error!(%error, "this agent cannot vote; it gets a new vote \
                                                    once these files are removed"),
         }
@@ -61,7 +58,10 @@ impl AgentVoter {
     }
 
     /// Durably assigns the voter of a copied machine to another cluster.
-    pub(super) fn set_cluster(&mut self, cluster: outrigger_wal::ClusterId) -> Result<(), Error> {
+    pub(super) fn set_cluster(
+        &mut self,
+        cluster: outrigger_wal::ClusterId,
+    ) -> Result<(), ConfigError> {
         if self.voter.is_some() {
             let mut file = VoterFile::open(vote_slots(&self.dir), Rules::all())?;
             file.set_cluster(cluster)?;

@@ -2,10 +2,7 @@
 
 use std::path::Path;
 
-use outrigger_node::Error;
-use outrigger_node::data_dir::remove_entry;
-use outrigger_node::ownership::{self, Removal};
-use outrigger_node::voter_host::vote_slots;
+use outrigger_node::{Error, Removal, remove_entry, remove_owned, vote_slots};
 
 use super::machine::{self, Machine};
 use super::restores::Restores;
@@ -37,7 +34,7 @@ impl AgentLoop {
             // An earlier instance may have had the same directory.
             kept.retain(|earlier| *earlier != spec.data_dir);
             if self.children.data_dirs.check_permitted(dir).is_err()
-                || ownership::remove(dir, spec.instance)? == Removal::OtherFilesRemain
+                || remove_owned(dir, spec.instance)? == Removal::OtherFilesRemain
             {
                 kept.push(spec.data_dir.clone());
             }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::event_loop::LoopEvent;
 use crate::agent::{AgentRequest, AgentResponse};
-use crate::agent_rpc::AgentTarget;
+use crate::client::agent_rpc::AgentTarget;
 use crate::coordinator::Input;
 
 /// Time until an unreachable agent is tried again.

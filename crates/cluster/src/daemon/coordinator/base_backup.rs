@@ -8,16 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::transport::tls::Tls;
-use outrigger_node::{Error, data_dir, rebuild};
-use outrigger_replica::config::dual_slot_file::FileSlots;
-use outrigger_replica::rebuild::Mode;
-use outrigger_replica::rules::Rules;
-use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_net::Tls;
+use outrigger_node::{Error, RebuildOptions, create_dir, settle_interrupted_rebuild};
+use outrigger_replica::{FileSlots, RebuildMode, Replica, Rules, StateStore, StoreError};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::FileId;
-use outrigger_wal::disk::lock::DirLock;
+use outrigger_wal::disk::{DirLock, FileId};
 
 use crate::catalog::Catalog;
 use crate::config::InstanceConfig;
@@ -52,9 +47,9 @@ pub(super) async fn fetch(
     from: Vec<String>,
 ) -> Result<(), Error> {
     let _lock = DirLock::acquire(&config.data_dir)?;
-    let options = rebuild::Options {
+    let options = RebuildOptions {
         from,
-        mode: Some(Mode::Full),
+        mode: Some(RebuildMode::Full),
         bytes_per_second: None,
         repair: false,
         identity: None,
@@ -64,7 +59,7 @@ pub(super) async fn fetch(
         on_progress: Arc::new(|_| ()),
         open_store: Arc::new(open_store),
     };
-    rebuild::rebuild(&config.data_dir, tls, &options).await?;
+    outrigger_node::rebuild(&config.data_dir, tls, &options).await?;
     tracing::info!("fetched the catalog from the coordinator; the standby must start again");
     Ok(())
 }
@@ -75,12 +70,12 @@ pub(super) fn settle_interrupted(dir: &Path) -> Result<(), Error> {
         return Ok(());
     }
     let _lock = DirLock::acquire(dir)?;
-    rebuild::settle_interrupted(dir, Arc::new(open_store))
+    settle_interrupted_rebuild(dir, Arc::new(open_store))
 }
 
 fn open_store(dir: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
     let failed = |cause| StoreError::Other { cause };
-    data_dir::create_dir(dir).map_err(|error| failed(error.to_string()))?;
+    create_dir(dir).map_err(|error| failed(error.to_string()))?;
     let catalog = Catalog::open(Box::new(FileSlots::new(dir, "catalog")), Rules::all());
     Ok(Arc::new(catalog.map_err(|error| failed(error.to_string()))?))
 }

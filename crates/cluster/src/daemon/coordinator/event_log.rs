@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_node::host::HANG_LIMIT;
+use outrigger_net::ShardConfig;
+use outrigger_node::HANG_LIMIT;
 use outrigger_wal::InstanceId;
 
 use crate::admin::{CertificateEnd, ClusterState, Diagnostics, Incident, Journal, Notice, Subject};

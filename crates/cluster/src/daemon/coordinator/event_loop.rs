@@ -9,15 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::handshake::{LocalIdentity, check_hello, naming};
-use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
-use outrigger_net::peer_identity::{MAX_NAME_BYTES, PeerIdentity};
 use outrigger_net::rpc::{Call, ConnectionHandle, ConnectionHandler, Naming, Reply};
-use outrigger_net::transport::ConnectionId;
-use outrigger_node::host::{HANG_LIMIT, ReplicaHost};
-use outrigger_node::voter_client::{PrimarySilence, VoterClient};
-use outrigger_replica::core::LinkId;
-use outrigger_replica::runtime::{Replica, Status, StreamState, StreamStatus};
+use outrigger_net::{
+    Capabilities, ConnectionId, Envelope, History, LocalIdentity, MAX_NAME_BYTES, Message,
+    PeerIdentity, RefusalReason, Role, check_hello, naming,
+};
+use outrigger_node::{HANG_LIMIT, PrimarySilence, ReplicaHost, VoterClient};
+use outrigger_replica::{LinkId, Replica, Status, StreamState, StreamStatus};
 use outrigger_wal::{ClusterId, Epoch, LogId, Micros};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;

@@ -59,10 +59,10 @@ mod tests {
     use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
     use super::*;
-    use crate::detect::{Action, DetectOptions, Detector, Health, Input};
-    use crate::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+    use crate::failover::detect::{DetectOptions, Detector, DetectorAction, DetectorInput, Health};
+    use crate::failover::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 
-    fn answer(instance: InstanceId, counter: u64) -> Input {
+    fn answer(instance: InstanceId, counter: u64) -> DetectorInput {
         let heartbeat = Heartbeat {
             cluster: ClusterId(1),
             shard: ShardId(0),
@@ -80,7 +80,7 @@ mod tests {
             free_mib: None,
             usage: crate::service::usage::Usage::NONE,
         };
-        Input::Heartbeat { from: instance, heartbeat }
+        DetectorInput::Heartbeat { from: instance, heartbeat }
     }
 
     #[tokio::test(start_paused = true)]
@@ -91,7 +91,7 @@ mod tests {
             let mut queue = EventQueue::new(receiver);
             let mut detector = Detector::new(ClusterId(1), DetectOptions::default(), Micros(0));
             for instance in (0..16).map(InstanceId) {
-                sender.send(Input::Watch { instance, shard: ShardId(0) }).unwrap();
+                sender.send(DetectorInput::Watch { instance, shard: ShardId(0) }).unwrap();
             }
 
             let silent = InstanceId(7);
@@ -99,22 +99,24 @@ mod tests {
             while queue.started.elapsed() < Duration::from_secs(60) {
                 let Batch { events, now } =
                     queue.next(detector.deadline().unwrap_or_default()).await;
-                for event in events.into_iter().chain([Input::Tick]) {
+                for event in events.into_iter().chain([DetectorInput::Tick]) {
                     let mut actions = Vec::new();
                     detector.step(now, event, &mut actions);
                     tokio::time::advance(step_time).await;
 
                     for action in actions {
                         match action {
-                            Action::Ping { instance, counter, .. }
+                            DetectorAction::Ping { instance, counter, .. }
                                 if instance != silent || now < Micros(20_000_000) =>
                             {
                                 sender.send(answer(instance, counter)).unwrap();
                             }
-                            Action::HealthChanged {
-                                instance, health: Health::Dead { .. }, ..
+                            DetectorAction::HealthChanged {
+                                instance,
+                                health: Health::Dead { .. },
+                                ..
                             } => dead.extend([instance]),
-                            Action::HealthChanged { instance, health, .. }
+                            DetectorAction::HealthChanged { instance, health, .. }
                                 if now > Micros(10_000_000) =>
                             {
                                 assert_eq!(instance, silent, "{health:?} at {step_time:?}");

@@ -21,19 +21,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_net::rpc::Services;
-use outrigger_net::transport::TransportConfig;
-use outrigger_net::transport::tls::Tls;
-use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
-use outrigger_node::identity::{self, Certificates, ProcessKind};
+use outrigger_net::{Tls, TransportConfig};
 use outrigger_node::settings::millis;
-use outrigger_node::voter_client::{PrimarySilence, VoterClient, VoterEvent};
-use outrigger_node::{Error, data_dir};
-use outrigger_replica::config::dual_slot_file::FileSlots;
-use outrigger_replica::config::voters::{QuorumOptions, VoterList};
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::Event;
-use outrigger_replica::rules::Rules;
-use outrigger_replica::runtime::{ConfigStore, Replica};
+use outrigger_node::{
+    Certificates, Error, LockedReplica, PrimarySilence, ProcessKind, ReplicaHost, ReplicaParts,
+    VoterClient, VoterEvent, check_exposure, create_data_dir, create_dir, finish_data_dir, random,
+};
+use outrigger_replica::voters::{QuorumOptions, VoterList};
+use outrigger_replica::{ConfigStore, Event, FileSlots, Identity, Replica, Rules};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, Micros};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -75,18 +70,18 @@ const RESERVED_CONNECTIONS: usize = 256;
 ///
 /// # Errors
 /// The coordinator could not start, or it failed.
-pub fn run(
+pub fn run_coordinator(
     config: &InstanceConfig,
     mode: StartMode,
     start_router: StartRouter,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
-    let runtime = outrigger_node::process::runtime()?;
+    let runtime = outrigger_node::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     crate::daemon::known_addresses::inherit();
-    identity::check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
+    check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
 
     let own = ProcessKind::Instance(config.identity.instance);
     let certificates = Certificates::load(config.agent.tls.as_deref(), own)?;
@@ -114,14 +109,9 @@ pub fn run(
     };
 
     let mut queue = event_queue::EventQueue::new(receiver);
-    let coordinator = Coordinator::new(
-        coordinator_identity,
-        Arc::clone(&catalog),
-        data_dir::random()?,
-        options,
-        Micros(0),
-    )
-    .with_voters(config.voters.clone());
+    let coordinator =
+        Coordinator::new(coordinator_identity, Arc::clone(&catalog), random()?, options, Micros(0))
+            .with_voters(config.voters.clone());
 
     // With a single address, heartbeats are sent from it. Otherwise the system chooses one for each
     // route.
@@ -202,8 +192,8 @@ pub(crate) fn copied_from_path(dir: &std::path::Path) -> std::path::PathBuf {
 
 /// Creates the data directory.
 fn create(config: &InstanceConfig) -> Result<(), Error> {
-    data_dir::create(&config.data_dir, config.identity)?;
-    data_dir::create_dir(&config.data_dir.join(STORE_DIR))
+    create_data_dir(&config.data_dir, config.identity)?;
+    create_dir(&config.data_dir.join(STORE_DIR))
 }
 
 /// Returns the timing of the voters' client. A coordinator that may be replaced shows the voters
@@ -250,7 +240,7 @@ fn open(
     settings.checkpoint_bytes = MIN_SEGMENT_BYTES;
 
     let locked = LockedReplica::lock(dir, settings)?;
-    data_dir::finish(dir)?;
+    finish_data_dir(dir)?;
 
     let advice = "use the other replica of the catalog, or `outrigger rebuild-catalog`";
     let failed = |error| Error::slots(dir, error, advice);
@@ -262,7 +252,7 @@ fn open(
         identity,
         quorum_options(config.coordinator_takeover),
         tls.cloned(),
-        data_dir::random()?,
+        random()?,
         Box::new(move |event| forward_voter_event(event, &voter_events)),
     );
     let voters = VoterList::new(config.voters.iter().cloned());

@@ -3,9 +3,9 @@
 use crate::archive::ClusterArchive;
 use crate::catalog::Catalog;
 use crate::catalog::tables::ClusterRunState;
+use crate::config::settings;
 use crate::coordinator::{Coordinator, CoordinatorIdentity};
 use crate::service::routing_table::{MoveConditions, PrimaryRoute, RoutingTable};
-use crate::settings;
 
 /// Builds the routing table from what the catalog has applied. It is empty while this coordinator
 /// does not serve.

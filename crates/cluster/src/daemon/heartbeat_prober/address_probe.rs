@@ -16,7 +16,7 @@ use super::reachability::{MAX_UNANSWERED, Reachability};
 use crate::coordinator::Input;
 use crate::daemon::datagram;
 use crate::daemon::heartbeat_auth::{self, HeartbeatKey, SIGNED_BYTES};
-use crate::heartbeat::{DATAGRAM_BYTES, Heartbeat};
+use crate::failover::heartbeat::{DATAGRAM_BYTES, Heartbeat};
 
 pub(super) struct AddressProbe {
     reachability: Arc<Reachability>,

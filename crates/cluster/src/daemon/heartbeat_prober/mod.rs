@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use outrigger_net::transport::Resolver;
+use outrigger_net::Resolver;
 use outrigger_node::Error;
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ use self::address_probe::AddressProbe;
 use self::reachability::Reachability;
 use crate::coordinator::Input;
 use crate::daemon::heartbeat_auth::HeartbeatKey;
-use crate::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
+use crate::failover::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
 
 /// Requests that may wait for one socket. Further ones are dropped, as the network might do.
 const MAX_QUEUED_REQUESTS: usize = 4;
@@ -66,7 +66,7 @@ impl HeartbeatProber {
         is_signed: bool,
         on_event: impl Fn(Input) + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        let runtime = outrigger_node::process::runtime()?;
+        let runtime = outrigger_node::build_runtime()?;
         let (requests, queue) = unbounded_channel();
         let source = source.filter(|source| !source.is_unspecified());
         let keys = is_signed.then(InstanceKeys::default);
@@ -77,7 +77,7 @@ impl HeartbeatProber {
             keys: keys.clone(),
         };
 
-        outrigger_node::process::spawn_thread("probe", move || {
+        outrigger_node::spawn_thread("probe", move || {
             runtime.block_on(task.run(queue));
             // A pending name resolution must not keep the thread alive.
             runtime.shutdown_background();
@@ -177,8 +177,8 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    use crate::heartbeat::Heartbeat;
-    use outrigger_replica::control::Identity;
+    use crate::failover::heartbeat::Heartbeat;
+    use outrigger_replica::Identity;
     use outrigger_wal::{ClusterId, LogId, ShardId};
 
     use super::*;

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{EventSink, Target};
 use crate::coordinator::Input;
-use crate::heartbeat::InstancePhase;
+use crate::failover::heartbeat::InstancePhase;
 
 /// Unanswered requests after which an address gets a new socket and no longer counts as alive.
 pub(super) const MAX_UNANSWERED: u32 = 3;

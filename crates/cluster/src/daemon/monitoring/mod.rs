@@ -9,7 +9,7 @@ mod replica;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_node::host::HANG_LIMIT;
+use outrigger_node::HANG_LIMIT;
 use parking_lot::Mutex;
 
 use crate::admin::{ClusterState, Diagnostics};
@@ -37,7 +37,7 @@ pub enum Unhealthy {
     Hanging,
     /// Its replica is unhealthy.
     #[error(transparent)]
-    Replica(outrigger_node::host::Unhealthy),
+    Replica(outrigger_node::Unhealthy),
     /// A child of this agent should run, and has exited.
     #[error("the process of dbid {0} has exited")]
     ChildExited(Dbid),
@@ -74,13 +74,13 @@ struct Report {
 }
 
 /// Checks that this process does its work.
-pub fn health() -> Result<(), Unhealthy> {
+pub fn process_health() -> Result<(), Unhealthy> {
     current(LATEST.lock().clone(), Instant::now())?.health
 }
 
 /// Returns what this process knows about the cluster. An outdated report is never returned.
 #[must_use]
-pub fn cluster() -> Option<Arc<ClusterReport>> {
+pub fn cluster_report() -> Option<Arc<ClusterReport>> {
     current(LATEST.lock().clone(), Instant::now()).ok()?.cluster
 }
 

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use metrics::{counter, gauge};
-use outrigger_node::host::ReplicaHost;
-use outrigger_replica::runtime::Status;
+use outrigger_node::ReplicaHost;
+use outrigger_replica::Status;
 
 use super::{ClusterReport, INTERVAL, Unhealthy, publish};
 

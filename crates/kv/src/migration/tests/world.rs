@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_replica::{KeyRange, StateStore};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Lsn, Micros, ShardId};
 

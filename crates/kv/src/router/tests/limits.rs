@@ -7,9 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::frame::encode;
-use outrigger_net::message::{Envelope, Message, Role};
 use outrigger_net::rpc::{RpcTarget, Service, hello};
+use outrigger_net::{Envelope, Message, Role, encode_frame};
 use outrigger_testkit::eventually;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -41,7 +40,7 @@ impl HostileClient {
         };
 
         let (envelope, hello) = hello(&target).unwrap();
-        stream.write_all(&encode(&envelope, &hello).unwrap()).unwrap();
+        stream.write_all(&encode_frame(&envelope, &hello).unwrap()).unwrap();
         assert!(stream.read(&mut [0; 16]).unwrap() > 0, "the router accepts the client");
         Self { stream, envelope }
     }
@@ -51,7 +50,7 @@ impl HostileClient {
     fn flood(&mut self, body: &Bytes, max_requests: u64) {
         for op in 1..=max_requests {
             let request = Message::Request { op, service: Service::Rows, body: body.clone() };
-            if self.stream.write_all(&encode(&self.envelope, &request).unwrap()).is_err() {
+            if self.stream.write_all(&encode_frame(&self.envelope, &request).unwrap()).is_err() {
                 return;
             }
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::runtime::SyncLevel;
+use outrigger_replica::SyncLevel;
 use outrigger_testkit::eventually_async;
 use test_cluster::{TestCluster, put, send};
 
@@ -279,10 +279,7 @@ fn clients_switch_to_the_coordinator_that_serves() {
 
     // The other coordinator takes over, and clients are disconnected here.
     let table = cluster.routing_table();
-    cluster.publish(outrigger_cluster::service::routing_table::RoutingTable {
-        is_serving: false,
-        ..table.clone()
-    });
+    cluster.publish(outrigger_cluster::RoutingTable { is_serving: false, ..table.clone() });
     other.publisher.publish(table);
 
     let second = cluster.runtime.block_on(client.write_request(vec![put(&key, "2")]));

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use outrigger_net::rpc::{PendingResponse, Service};
-use outrigger_replica::runtime::{PauseAt, SyncLevel};
+use outrigger_replica::{PauseAt, SyncLevel};
 
 use super::super::super::protocol::{Answer, CommitPosition, Request};
 use super::super::RouterOptions;

@@ -6,19 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::service::application::ApplicationRequests;
-use outrigger_cluster::service::client_port::ClientPort;
-use outrigger_cluster::service::routing_table::{
-    PrimaryRoute, RoutingTable, RoutingTablePublisher,
+use outrigger_cluster::{
+    ApplicationRequests, ClientPort, PrimaryRoute, RoutingTable, RoutingTablePublisher,
 };
-use outrigger_net::message::Role;
+use outrigger_net::Role;
 use outrigger_net::rpc::{
     ClientHandle, PendingResponse, RequestHandler, RpcConnection, RpcTarget,
     Service as ServiceNumber, Services,
 };
-use outrigger_replica::config::LocalCluster;
-use outrigger_replica::runtime::{ClientService, Replica};
-use outrigger_replica::store::StateStore;
+use outrigger_replica::{ClientService, LocalCluster, Replica, StateStore};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use tempfile::TempDir;

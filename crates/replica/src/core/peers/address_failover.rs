@@ -7,9 +7,7 @@
 //! A replica whose disk hangs keeps its path, because it answers a `Commit` message without its
 //! disk. `outrigger_net::path_monitor` decides when a path has failed.
 
-use outrigger_net::path_monitor::{PathAction, PathOptions};
-use outrigger_net::sender::Stage;
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{PathAction, PathOptions, SenderStage, ShardConfig};
 use outrigger_wal::{InstanceId, Micros};
 
 use super::connections::addresses;
@@ -35,7 +33,7 @@ impl Peers {
             // Before it streams, a replica finishes its writes and truncates its log. Its silence
             // means nothing then.
             let PeerConnection::Connected(connection) = &mut peer.connection else { continue };
-            if connection.stage() != Stage::Streaming {
+            if connection.stage() != SenderStage::Streaming {
                 connection.path.on_received(now);
                 continue;
             }
@@ -111,7 +109,7 @@ impl Peers {
 impl ConnectedPeer {
     /// Returns when the path of this connection must be checked again.
     pub(super) fn path_deadline(&self, now: Micros, options: &CoreOptions) -> Option<Micros> {
-        if self.stage() != Stage::Streaming {
+        if self.stage() != SenderStage::Streaming {
             return None;
         }
 

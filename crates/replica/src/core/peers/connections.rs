@@ -2,11 +2,10 @@
 //!
 //! Excluded replicas are not dialled.
 
-use outrigger_net::message::{History, SessionId};
-use outrigger_net::path_monitor::PathMonitor;
-use outrigger_net::sender::{Sender, Stage, WelcomeOutcome};
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_net::transport::backoff_micros;
+use outrigger_net::{
+    History, PathMonitor, Sender, SenderStage, SessionId, ShardConfig, WelcomeOutcome,
+    backoff_micros,
+};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::membership::reaches_durable_floor;
@@ -69,7 +68,9 @@ impl Peers {
         may_forget_join: bool,
     ) -> Option<InstanceId> {
         let (instance, peer) = self.by_link(link)?;
-        if peer.connection().is_some_and(|connection| connection.stage() == Stage::NeedsBaseBackup)
+        if peer
+            .connection()
+            .is_some_and(|connection| connection.stage() == SenderStage::NeedsBaseBackup)
         {
             peer.is_incomplete = true;
         }
@@ -157,7 +158,7 @@ impl Peers {
                 _ => continue,
             };
 
-            if !is_behind || connection.stage() != Stage::Streaming {
+            if !is_behind || connection.stage() != SenderStage::Streaming {
                 connection.last_progress = now;
             } else if now.since(connection.last_progress) >= stall {
                 // The replica is alive but takes nothing, for example because its disk hangs.

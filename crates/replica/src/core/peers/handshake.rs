@@ -3,8 +3,7 @@
 //! S1: an acknowledgement counts only in its own session and epoch, and if it matches the log. The
 //! core checks session and epoch before it calls these methods.
 
-use outrigger_net::message::{Capabilities, History, Message, RebuildRisk, SessionId};
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{Capabilities, History, Message, RebuildRisk, SessionId, ShardConfig};
 use outrigger_wal::{Error, InstanceId, Lsn, Micros, RunningHash};
 
 use super::membership::reaches_durable_floor;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use outrigger_net::transport::Backoff;
+use outrigger_net::Backoff;
 use outrigger_wal::{Lsn, Micros};
 
 /// Each delay is forgiven up to this fraction of the limit, and so is this fraction of the time in

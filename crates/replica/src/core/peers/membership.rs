@@ -6,11 +6,8 @@
 //! At the floor of the set a lost replica stays in it, and commits wait until another one has
 //! joined. Waiting longer breaks no rule, and the lost replica can still take over if it returns.
 
-use outrigger_net::message::{History, Message};
-use outrigger_net::sender::Stage;
-use outrigger_net::shard_config::{ConfigVersion, ReplicaKind, ShardConfig};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{InstanceId, Lsn, Micros};
+use outrigger_net::{ConfigVersion, History, Message, ReplicaKind, SenderStage, ShardConfig};
+use outrigger_wal::{DurableMark, InstanceId, Lsn, Micros};
 
 use super::{CatchUpProgress, Peer, PeerConnection, Peers, may_connect, others};
 use crate::core::event::{Action, Event, LinkId};
@@ -193,7 +190,7 @@ impl Peers {
         for (instance, peer) in &mut self.by_instance {
             let PeerConnection::Connected(connection) = &peer.connection else { continue };
             let is_outside = may_join(config, *instance) && !config.is_in_sync(*instance);
-            if !is_outside || connection.stage() != Stage::Streaming {
+            if !is_outside || connection.stage() != SenderStage::Streaming {
                 continue;
             }
 
@@ -340,7 +337,7 @@ impl Peers {
             }
             // The host of a suspended process still accepts connections.
             None if has_spare_copy(config) => peer.failed_attempts == 0 && !peer.was_silent,
-            _ => connection.stage() != Stage::NeedsBaseBackup,
+            _ => connection.stage() != SenderStage::NeedsBaseBackup,
         });
 
         if is_alive {

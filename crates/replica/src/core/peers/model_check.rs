@@ -2,9 +2,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use outrigger_net::message::SessionId;
-use outrigger_net::sender::Stage;
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{SenderStage, SessionId, ShardConfig};
 use outrigger_wal::Micros;
 
 use super::{ConnectedPeer, Peer, PeerConnection, Peers};
@@ -37,7 +35,7 @@ impl Peers {
                 peer.join.is_some() || config.is_some_and(|config| config.is_in_sync(*instance));
             let is_connected = peer
                 .connection()
-                .is_some_and(|connection| connection.stage() != Stage::NeedsBaseBackup);
+                .is_some_and(|connection| connection.stage() != SenderStage::NeedsBaseBackup);
 
             if blocks_commits && !is_connected && peer.lost_at > EXPIRED {
                 peer.lost_at = EXPIRED;

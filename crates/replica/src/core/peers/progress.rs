@@ -1,8 +1,6 @@
 //! What the replicas hold together: commit LSN, sync levels, confirmed reads.
 
-use outrigger_net::message::Message;
-use outrigger_net::sender::Stage;
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::{Message, SenderStage, ShardConfig};
 use outrigger_wal::Lsn;
 
 use super::membership::{is_copy, may_join};
@@ -141,7 +139,7 @@ impl Peers {
             confirmed_by_all = confirmed_by_all.min(peer.confirmed_reads);
             if peer.confirmed_reads < received
                 && let Some(connection) = peer.connected()
-                && connection.stage() == Stage::Streaming
+                && connection.stage() == SenderStage::Streaming
                 && connection.supports_read_index
                 && connection.pending_read_index.is_none()
             {

@@ -1,7 +1,7 @@
 //! Replication status: the state of a primary's stream to each mirror, like PostgreSQL's
 //! `pg_stat_replication`.
 
-use outrigger_net::sender::Stage;
+use outrigger_net::SenderStage;
 use outrigger_wal::{InstanceId, Lsn};
 
 use super::{Peer, PeerConnection, Peers};
@@ -87,10 +87,10 @@ fn stream_status(
     StreamStatus {
         replica,
         state: match connection.sender.stage() {
-            Stage::Probing | Stage::Starting => StreamState::Startup,
-            Stage::Streaming if in_sync => StreamState::InSync,
-            Stage::Streaming => StreamState::Catchup,
-            Stage::NeedsBaseBackup => StreamState::NeedsBaseBackup,
+            SenderStage::Probing | SenderStage::Starting => StreamState::Startup,
+            SenderStage::Streaming if in_sync => StreamState::InSync,
+            SenderStage::Streaming => StreamState::Catchup,
+            SenderStage::NeedsBaseBackup => StreamState::NeedsBaseBackup,
         },
         sent: connection.sender.shipped_to(),
         received: connection.sender.received(),

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp};
 use outrigger_wal::format::Block;
-use outrigger_wal::recover::{RecoverOptions, recover};
-use outrigger_wal::{Error, Lsn, RunningHash, ShardId, Watermark};
+use outrigger_wal::{Error, Lsn, RecoverOptions, RunningHash, ShardId, Watermark, recover};
 use parking_lot::Mutex;
 
 use super::{CallerWrite, DriverState, Shared};

@@ -15,19 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use outrigger_net::transport::ReceivePermit;
-use outrigger_wal::disk::plain::PlainDisk;
+use outrigger_net::ReceivePermit;
 use outrigger_wal::disk::{
-    Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId, lock::DirLock,
+    DirLock, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId, PlainDisk,
 };
 use outrigger_wal::format::{Block, CleanMark};
-use outrigger_wal::recover::SavedRange;
-use outrigger_wal::{CombiningLock, Epoch, Error, Lsn, Micros, Watermark};
+use outrigger_wal::{CombiningLock, Epoch, Error, Lsn, Micros, SavedRange, Watermark};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
 use super::alarm::Alarm;
-use super::apply_thread::Applier;
+use super::applier::Applier;
 use super::callbacks::Callbacks;
 use super::commit::{EpochHandle, EpochProgress};
 use super::config_store::ConfigStore;

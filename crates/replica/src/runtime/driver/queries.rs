@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_wal::disk::method::WriteMethod;
-use outrigger_wal::disk::plain::InlineDisk;
-use outrigger_wal::disk::{DiskError, DiskExt, FileId};
+use outrigger_wal::disk::{DiskError, DiskExt, FileId, InlineDisk, WriteMethod};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
 use super::{DriverState, Shared};

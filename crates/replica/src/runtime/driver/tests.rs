@@ -4,12 +4,9 @@
 use std::sync::OnceLock;
 
 use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
-use outrigger_net::shard_config::{
-    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
-};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_testkit::eventually;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
 
 use super::actions::MAX_CALLER_WRITE_BYTES;
 use super::*;

@@ -12,9 +12,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use outrigger_archive::{Archive, Inventory, Location, Target};
 use outrigger_cluster::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
-use outrigger_cluster::admin_rpc;
-use outrigger_cluster::archive::Relay;
-use outrigger_node::process;
+use outrigger_cluster::{Relay, ask_coordinator};
+use outrigger_node::build_runtime;
 
 use super::admin_client::{AdminClient, Confirm, DryRun, answer_error};
 use super::state::archive::verification_warning;
@@ -132,12 +131,12 @@ impl Source {
     fn cluster(&self) -> Result<String, Error> {
         Ok(match &self.from {
             Some(url) => format!("of the archive {url}"),
-            None => process::runtime()?.block_on(self.client.name()),
+            None => build_runtime()?.block_on(self.client.name()),
         })
     }
 
     fn url_of_cluster(&self) -> Result<String, Error> {
-        let report = process::runtime()?.block_on(settings::report(&self.client));
+        let report = build_runtime()?.block_on(settings::report(&self.client));
         let cause = match report.map(|report| report.settings.location) {
             Ok(Some(location)) => return Ok(location.url),
             Ok(None) => "give the URL of an archive, because the cluster writes none".to_owned(),
@@ -179,7 +178,7 @@ async fn create_point(
 
     let address = &client.address.coordinator;
     let answer =
-        admin_rpc::ask(&client.cluster, address, &request, client.timeouts.stall()).await?;
+        ask_coordinator(&client.cluster, address, &request, client.timeouts.stall()).await?;
     let Answer::Done { text } = answer else { return Err(answer_error(answer)) };
 
     let warning = verification_warning(&settings::report(client).await?);
@@ -189,11 +188,11 @@ async fn create_point(
 impl Backup {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         match self {
-            Self::Configure(configure) => process::runtime()?.block_on(configure.run())?,
-            Self::Promote(promote) => process::runtime()?.block_on(promote.run())?,
-            Self::Follow(follow) => process::runtime()?.block_on(follow.run())?,
+            Self::Configure(configure) => build_runtime()?.block_on(configure.run())?,
+            Self::Promote(promote) => build_runtime()?.block_on(promote.run())?,
+            Self::Follow(follow) => build_runtime()?.block_on(follow.run())?,
             Self::Create { name, dry_run, client } => {
-                return process::runtime()?.block_on(create_point(name, dry_run, &client));
+                return build_runtime()?.block_on(create_point(name, dry_run, &client));
             }
             Self::Delete { name, confirm, source } => {
                 let archive = source.open()?;

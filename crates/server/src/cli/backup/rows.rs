@@ -4,10 +4,9 @@
 
 use clap::Args;
 use outrigger_archive::{Archive, Inventory, Plan, Target, restore};
-use outrigger_cluster::catalog::PartitionMap;
-use outrigger_kv::buckets::Buckets;
-use outrigger_kv::{export, store as kv};
-use outrigger_replica::store::KeyRange;
+use outrigger_cluster::PartitionMap;
+use outrigger_kv::{Buckets, row_key, row_range, row_to_json, to_export_line};
+use outrigger_replica::KeyRange;
 
 use super::Source;
 use crate::Error;
@@ -67,7 +66,7 @@ impl PastState {
 
     pub(super) fn print_row(&self, key: &str) -> Result<(), Error> {
         let reader = self.open(None)?;
-        let from = kv::row_key(key.as_bytes());
+        let from = row_key(key.as_bytes());
         let mut found = None;
         let range = KeyRange { to: Some([&*from, &[0]].concat().into()), from };
         reader.read(reader.owner(key.as_bytes()), &range, |_, value| {
@@ -79,7 +78,7 @@ impl PastState {
             return Err(Error::Partial(format!("no row {key:?} at {}", self.to)));
         };
         if self.source.client.json {
-            print_json(&export::to_json(key.as_bytes(), &value))
+            print_json(&row_to_json(key.as_bytes(), &value))
         } else {
             print_bytes(&[&*value, b"\n"].concat())
         }
@@ -94,11 +93,11 @@ impl PastState {
 
         let mut lines = Lines::new();
         for shard in shards {
-            reader.read(shard, &kv::row_range(), |key, value| {
+            reader.read(shard, &row_range(), |key, value| {
                 if self.source.client.json {
-                    return lines.json(&export::to_json(key, value));
+                    return lines.json(&row_to_json(key, value));
                 }
-                lines.text(format_args!("{}", export::to_line(key, value)))
+                lines.text(format_args!("{}", to_export_line(key, value)))
             })?;
         }
         lines.finish()

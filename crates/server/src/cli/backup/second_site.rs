@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use outrigger_archive::{FollowMode, Location, SourceActivity, Time};
 use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::archive::{ArchiveSettings, FollowSettings};
+use outrigger_cluster::{ArchiveSettings, FollowSettings};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

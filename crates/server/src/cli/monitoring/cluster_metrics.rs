@@ -8,8 +8,8 @@ use std::time::SystemTime;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger_archive::Failure;
+use outrigger_cluster::ArchiveReport;
 use outrigger_cluster::admin::{ClusterState, Diagnostics};
-use outrigger_cluster::archive::ArchiveReport;
 
 use super::process_metrics::describe;
 use crate::cli::state::archive;

@@ -3,9 +3,7 @@
 use std::time::SystemTime;
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics, HostState, OperationState};
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::archive::ArchiveReport;
-use outrigger_cluster::catalog::tables::{HistoryEntry, STATUS_ROW_PREFIX};
+use outrigger_cluster::{ArchiveReport, HistoryEntry, ProcessState, STATUS_ROW_PREFIX};
 use serde::Serialize;
 use serde_json::{Map, Value};
 

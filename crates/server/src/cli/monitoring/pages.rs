@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use hyper::StatusCode;
 use metrics_exporter_prometheus::PrometheusHandle;
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::daemon::monitoring::{self, ClusterReport};
+use outrigger_cluster::{ClusterReport, cluster_report, process_health};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -59,7 +59,7 @@ fn start(options: &PageOptions<'_>) -> Result<(), Box<dyn std::error::Error>> {
 
     let metrics = process_metrics::install()?;
     let site = Arc::new(Site { metrics, rates: Mutex::default(), port_offset, has_status_page });
-    let runtime = outrigger_node::process::runtime()?;
+    let runtime = outrigger_node::build_runtime()?;
     let names = HostNames::new([listen, options.advertise, options.names].concat());
     let page = Arc::clone(&site);
     let pages = Arc::new(Pages { names, page: Box::new(move |path| page.page(path)) });
@@ -114,7 +114,7 @@ impl Site {
     async fn keep_sampling(&self) {
         loop {
             self.metrics.run_upkeep();
-            match monitoring::cluster().as_deref() {
+            match cluster_report().as_deref() {
                 Some(ClusterReport::Active { at, state, .. }) => {
                     self.rates.lock().record(*at, state);
                 }
@@ -128,8 +128,8 @@ impl Site {
         let json = |value: Value| Response::ok("application/json", value.to_string());
         let missing =
             Response::error(StatusCode::NOT_FOUND, "this process serves /metrics and /health");
-        match (path, monitoring::cluster().as_deref()) {
-            (http::HEALTH_PATH, _) => match monitoring::health() {
+        match (path, cluster_report().as_deref()) {
+            (http::HEALTH_PATH, _) => match process_health() {
                 Ok(()) => Response::ok("text/plain", "ok\n"),
                 Err(reason) => Response::error(StatusCode::SERVICE_UNAVAILABLE, reason),
             },

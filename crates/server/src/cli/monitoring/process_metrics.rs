@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use metrics::{describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
 use metrics_util::MetricKindMask;
-use outrigger_cluster::daemon::monitoring;
+use outrigger_cluster::process_health;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -42,7 +42,7 @@ pub(super) fn describe() {
 /// Returns the metrics in the text format of Prometheus.
 pub(super) fn render(recorder: &PrometheusHandle) -> String {
     gauge!("outrigger_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1);
-    gauge!("outrigger_healthy").set(u8::from(monitoring::health().is_ok()));
+    gauge!("outrigger_healthy").set(u8::from(process_health().is_ok()));
     for (name, value) in [
         ("process_start_time_seconds", START_TIME.get().map(Duration::as_secs)),
         ("process_resident_memory_bytes", resident_bytes()),

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics};
-use outrigger_cluster::catalog::tables::{Dbid, HistoryEntry, STATUS_ROW_PREFIX};
-use outrigger_cluster::service::usage::Usage;
+use outrigger_cluster::{Dbid, HistoryEntry, STATUS_ROW_PREFIX, Usage};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::termion::event::Key;

@@ -8,9 +8,8 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use outrigger_cluster::daemon::monitoring::HISTORY_ENTRIES;
-use outrigger_cluster::daemon::signals::Signals;
-use outrigger_node::process;
+use outrigger_cluster::{HISTORY_ENTRIES, Signals};
+use outrigger_node::build_runtime;
 use ratatui::Terminal;
 use ratatui::backend::TermionBackend;
 use ratatui::termion::event::Key;
@@ -43,7 +42,7 @@ pub(in crate::cli) struct Top {
 
 impl Top {
     pub(in crate::cli) fn run(self) -> Result<Verdict, Error> {
-        let runtime = process::runtime()?;
+        let runtime = build_runtime()?;
         if io::stdin().is_terminal() && io::stdout().is_terminal() && !self.client.json {
             runtime.block_on(async { self.show(Signals::new()?).await.map_err(Error::Output) })?;
         } else {

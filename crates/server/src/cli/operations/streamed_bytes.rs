@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::catalog::tables::Instance;
-use outrigger_cluster::coordinator::CATALOG;
-use outrigger_kv::protocol::{Answer, ReplicaJoin, Request};
-use outrigger_net::message::Role;
+use outrigger_cluster::{CATALOG, Instance};
+use outrigger_kv::{Answer, ReplicaJoin, Request};
+use outrigger_net::Role;
 use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
 use tokio::time::{sleep, timeout};
 

@@ -6,11 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_cluster::catalog::tables::Host;
-use outrigger_cluster::catalog_recovery::{ClusterInventory, HostInventory, newest_backup};
-use outrigger_cluster::machine_rpc::{MachineRequest, ask_machine};
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, AgentTarget, ClusterInventory, Host, HostInventory,
+    MachineRequest, ask_agent, ask_machine, newest_backup,
+};
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 
@@ -62,7 +61,7 @@ pub(super) async fn survey_agents(
     named: &[Host],
 ) -> Result<AgentSurvey, Error> {
     let (mut found, mut silent) = ask_all(client, named.to_vec()).await;
-    let no = |refusal: outrigger_cluster::catalog_recovery::CatalogRecoveryError| {
+    let no = |refusal: outrigger_cluster::CatalogRecoveryError| {
         let reasons: Vec<_> =
             silent.iter().map(|(at, reason)| format!("; {at}: {reason}")).collect();
         Error::refused(format!("{refusal}{}", reasons.concat()))

@@ -18,12 +18,10 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::admin_rpc::ask_once;
-use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
-use outrigger_cluster::catalog::tables::{self, ClusterRunState, Dbid};
-use outrigger_cluster::catalog_recovery::{
-    CatalogRecoveryPlan, Caveat, ClusterInventory, CoordinatorTarget, Force, QuorumState,
-    newest_backup, plan as plan_of,
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, CatalogRecoveryPlan, ClusterInventory, ClusterRunState,
+    CoordinatorTarget, Dbid, Force, Host, ProcessState, QuorumState, RecoveryCaveat,
+    ask_coordinator_once, newest_backup, plan_catalog_recovery as plan_of,
 };
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{InstanceId, LogId};
@@ -126,13 +124,15 @@ impl RebuildCatalog {
                     .with_coordinator(dbid, coordinator);
                 plan.voters = places;
                 plan.add_caveats(
-                    shown.iter().filter(|doubt| matches!(doubt, Caveat::CatalogAbandoned { .. })),
+                    shown
+                        .iter()
+                        .filter(|doubt| matches!(doubt, RecoveryCaveat::CatalogAbandoned { .. })),
                 );
                 (self.start_coordinator(&survey, &plan, epoch).await?, epoch)
             }
         };
         let body = plan.encode_body(epoch).map_err(refusal)?;
-        match ask_once(
+        match ask_coordinator_once(
             &self.client.cluster,
             &address,
             &Request::Restore { body },
@@ -158,7 +158,7 @@ impl RebuildCatalog {
     ) -> Result<CoordinatorTarget, Error> {
         let instance = match unfinished {
             Some(unfinished) => unfinished.instance,
-            None => InstanceId(outrigger_node::data_dir::random()?),
+            None => InstanceId(outrigger_node::random()?),
         };
         Ok(CoordinatorTarget { host: self.host.clone(), data_dir: self.data_dir.clone(), instance })
     }
@@ -195,8 +195,13 @@ impl RebuildCatalog {
                     continue;
                 }
                 tried.push(address.clone());
-                match ask_once(&self.client.cluster, &address, &Request::State, COORDINATOR_TIMEOUT)
-                    .await
+                match ask_coordinator_once(
+                    &self.client.cluster,
+                    &address,
+                    &Request::State,
+                    COORDINATOR_TIMEOUT,
+                )
+                .await
                 {
                     Ok(Answer::State(state))
                         if state.run_state == ClusterRunState::Creating
@@ -240,7 +245,7 @@ impl RebuildCatalog {
         Ok(())
     }
 
-    async fn wait_until_stopped(&self, host: &tables::Host, dbid: Dbid) -> Result<(), Error> {
+    async fn wait_until_stopped(&self, host: &Host, dbid: Dbid) -> Result<(), Error> {
         let until = Instant::now() + self.client.timeouts.stall();
         loop {
             let process = self.process(host, dbid).await?;
@@ -257,11 +262,7 @@ impl RebuildCatalog {
         }
     }
 
-    async fn process(
-        &self,
-        host: &tables::Host,
-        dbid: Dbid,
-    ) -> Result<Option<ProcessState>, Error> {
+    async fn process(&self, host: &Host, dbid: Dbid) -> Result<Option<ProcessState>, Error> {
         match ask_host(&self.client, host, &AgentRequest::Watch { known_generation: 0 }).await? {
             AgentResponse::Status { instances, .. } => {
                 Ok(instances.into_iter().find(|seen| seen.dbid == dbid).map(|seen| seen.process))
@@ -278,8 +279,7 @@ impl RebuildCatalog {
         epoch: u64,
     ) -> Result<String, Error> {
         let host = survey.host(&plan.coordinator.host)?;
-        let order =
-            plan.coordinator_order(LogId(outrigger_node::data_dir::random()?), MIN_SEGMENT_BYTES);
+        let order = plan.coordinator_order(LogId(outrigger_node::random()?), MIN_SEGMENT_BYTES);
         let want = AgentRequest::SetDesiredStates {
             number: 0,
             cluster: plan.cluster,
@@ -291,8 +291,13 @@ impl RebuildCatalog {
         let address = plan.coordinator.addresses.first().cloned().unwrap_or_default();
         let until = Instant::now() + self.client.timeouts.stall();
         loop {
-            if let Ok(Answer::State(_)) =
-                ask_once(&self.client.cluster, &address, &Request::State, COORDINATOR_TIMEOUT).await
+            if let Ok(Answer::State(_)) = ask_coordinator_once(
+                &self.client.cluster,
+                &address,
+                &Request::State,
+                COORDINATOR_TIMEOUT,
+            )
+            .await
             {
                 return Ok(address);
             }
@@ -317,8 +322,13 @@ impl RebuildCatalog {
     async fn wait_until_restored(&self, address: &str) -> Result<(), Error> {
         let until = Instant::now() + self.client.timeouts.stall();
         loop {
-            match ask_once(&self.client.cluster, address, &Request::State, COORDINATOR_TIMEOUT)
-                .await
+            match ask_coordinator_once(
+                &self.client.cluster,
+                address,
+                &Request::State,
+                COORDINATOR_TIMEOUT,
+            )
+            .await
             {
                 Ok(Answer::State(state)) if state.run_state != ClusterRunState::Creating => {
                     return Ok(());

@@ -1,7 +1,7 @@
 //! The printed output of `outrigger rebuild-catalog`: the plan, the result, and the facts that
 //! could not be confirmed.
 
-use outrigger_cluster::catalog_recovery::{CatalogRecoveryPlan, Caveat, RecoveredShard};
+use outrigger_cluster::{CatalogRecoveryPlan, RecoveredShard, RecoveryCaveat};
 use outrigger_wal::InstanceId;
 
 use super::super::page::{Cell, Fact, Label, Page, Row};
@@ -39,7 +39,7 @@ pub(super) fn plan(plan: &CatalogRecoveryPlan) -> Page {
 /// plan; JSON has everything.
 pub(super) fn done(
     rebuilt: &CatalogRecoveryPlan,
-    before: &[Caveat],
+    before: &[RecoveryCaveat],
     address: &str,
     json: bool,
 ) -> (Page, bool) {
@@ -60,8 +60,11 @@ pub(super) fn done(
 }
 
 /// Returns whether something is missing that other rebuilds have.
-const fn is_wrong(doubt: &Caveat) -> bool {
-    !matches!(doubt, Caveat::BackupAge { .. } | Caveat::NoStandby | Caveat::HistoryLost)
+const fn is_wrong(doubt: &RecoveryCaveat) -> bool {
+    !matches!(
+        doubt,
+        RecoveryCaveat::BackupAge { .. } | RecoveryCaveat::NoStandby | RecoveryCaveat::HistoryLost
+    )
 }
 
 fn shard_row(plan: &CatalogRecoveryPlan, shard: &RecoveredShard) -> Row {

@@ -9,13 +9,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent, read_voters};
-use outrigger_cluster::catalog_recovery::{CatalogRecoveryPlan, QuorumState};
-use outrigger_replica::config::voters::{
+use outrigger_cluster::{AgentTarget, CatalogRecoveryPlan, QuorumState, ask_agent, read_voters};
+use outrigger_replica::Rules;
+use outrigger_replica::voters::{
     Acceptor, CatalogReplacement, Ineligibility, PaxosProposer, ProposerAction, ProposerIdentity,
     RegisterValue, VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_replica::rules::Rules;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 
@@ -82,7 +81,7 @@ pub(super) async fn replace(
     let place =
         |(id, listed): (VoterId, &[String])| seen.get(&id).map_or(listed, Vec::as_slice).to_vec();
     let places = voters.iter().map(place).collect();
-    let first_op = u64::try_from(outrigger_node::data_dir::random()? >> 64).unwrap_or_default();
+    let first_op = u64::try_from(outrigger_node::random()? >> 64).unwrap_or_default();
     let mut proposer = PaxosProposer::new(whose, voters, first_op, Rules::all());
     let replacement = CatalogReplacement {
         addresses: plan.coordinator.addresses.clone(),
@@ -90,7 +89,7 @@ pub(super) async fn replace(
         highest_epoch: plan.highest_epoch,
     };
     let mut acts = Vec::new();
-    proposer.replace(outrigger_node::data_dir::random()?, replacement, force, &mut acts);
+    proposer.replace(outrigger_node::random()?, replacement, force, &mut acts);
     let mut refused = Vec::new();
     loop {
         let mut asks = Vec::new();

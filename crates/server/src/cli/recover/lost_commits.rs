@@ -1,7 +1,7 @@
 //! The warning in a plan that would delete the last copy of some commits.
 
+use outrigger_cluster::Dbid;
 use outrigger_cluster::admin::{CaveatKind, ClusterState};
-use outrigger_cluster::catalog::tables::Dbid;
 
 use crate::cli::page::Page;
 

@@ -8,12 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_cluster::admin::{
     ClusterState, InstanceCondition, RecoverMode, Replacement, ReplicaPlan, Task,
 };
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{self, Dbid, Instance};
-use outrigger_cluster::placement::Role;
 use outrigger_cluster::placement::{
-    HostSpec, InstanceLocation, MirrorMove, move_mirrors, recovery_target,
+    HostSpec, InstanceLocation, MirrorMove, Role, move_mirrors, recovery_target,
 };
+use outrigger_cluster::{Dbid, Host, Instance, ProcessState};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::lost_commits::warn_of_lost_commits;
@@ -58,7 +56,7 @@ pub(super) struct Plan {
     /// A standby that is started again.
     standby: Option<Item>,
     /// Hosts that are not in the catalog yet.
-    pub(super) hosts: Vec<tables::Host>,
+    pub(super) hosts: Vec<Host>,
     /// Rows for the replicas in new places.
     pub(super) rows: Vec<(Dbid, Instance)>,
     pub(super) warnings: Vec<String>,
@@ -198,7 +196,7 @@ impl Plan {
         &mut self,
         recover: &Recover,
         state: &ClusterState,
-        known: &[(HostSpec, tables::Host)],
+        known: &[(HostSpec, Host)],
     ) -> Result<(), Error> {
         let layout = existing_layout(state);
         self.items.retain(|item| !item.in_progress || item.target.is_some());
@@ -247,7 +245,7 @@ impl Plan {
         &mut self,
         recover: &Recover,
         state: &ClusterState,
-        known: Vec<(HostSpec, tables::Host)>,
+        known: Vec<(HostSpec, Host)>,
     ) -> Result<(), Error> {
         let targets = |item: &Item| match &item.target {
             Some(Target { place, instance: None }) => {

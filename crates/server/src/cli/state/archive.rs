@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use humantime::format_duration;
 use outrigger_archive::{Failure, Time};
-use outrigger_cluster::archive::ArchiveReport;
+use outrigger_cluster::ArchiveReport;
 
 use crate::cli::page::{Cell, Fact, Label, Page};
 
@@ -190,7 +190,7 @@ pub(in crate::cli) fn verification_warning(report: &ArchiveReport) -> Option<Str
 #[cfg(test)]
 mod tests {
     use outrigger_archive::{FollowMode, FollowSource, Location};
-    use outrigger_cluster::archive::{FollowSettings, ShardReport};
+    use outrigger_cluster::{FollowSettings, ShardReport};
 
     use super::*;
 

@@ -6,10 +6,9 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_net::message::Role;
+use outrigger_net::Role;
 use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
-use outrigger_replica::runtime::UnrepairedRange;
-use outrigger_replica::transfer::{TransferRequest, TransferResponse};
+use outrigger_replica::{TransferRequest, TransferResponse, UnrepairedRange};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

@@ -3,8 +3,7 @@
 //! LSNs are as last reported.
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::ClusterRunState;
+use outrigger_cluster::{ClusterRunState, ProcessState};
 
 use super::problems::recovery_type;
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};

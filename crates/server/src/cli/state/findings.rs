@@ -11,10 +11,8 @@ use outrigger_cluster::admin::{
     Caveat, CaveatKind, ClusterState, Diagnostics, HostState, InstanceCondition, Subject,
     VoteState, VoteStatus,
 };
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::archive::ArchiveReport;
-use outrigger_cluster::catalog::tables::{ClusterRunState, DesiredState};
-use outrigger_node::identity::{EXPIRY_WARNING, Expiry};
+use outrigger_cluster::{ArchiveReport, ClusterRunState, DesiredState, ProcessState};
+use outrigger_node::{EXPIRY_WARNING, Expiry};
 use serde::Serialize;
 
 use super::archive::{self, Problem};

@@ -1,8 +1,7 @@
 //! The tables of WarehousePG's `gpstate -e`, which follow the findings in `outrigger state -e`.
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{ClusterRunState, DesiredState, Rebuild};
+use outrigger_cluster::{ClusterRunState, DesiredState, ProcessState, Rebuild};
 
 use super::findings::Assessment;
 use super::replicas::{Pair, ReplicaEntry, data_pairs};

@@ -4,11 +4,9 @@
 use outrigger_cluster::admin::{
     ClusterState, InstanceCondition, InstanceState, ReplicaState, ShardCondition, ShardState,
 };
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
-use outrigger_cluster::daemon::instance::short_id;
 pub(in crate::cli) use outrigger_cluster::placement::CATALOG;
 use outrigger_cluster::placement::Role;
+use outrigger_cluster::{Dbid, DesiredState, ProcessState, short_id};
 use outrigger_wal::{InstanceId, Lsn, ShardId};
 
 /// One replica of a shard.
@@ -186,8 +184,7 @@ impl ReplicaEntry<'_> {
 
     /// Returns the first address without its port.
     pub(in crate::cli) fn address(&self) -> &str {
-        outrigger_net::transport::split_address(self.first_address())
-            .map_or("", |(address, _)| address)
+        outrigger_net::split_address(self.first_address()).map_or("", |(address, _)| address)
     }
 
     pub(in crate::cli) fn port(&self) -> u16 {

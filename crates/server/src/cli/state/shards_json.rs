@@ -2,8 +2,8 @@
 //!
 //! LSNs are numbers, as last reported.
 
+use outrigger_cluster::ProcessState;
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::agent::ProcessState;
 use serde_json::{Value, json};
 
 use super::replicas::{Pair, ReplicaEntry, pairs};

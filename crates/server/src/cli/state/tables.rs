@@ -4,7 +4,7 @@
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::Mirroring;
-use outrigger_cluster::settings::{self, ClusterSettings};
+use outrigger_cluster::{ClusterSettings, listed_settings, setting_number};
 
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use crate::cli::page::{Cell, Label, Page, Row};
@@ -37,8 +37,8 @@ const PORTS: &[Label] = &[
 
 /// Returns how mirrors are placed; `None` if that was never recorded.
 pub(in crate::cli) fn mirroring(state: &ClusterState) -> Option<Mirroring> {
-    let recorded: ClusterSettings = settings::listed(&state.settings);
-    settings::number(&state.settings, "mirroring").map(|_| recorded.placement())
+    let recorded: ClusterSettings = listed_settings(&state.settings);
+    setting_number(&state.settings, "mirroring").map(|_| recorded.placement())
 }
 
 /// `-m`: the preferred mirrors, and whether any of them has a problem.

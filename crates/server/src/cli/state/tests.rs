@@ -5,8 +5,7 @@ mod explanations;
 pub(in crate::cli) mod sample_clusters;
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics, InstanceCondition, ShardCondition};
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::ClusterRunState;
+use outrigger_cluster::{ClusterRunState, ProcessState};
 use outrigger_wal::Lsn;
 use serde_json::Value;
 

@@ -4,9 +4,8 @@ use std::time::UNIX_EPOCH;
 
 use outrigger_archive::{Failure, Location, Time};
 use outrigger_cluster::admin::{ClusterState, Diagnostics, ShardCondition, VoteState, VoteStatus};
-use outrigger_cluster::archive::{ArchiveReport, FollowSettings};
-use outrigger_cluster::catalog::tables::DesiredState;
 use outrigger_cluster::placement::Role;
+use outrigger_cluster::{ArchiveReport, DesiredState, FollowSettings};
 
 use super::sample_clusters::{healthy, instance, with_replica};
 use super::{Assessment, View, assess, details};

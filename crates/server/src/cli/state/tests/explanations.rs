@@ -1,8 +1,7 @@
 //! Tests of events and findings, over successive states of a cluster.
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics, Journal, Subject};
-use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
+use outrigger_cluster::{Dbid, DesiredState, ProcessState};
 
 use super::super::findings;
 use super::sample_clusters::{self, catching_up, failed_over, healthy, instance, with_replica};

@@ -5,13 +5,12 @@ use outrigger_cluster::admin::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
     ShardState,
 };
-use outrigger_cluster::agent::{ExitCause, ProcessState};
-use outrigger_cluster::catalog::state::SegmentStatus;
-use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, Host, Instance, Rebuild,
-};
 use outrigger_cluster::placement::Role;
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_cluster::{
+    ClusterRunState, Dbid, DesiredState, ExitCause, Host, Instance, ProcessState, Rebuild,
+    SegmentStatus,
+};
+use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
 /// The end of every log.

@@ -1,0 +1,90 @@
+//! Client for agents: connects to one and sends a single request.
+
+use std::time::Duration;
+
+use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget};
+use outrigger_net::{Role, agent_id};
+use outrigger_node::Error;
+use outrigger_replica::voters::Acceptor;
+use outrigger_wal::{InstanceId, ShardId};
+use tokio::task::JoinSet;
+
+use crate::agent::{AgentRequest, AgentResponse};
+
+/// The agent that a request is meant for.
+#[derive(Clone, Debug)]
+pub struct AgentTarget {
+    cluster: RpcClient,
+    /// Nil if the name of its host is not known.
+    id: InstanceId,
+    pub(crate) addresses: Vec<String>,
+}
+
+impl AgentTarget {
+    /// The agent of this host, at the first of its addresses that answers.
+    #[must_use]
+    pub fn of_host(cluster: &RpcClient, host: &str, addresses: &[String]) -> Self {
+        Self { id: agent_id(host), ..Self::at(cluster, addresses) }
+    }
+
+    /// Whichever agent of the cluster answers first at these addresses.
+    #[must_use]
+    pub fn at(cluster: &RpcClient, addresses: &[String]) -> Self {
+        Self { cluster: cluster.clone(), id: InstanceId::default(), addresses: addresses.to_vec() }
+    }
+
+    pub(crate) async fn connect(&self) -> Result<RpcConnection, RpcError> {
+        self.cluster.connect(&self.rpc_target()).await
+    }
+
+    pub(crate) fn error(&self, cause: impl std::fmt::Display) -> Error {
+        let advice = "check that `outrigger agent` runs at this address, then repeat the command";
+        Error::peer(self.addresses.join(", "), "the request to the agent failed", cause, advice)
+    }
+
+    fn rpc_target(&self) -> RpcTarget {
+        RpcTarget {
+            addresses: self.addresses.clone(),
+            cluster: self.cluster.id(),
+            shard: ShardId(-1),
+            instance: self.id,
+            role: Role::Operator,
+        }
+    }
+}
+
+/// Returns the voters of those of these agents that have one and answer within `max_wait`, each
+/// with the addresses of its agent.
+pub async fn read_voters(
+    cluster: &RpcClient,
+    agents: Vec<Vec<String>>,
+    max_wait: Duration,
+) -> Vec<(Acceptor, Vec<String>)> {
+    let read = |addresses: Vec<String>| {
+        let agent = AgentTarget::at(cluster, &addresses);
+        async move {
+            match ask_agent(&agent, &AgentRequest::ReadVoter, max_wait).await {
+                Ok(AgentResponse::Voted { body }) => {
+                    Some((Acceptor::decode(&body).ok()?, addresses))
+                }
+                _ => None,
+            }
+        }
+    };
+
+    let requests: JoinSet<_> = agents.into_iter().map(read).collect();
+    requests.join_all().await.into_iter().flatten().collect()
+}
+
+/// Sends one request to an agent, and waits at most `max_wait` for the response.
+///
+/// # Errors
+/// The agent does not answer, or the caller has no right to the request.
+pub async fn ask_agent<C: Call>(
+    agent: &AgentTarget,
+    request: &C,
+    max_wait: Duration,
+) -> Result<C::Response, Error> {
+    let response = agent.cluster.call(&agent.rpc_target(), request, max_wait).await;
+    response.map_err(|cause| agent.error(cause))
+}

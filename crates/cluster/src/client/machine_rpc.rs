@@ -1,0 +1,114 @@
+//! Requests to an agent about its machine: whether it is the one that the cluster knows, and what
+//! to do if it has moved or is a copy.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use outrigger_net::derive_encoding;
+use outrigger_net::rpc::{Call, RpcClient, Service};
+use outrigger_node::Error;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+
+use super::agent_rpc::{AgentTarget, ask_agent};
+
+/// How long an address may be silent before it counts as vacant.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request about an agent's machine. Each is answered by a [`MachineReport`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MachineRequest {
+    /// Changes nothing.
+    Describe {
+        /// The host for [`MachineReport::resolved`], if any.
+        resolve: Option<String>,
+    },
+    /// Fills in [`MachineReport::neighbours`], which takes up to [`PROBE_TIMEOUT`].
+    Probe,
+    /// The cluster lives on this machine from now on, and has left its old addresses.
+    Move {
+        /// The addresses of all agents and instances before the move.
+        old: BTreeSet<String>,
+        /// Those after the move.
+        new: BTreeSet<String>,
+    },
+    /// Assigns a copy, whose instances are stopped, to a cluster of its own.
+    NewId {
+        /// The random id of that cluster.
+        cluster: u128,
+    },
+}
+
+derive_encoding!(MachineRequest);
+
+impl Call for MachineRequest {
+    type Response = Result<MachineReport, String>;
+
+    const SERVICES: &'static [Service] = &[Service::DescribeMachine, Service::MoveMachine];
+
+    fn service(&self) -> Service {
+        match self {
+            Self::Describe { .. } => Service::DescribeMachine,
+            _ => Service::MoveMachine,
+        }
+    }
+}
+
+/// What an agent says about its machine.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct MachineReport {
+    /// Drawn at each start of the agent. It tells one agent with two addresses from two copies.
+    pub incarnation: u128,
+    /// Why the machine stays out of its cluster, if it does.
+    pub stays_out: Option<String>,
+    /// Whether another machine has answered as its host.
+    pub is_copy: bool,
+    /// What the addresses of the requested host mean on this machine.
+    pub resolved: Vec<IpAddr>,
+    /// The agents of the cluster that answer at the addresses which this one has recorded.
+    pub neighbours: Vec<Neighbour>,
+}
+
+/// An agent that has answered.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Neighbour {
+    /// Where it answered.
+    pub address: String,
+    /// Its [`MachineReport::incarnation`].
+    pub incarnation: u128,
+}
+
+/// Sends one request to an agent, and waits at most `max_wait` for the answer.
+///
+/// # Errors
+/// The agent does not answer, or refuses.
+pub async fn ask_machine(
+    agent: &AgentTarget,
+    request: &MachineRequest,
+    max_wait: Duration,
+) -> Result<MachineReport, Error> {
+    ask_agent(agent, request, max_wait).await?.map_err(|reason| agent.error(reason))
+}
+
+/// Returns the agents of a cluster that answer at these addresses. It gives them no orders.
+pub async fn find_neighbours(
+    cluster: &RpcClient,
+    addresses: impl IntoIterator<Item = String>,
+) -> Vec<Neighbour> {
+    let probe = |address: String| {
+        let agent = AgentTarget::at(cluster, std::slice::from_ref(&address));
+        async move {
+            let request = MachineRequest::Describe { resolve: None };
+            let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
+            // An agent that belongs to no cluster has no incarnation.
+            if report.incarnation == 0 {
+                return None;
+            }
+            Some(Neighbour { address, incarnation: report.incarnation })
+        }
+    };
+
+    let probes: JoinSet<_> = addresses.into_iter().map(probe).collect();
+    probes.join_all().await.into_iter().flatten().collect()
+}

@@ -1,0 +1,6 @@
+//! Clients of a running cluster: requests to its coordinator, its agents and its replicas.
+
+pub(crate) mod admin_rpc;
+pub(crate) mod agent_rpc;
+pub(crate) mod comparison;
+pub(crate) mod machine_rpc;

@@ -1,0 +1,262 @@
+//! The settings that a cluster keeps in its catalog: its own, and those of every replica.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use outrigger_node::setting_words;
+use outrigger_node::settings::{DAY, ReplicaSettings, Setting, SettingValue, Settings, millis};
+use outrigger_wal::ShardId;
+
+use crate::catalog::CatalogState;
+use crate::placement::{CATALOG, Mirroring};
+
+/// The number of shards that a restore has filled. They never start empty. Only `restore` sets it.
+pub const RESTORED_SHARDS: &str = "restored_contents";
+/// The coordinator epoch up to which the source of a restore has moved rows.
+pub const RESTORED_EPOCH: &str = "restored_epoch";
+/// The settings that describe how the cluster was laid out. A catalog that was rebuilt may lack
+/// them, and then their defaults say nothing about it.
+pub const LAYOUT: [&str; 3] = ["mirroring", "port_base", "mirror_port_base"];
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+outrigger_node::settings! {
+    /// The settings that the coordinator and the commands use.
+    pub struct ClusterSettings {
+        /// When a failed replica rejoins: at `outrigger recover`, at once, or after some time.
+        auto_rejoin: AutoRejoin = AutoRejoin::Manual;
+        /// The number of hosts in a block, if mirrors are placed in blocks.
+        block_hosts: u16 = 4, in 2..=1_000;
+        /// Whether the standby waits for `outrigger activate-standby`, or takes over by itself.
+        /// It takes effect when a coordinator or standby starts.
+        coordinator_failover: CoordinatorFailover = CoordinatorFailover::Manual;
+        /// How long the coordinator may be silent before an automatic failover.
+        coordinator_takeover: Duration = ms(2_000), in ms(200)..=DAY;
+        /// The most bytes of rows that an expansion copies per second; 0 is no limit.
+        expand_rate_bytes: u64 = 64 << 20;
+        /// How long an instance may take to start before it counts as failed.
+        first_heartbeat: Duration = ms(2_000), in ms(100)..=DAY;
+        /// How long a mirror may hear nothing from its primary before `state` shows it as down. It
+        /// counts as at least `fts_probe_timeout`.
+        fts_mark_mirror_down_grace_period: Duration = ms(500), in ms(10)..=DAY;
+        /// How often each instance is probed.
+        fts_probe_interval: Duration = ms(100), in ms(10)..=ms(3_600_000);
+        /// How many further refused probes it takes after the first before an instance counts as
+        /// dead.
+        fts_probe_retries: u32 = 1, in 0..=100;
+        /// How long an instance may be silent before it counts as dead.
+        fts_probe_timeout: Duration = ms(500), in ms(50)..=DAY;
+        /// How often a mirror may connect without catching up before it is excluded.
+        fts_replication_attempt_count: u32 = 10, in 1..=1_000_000;
+        /// On how many replicas of a mirrored content a write has to be. With 1, a primary goes on
+        /// alone, as in WarehousePG. With 2, writes wait until a failed replica is recovered.
+        min_in_sync: u16 = 1, in 1..=2;
+        /// The first port of mirrors on each host.
+        mirror_port_base: u16 = 8_000;
+        /// How mirrors are placed.
+        mirroring: MirroringPolicy = MirroringPolicy::Group;
+        /// The first port of primaries on each host.
+        port_base: u16 = 6_000;
+        /// How long the recovery of an instance may make no progress.
+        recovery_stall: Duration = ms(2_000), in ms(100)..=DAY;
+        /// How long a primary may answer without serving and without progress before its mirror
+        /// is promoted.
+        serve_within: Duration = ms(10_000), in ms(1_000)..=DAY;
+        /// How long the worker threads of a serving instance may make no progress while it answers
+        /// heartbeats.
+        stuck_after: Duration = ms(3_000), in ms(1_000)..=DAY;
+        /// How long writes may wait for a switchover before it is abandoned.
+        switchover_timeout: Duration = ms(1_000), in ms(10)..=ms(60_000);
+    }
+}
+
+outrigger_node::settings! {
+    /// The settings of the store in each instance.
+    pub struct StoreSettings {
+        /// How much of the store's tables is cached in memory.
+        cache_bytes: u64 = 8 << 20, in 1 << 20..=64 << 30;
+        /// The size at which the store flushes its memtable. Up to three of them are in memory.
+        memtable_bytes: u64 = 12 << 20, in 1 << 20..=256 << 20;
+    }
+}
+
+/// When a failed replica may rejoin by itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AutoRejoin {
+    /// Never: an administrator runs `outrigger recover`.
+    Manual,
+    /// After this time, which may be zero.
+    After(Duration),
+}
+
+impl AutoRejoin {
+    /// Returns the time in milliseconds, or `None` if replicas wait for an administrator.
+    #[must_use]
+    pub fn millis(self) -> Option<u64> {
+        match self {
+            Self::Manual => None,
+            Self::After(time) => Some(millis(time)),
+        }
+    }
+}
+
+impl SettingValue for AutoRejoin {
+    const UNIT: &'static str = "`manual`, `immediate` or `after 30s`";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "manual" => Ok(Self::Manual),
+            "immediate" => Ok(Self::After(Duration::ZERO)),
+            _ => match text.strip_prefix("after ").map(Duration::parse) {
+                Some(Ok(delay)) if delay <= DAY => Ok(Self::After(delay)),
+                _ => Err(format!("{text:?} is not {}, up to a day", Self::UNIT)),
+            },
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Manual => "manual".to_owned(),
+            Self::After(Duration::ZERO) => "immediate".to_owned(),
+            Self::After(time) => format!("after {}", time.text()),
+        }
+    }
+
+    fn to_number(&self) -> u64 {
+        self.millis().unwrap_or(u64::MAX)
+    }
+
+    fn from_number(number: u64) -> Option<Self> {
+        Some(if number == u64::MAX { Self::Manual } else { Self::After(ms(number)) })
+    }
+}
+
+/// Who makes the standby the coordinator.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CoordinatorFailover {
+    /// An administrator, as in WarehousePG.
+    Manual,
+    /// The standby itself, with the consent of the voters.
+    Automatic,
+}
+
+setting_words!(CoordinatorFailover { Manual = ("manual", 0), Automatic = ("automatic", 1) });
+
+/// [`Mirroring`] without the size of its blocks, which is a setting of its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[expect(missing_docs, reason = "`Mirroring` describes them")]
+pub enum MirroringPolicy {
+    None,
+    Group,
+    Spread,
+    Block,
+    Rack,
+}
+
+setting_words!(MirroringPolicy {
+    Group = ("group", 2),
+    Spread = ("spread", 3),
+    Block = ("block", 4),
+    Rack = ("rack", 5),
+    None = ("none", 1),
+});
+
+impl From<Mirroring> for MirroringPolicy {
+    fn from(mirroring: Mirroring) -> Self {
+        match mirroring {
+            Mirroring::None => Self::None,
+            Mirroring::Group => Self::Group,
+            Mirroring::Spread => Self::Spread,
+            Mirroring::Block { .. } => Self::Block,
+            Mirroring::Rack => Self::Rack,
+        }
+    }
+}
+
+impl ClusterSettings {
+    /// Returns how mirrors are placed.
+    #[must_use]
+    pub fn placement(&self) -> Mirroring {
+        match self.mirroring {
+            MirroringPolicy::None => Mirroring::None,
+            MirroringPolicy::Group => Mirroring::Group,
+            MirroringPolicy::Spread => Mirroring::Spread,
+            MirroringPolicy::Block => Mirroring::Block { hosts: self.block_hosts.into() },
+            MirroringPolicy::Rack => Mirroring::Rack,
+        }
+    }
+}
+
+/// Returns all settings of a cluster, sorted by name.
+#[must_use]
+pub fn settings_table() -> Vec<Setting> {
+    let mut all =
+        [ClusterSettings::table(), ReplicaSettings::table(), StoreSettings::table()].concat();
+    all.sort_by_key(|setting| setting.name);
+    all
+}
+
+/// Returns the settings that a catalog holds.
+#[must_use]
+pub(crate) fn of<S: Settings>(state: &CatalogState) -> S {
+    S::from_numbers(|name| state.settings.get(name).copied())
+}
+
+/// Returns the settings in a message.
+#[must_use]
+pub fn listed_settings<S: Settings>(values: &[(String, u64)]) -> S {
+    S::from_numbers(|name| setting_number(values, name))
+}
+
+/// Returns the value that a message has for a setting.
+#[must_use]
+pub fn setting_number(values: &[(String, u64)], name: &str) -> Option<u64> {
+    values.iter().find(|(key, _)| key == name).map(|(_, number)| *number)
+}
+
+/// Returns a number that the coordinator has noted among the settings, or 0.
+pub(crate) fn mark(state: &CatalogState, name: &str) -> u64 {
+    state.settings.get(name).copied().unwrap_or(0)
+}
+
+/// Returns whether the processes of this shard read a setting when they start.
+pub(crate) fn is_process_setting(shard: ShardId, name: &str) -> bool {
+    static OF_INSTANCES: LazyLock<Vec<Setting>> =
+        LazyLock::new(|| [ReplicaSettings::table(), StoreSettings::table()].concat());
+
+    if shard == CATALOG {
+        return ["coordinator_failover", "coordinator_takeover"].contains(&name);
+    }
+    name == RESTORED_SHARDS || OF_INSTANCES.iter().any(|setting| setting.name == name)
+}
+
+/// Refuses an unknown name, and a value that is out of range.
+pub(crate) fn check(name: &str, number: u64) -> Result<(), String> {
+    Setting::find(settings_table(), name)?.check(number).map_err(|cause| format!("{name}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_default_is_in_range_and_reads_back_from_its_text() {
+        for setting in settings_table() {
+            assert_eq!(setting.parse(&setting.text(setting.default)), Ok(setting.default));
+        }
+        assert!(
+            settings_table().windows(2).all(|pair| pair[0].name < pair[1].name),
+            "names are unique"
+        );
+    }
+
+    #[test]
+    fn every_setting_of_a_replica_reaches_the_instances() {
+        for setting in ReplicaSettings::table() {
+            assert_eq!(check(setting.name, setting.default), Ok(()));
+            assert!(is_process_setting(ShardId(0), setting.name), "{}", setting.name);
+        }
+    }
+}

@@ -1,0 +1,380 @@
+//! An embedder's program as an instance of a cluster: it serves a shard under an agent and a
+//! coordinator, and the administrator's commands work for it.
+//!
+//! The configuration of each agent names the program (`program`). The agent starts it with one of
+//! these commands after the program's own arguments:
+//!
+//! | command | options |
+//! |---|---|
+//! | `instance` | `--config FILE`, and `--init` for an empty data directory |
+//! | `rebuild` | `--config FILE`, `--mode differential` or `full`, `--from ADDRESSES`, `--repair`, `--max-rate BYTES`, `--progress json` |
+//! | `restore-content` | `--config FILE` |
+//!
+//! With `--die-with PID` the process exits with that one. SIGTERM stops it cleanly. A rebuild
+//! prints its progress as lines of JSON, and a process that fails prints its error as the last line.
+//! [`ClusterInstance::run_if_started_by_agent`] does all of that.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_net::rpc::Services;
+use outrigger_node::{
+    Error, ErrorKind, RebuildOptions, ReplicatedState, WriteError, WriteName, write_locally,
+};
+use outrigger_replica::{ReadLevel, RebuildMode, Replica, StateStore, Status};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use crate::archive::restore;
+use crate::config::InstanceConfig;
+use crate::daemon::signals::{self, Stop};
+use crate::daemon::{StartMode, exit_report, instance};
+use crate::service::application::{Application, ApplicationRequests};
+
+/// How long a write waits for its commit.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the source of a rebuild may refuse or be unreachable.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An instance that serves a state machine. Clones are handles to the same instance.
+///
+/// ```no_run
+/// # use outrigger_node::StateMachine;
+/// # use outrigger_cluster::ClusterInstance;
+/// # use serde::{Deserialize, Serialize};
+/// # #[derive(Clone, Default, Serialize, Deserialize)]
+/// # struct Counter(u64);
+/// # impl StateMachine for Counter {
+/// #     type Command = u64;
+/// #     type Reply = u64;
+/// #     fn apply(&mut self, add: u64) -> u64 { self.0 += add; self.0 }
+/// # }
+/// # fn serve_clients(_: ClusterInstance<Counter>) -> std::io::Result<()> { Ok(()) }
+/// fn main() -> std::process::ExitCode {
+///     let ended = ClusterInstance::<Counter>::run_if_started_by_agent(serve_clients);
+///     ended.unwrap_or_else(|| {
+///         // Nobody has asked for an instance: the program can do something else.
+///         std::process::ExitCode::SUCCESS
+///     })
+/// }
+/// ```
+pub struct ClusterInstance<S: ReplicatedState> {
+    replica: Replica,
+    store: Arc<S::Store>,
+}
+
+impl<S: ReplicatedState> Clone for ClusterInstance<S> {
+    fn clone(&self) -> Self {
+        Self { replica: self.replica.clone(), store: Arc::clone(&self.store) }
+    }
+}
+
+impl<S: ReplicatedState> std::fmt::Debug for ClusterInstance<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClusterInstance").field("replica", &self.replica).finish_non_exhaustive()
+    }
+}
+
+impl<S: ReplicatedState> ClusterInstance<S> {
+    /// Serves a shard until the process is told to stop, if an agent has started this process. Call
+    /// it before anything else and outside of any async runtime, and return the exit code from
+    /// `main`. Otherwise returns `None` at once.
+    ///
+    /// `serve` runs on a thread of its own as soon as the instance is open, also on a mirror. If it
+    /// fails or panics, the process exits, so that another replica takes over. Write logs to
+    /// standard error, because the agent reads standard output.
+    pub fn run_if_started_by_agent(
+        serve: impl FnOnce(Self) -> io::Result<()> + Send + 'static,
+    ) -> Option<ExitCode>
+    where
+        S::Options: Default,
+    {
+        // The agent looks for these bytes in the executable.
+        std::hint::black_box(crate::daemon::instance_program::MARK);
+        if !exit_report::is_child_of_agent() {
+            return None;
+        }
+
+        let arguments: Vec<_> =
+            std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
+        let command = Arguments::parse(&arguments)?;
+        Some(match command.run(serve) {
+            Ok(Stop::Terminated) => ExitCode::SUCCESS,
+            Ok(Stop::Interrupted) => ExitCode::from(130),
+            Err(error) => {
+                if let Some(report) = exit_report::requested_exit_report(&error) {
+                    print_json(&report);
+                }
+
+                tracing::error!(
+                    %error,
+                    "the instance has stopped; see `outrigger state -e`"
+                );
+                ExitCode::from(2)
+            }
+        })
+    }
+
+    /// Writes a command, and returns the reply of the state machine.
+    ///
+    /// # Errors
+    /// [`WriteError::NotWritten`] on a mirror: [`Self::status`] names the primary.
+    ///
+    /// # Durability
+    /// When the reply arrives, the command is durable on every replica in sync.
+    pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
+        self.write_named(None, &command).await
+    }
+
+    /// As [`Self::write`], but the command takes effect at most once, however often this is
+    /// repeated: see [`Node::write_once`](outrigger_node::Node::write_once).
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn write_once(
+        &self,
+        session: u128,
+        sequence: u64,
+        command: S::Command,
+    ) -> Result<S::Reply, WriteError> {
+        self.write_named(Some(WriteName { session, sequence }), &command).await
+    }
+
+    async fn write_named(
+        &self,
+        name: Option<WriteName>,
+        command: &S::Command,
+    ) -> Result<S::Reply, WriteError> {
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        write_locally::<S>(&self.replica, &self.store, name, command, deadline).await
+    }
+
+    /// Waits until the state is as recent as `level` requires, and calls `look` with it.
+    ///
+    /// # Errors
+    /// As [`Replica::readable`].
+    pub async fn read<T>(
+        &self,
+        level: ReadLevel,
+        look: impl FnOnce(&S::View) -> T,
+    ) -> Result<T, Error> {
+        self.replica.readable(level, WRITE_TIMEOUT).await?;
+        Ok(S::read(&self.store, look)?)
+    }
+
+    /// Returns the status of the replica, with its role and the configuration of the shard.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.replica.status()
+    }
+
+    /// Returns the address of the instance. Its port is for the cluster, so clients need another
+    /// one.
+    #[must_use]
+    pub fn address(&self) -> std::net::SocketAddr {
+        self.replica.local_addr()
+    }
+}
+
+/// Command line that an agent passes.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+struct Arguments {
+    rebuilds: bool,
+    restores: bool,
+    config: PathBuf,
+    init: bool,
+    full: bool,
+    repair: bool,
+    from: Vec<String>,
+    max_rate: Option<u64>,
+    die_with: Option<u32>,
+}
+
+impl Arguments {
+    /// Returns `None` if the arguments contain no command of an agent.
+    fn parse(arguments: &[String]) -> Option<Self> {
+        // The program's own arguments may contain these words, too.
+        let position = arguments.windows(2).rposition(|pair| {
+            matches!(pair[0].as_str(), "instance" | "rebuild" | restore::RESTORE_COMMAND)
+                && pair[1] == "--config"
+        })?;
+        let mut rest = arguments[position..].iter();
+        let command = rest.next()?;
+        let mut parsed = Self {
+            rebuilds: command == "rebuild",
+            restores: command == restore::RESTORE_COMMAND,
+            ..Self::default()
+        };
+
+        while let Some(option) = rest.next() {
+            match option.as_str() {
+                "--init" => parsed.init = true,
+                "--repair" => parsed.repair = true,
+                "--config" => parsed.config = rest.next()?.into(),
+                "--mode" => parsed.full = rest.next()? == "full",
+                "--from" => parsed.from = rest.next()?.split(',').map(str::to_owned).collect(),
+                "--max-rate" => parsed.max_rate = rest.next()?.parse().ok(),
+                "--die-with" => parsed.die_with = rest.next()?.parse().ok(),
+                // Any other option is skipped together with its value.
+                _ => {
+                    rest.next();
+                }
+            }
+        }
+
+        Some(parsed)
+    }
+
+    fn run<S: ReplicatedState<Options: Default>>(
+        self,
+        serve: impl FnOnce(ClusterInstance<S>) -> io::Result<()> + Send + 'static,
+    ) -> Result<Stop, Error> {
+        if let Some(parent) = self.die_with {
+            signals::die_with(parent)?;
+        }
+
+        if self.restores {
+            restore::run_restore(
+                &self.config,
+                &|directory| Ok(Arc::new(S::open_store(directory, &Arc::default())?)),
+                None,
+            )?;
+            return Ok(Stop::Terminated);
+        }
+
+        let config = InstanceConfig::read(&self.config)?;
+        if self.rebuilds {
+            return crate::daemon::rebuild::run_rebuild(
+                &config,
+                &self.rebuild_options::<S>(&config),
+            );
+        }
+
+        let serve: Arc<Mutex<Option<Serve<S>>>> = Arc::new(Mutex::new(Some(Box::new(serve))));
+        let open = |directory: &Path, _: &InstanceConfig| {
+            let store = Arc::new(S::open_store(directory, &Arc::default())?);
+            let requests = Requests { store: Arc::clone(&store), serve: Arc::clone(&serve) };
+            Ok(Application { store, requests: Arc::new(requests), follow_marks: None })
+        };
+        let mode = if self.init { StartMode::Init } else { StartMode::Existing };
+        instance::run_instance(&config, &self.config, mode, None, &open, |_| {})
+    }
+
+    fn rebuild_options<S: ReplicatedState<Options: Default>>(
+        &self,
+        config: &InstanceConfig,
+    ) -> RebuildOptions {
+        RebuildOptions {
+            from: self.from.clone(),
+            mode: Some(if self.full { RebuildMode::Full } else { RebuildMode::Differential }),
+            bytes_per_second: self.max_rate,
+            repair: self.repair,
+            identity: Some(config.identity),
+            keep_old: false,
+            keep_until_in_sync: exit_report::is_child_of_agent(),
+            source_timeout: SOURCE_TIMEOUT,
+            on_progress: Arc::new(|progress| {
+                print_json(&ProgressLine {
+                    done_bytes: progress.done_bytes,
+                    total_bytes: progress.total_bytes,
+                });
+            }),
+            open_store: Arc::new(|directory: &Path| {
+                S::open_store(directory, &Arc::default())
+                    .map(|store| Arc::new(store) as Arc<dyn StateStore>)
+            }),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct ProgressLine {
+    done_bytes: u64,
+    total_bytes: u64,
+}
+
+/// Prints a line for the agent. Errors are ignored, because they mean that the agent is gone.
+fn print_json(value: &impl Serialize) {
+    let line = serde_json::to_string(value).unwrap_or_default();
+    drop(writeln!(io::stdout().lock(), "{line}"));
+}
+
+type Serve<S> = Box<dyn FnOnce(ClusterInstance<S>) -> io::Result<()> + Send>;
+
+/// The requests at the instance's port. The embedder's clients use another one.
+struct Requests<S: ReplicatedState> {
+    store: Arc<S::Store>,
+    serve: Arc<Mutex<Option<Serve<S>>>>,
+}
+
+impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
+    fn set_replica(&self, replica: &Replica) {
+        let instance = ClusterInstance { replica: replica.clone(), store: Arc::clone(&self.store) };
+        let Some(serve) = self.serve.lock().take() else { return };
+        let thread = std::thread::Builder::new().name("serve".to_owned());
+        let serve = move || {
+            let cause = match outrigger_replica::catch_panic(|| serve(instance)) {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => error.to_string(),
+                Err(text) => format!("the thread that serves clients has panicked: {text}"),
+            };
+
+            tracing::error!(
+                %cause,
+                "this instance cannot serve clients any more, and exits; a mirror takes over, see \
+                 `outrigger state -e`"
+            );
+
+            let error = Error::new(ErrorKind::Closed, format!("clients cannot be served: {cause}"));
+            if let Some(report) = exit_report::requested_exit_report(&error) {
+                print_json(&report);
+            }
+
+            // Everything that was acknowledged is durable. A mirror takes over at once.
+            std::process::exit(1);
+        };
+
+        if let Err(error) = thread.spawn(serve) {
+            tracing::error!(%error, "the thread that serves clients cannot be started; check the \
+                                     process limit (ulimit -u)");
+        }
+    }
+
+    fn services(self: Arc<Self>) -> Services {
+        Services::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Option<Arguments> {
+        Arguments::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn the_arguments_of_an_agent_follow_those_of_the_program() {
+        assert_eq!(parse("accounts --role instance"), None);
+        let instance = parse("accounts --role instance instance --config a.toml --init").unwrap();
+        let expected = Arguments { config: "a.toml".into(), init: true, ..Arguments::default() };
+        assert_eq!(instance, expected);
+
+        let rebuild = "accounts rebuild --config a.toml --mode full --from a:1,b:2 --progress json \
+                       --max-rate 7 --die-with 9";
+        let expected = Arguments {
+            rebuilds: true,
+            config: "a.toml".into(),
+            full: true,
+            from: vec!["a:1".to_owned(), "b:2".to_owned()],
+            max_rate: Some(7),
+            die_with: Some(9),
+            ..Arguments::default()
+        };
+        assert_eq!(parse(rebuild), Some(expected));
+    }
+}

@@ -1,0 +1,278 @@
+//! Failure detection: derives the [`Health`] of each instance from heartbeats, connections and
+//! agents.
+//!
+//! A step function: it receives events, returns actions, and has no clock, socket, thread or random
+//! source. Each instance has a monitor of its own, so a slow instance delays no other.
+//!
+//! # Guarantees
+//! - Time raises suspicion, but proves nothing. [`crate::failover`] decides what follows, and
+//!   epochs fence it.
+//! - A process that exited is detected by the first refused connection after its connection was
+//!   lost. Without a lost connection it takes `fts_probe_retries` more, attempted at once.
+//! - Silence counts after `fts_probe_timeout_millis`. Periods in which the coordinator itself was
+//!   suspended or starved do not count.
+//! - A heartbeat counts once, for a request that was sent, and from the current process only.
+
+mod event;
+mod health;
+mod monitor;
+mod options;
+
+use std::collections::BTreeMap;
+
+use monitor::{HeartbeatOutcome, InstanceMonitor};
+use outrigger_net::derive_encoding;
+use outrigger_wal::{ClusterId, InstanceId, Micros, ShardId};
+use serde::{Deserialize, Serialize};
+
+use super::heartbeat::Heartbeat;
+
+pub use event::{DetectorAction, DetectorCounters, DetectorInput, Observation};
+pub use health::{FailureReason, Health};
+pub use options::DetectOptions;
+
+/// Watches all instances of a cluster for one coordinator. See the module documentation.
+#[derive(Debug)]
+pub struct Detector {
+    cluster: ClusterId,
+    options: DetectOptions,
+    monitors: BTreeMap<InstanceId, InstanceMonitor>,
+    now: Micros,
+    /// When the last step asked to be woken.
+    next_due: Option<Micros>,
+    /// How long the coordinator itself was suspended, in microseconds.
+    suspended_micros: u64,
+    /// The number of the last heartbeat request to any instance.
+    counter: u64,
+    counters: DetectorCounters,
+}
+
+impl Detector {
+    /// Creates a detector that watches no instance yet.
+    #[must_use]
+    pub const fn new(cluster: ClusterId, options: DetectOptions, now: Micros) -> Self {
+        Self {
+            cluster,
+            options,
+            monitors: BTreeMap::new(),
+            now,
+            next_due: None,
+            suspended_micros: 0,
+            counter: 0,
+            counters: DetectorCounters { late: 0, mismatches: 0, restarts: 0, own_stalls: 0 },
+        }
+    }
+
+    /// Handles one event and appends the actions that follow.
+    pub fn step(&mut self, now: Micros, input: DetectorInput, out: &mut Vec<DetectorAction>) {
+        self.now = self.now.max(now);
+        self.detect_own_stall();
+
+        match input {
+            DetectorInput::Watch { instance, shard } => self.watch(instance, shard),
+            DetectorInput::Unwatch { instance } => {
+                self.monitors.remove(&instance);
+            }
+            DetectorInput::Heartbeat { from, heartbeat } => {
+                self.record_heartbeat(from, &heartbeat, out)
+            }
+            DetectorInput::ConnectionRefused { instance } => self.record_refusal(instance, out),
+            DetectorInput::Connected { instance } => {
+                self.with_monitor(instance, |monitor, _| monitor.record_connected());
+                self.ping(instance, out);
+            }
+            DetectorInput::Disconnected { instance } => {
+                self.with_monitor(instance, InstanceMonitor::record_disconnected);
+                self.ping(instance, out);
+            }
+            DetectorInput::Exited { instance, incarnation } => {
+                self.with_monitor(instance, |monitor, now| monitor.record_exit(incarnation, now));
+            }
+            DetectorInput::AgentDisconnected { instance } => self.ping(instance, out),
+            DetectorInput::Tick => {}
+        }
+
+        self.run_due(out);
+        self.next_due = self.deadline();
+    }
+
+    /// Returns when [`Detector::step`] must be called next, with [`DetectorInput::Tick`] if nothing else
+    /// happens.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Micros> {
+        let now = self.awake();
+        let deadlines = self.monitors.values().map(|monitor| {
+            let ping = monitor.next_ping(&self.options);
+            monitor.next_change(now, &self.options).map_or(ping, |change| change.min(ping))
+        });
+        deadlines.min().map(|due| due.plus(self.suspended_micros))
+    }
+
+    /// Returns what is known of a watched instance.
+    #[must_use]
+    pub fn observation(&self, instance: InstanceId) -> Option<Observation> {
+        let monitor = self.monitors.get(&instance)?;
+        let heard = monitor.last_heard.map(|heard| heard.plus(self.suspended_micros));
+        let stream_age = monitor.last_heartbeat.and_then(|heartbeat| heartbeat.stream_age_micros);
+        Some(Observation {
+            shard: monitor.shard,
+            health: monitor.health.shifted(self.suspended_micros),
+            health_since: monitor.health_since.plus(self.suspended_micros),
+            last_heard: heard,
+            primary_last_heard: heard
+                .zip(stream_age)
+                .map(|(heard, age)| Micros(heard.0.saturating_sub(age))),
+            last_heartbeat: monitor.last_heartbeat,
+            recovered_to: monitor.recovered_to(),
+        })
+    }
+
+    /// Returns for how many microseconds an open instance has answered heartbeats without being
+    /// primary and without making progress.
+    ///
+    /// The time before `from` does not count; `from` is a time of [`Detector::awake`]. A mirror is
+    /// idle in this sense whenever nothing is written.
+    #[must_use]
+    pub fn idle_micros(&self, instance: InstanceId, from: Micros) -> u64 {
+        let idle = self.monitors.get(&instance).and_then(InstanceMonitor::idle_span);
+        idle.map_or(0, |(since, until)| until.since(since.max(from)))
+    }
+
+    /// Returns whether an instance has answered a request that was sent after `time`, which is a
+    /// time of [`Detector::awake`].
+    pub(crate) fn was_heard_after(&self, instance: InstanceId, time: Micros) -> bool {
+        self.monitors.get(&instance).is_some_and(|monitor| monitor.last_heard > Some(time))
+    }
+
+    #[must_use]
+    pub const fn counters(&self) -> DetectorCounters {
+        self.counters
+    }
+
+    #[must_use]
+    pub const fn options(&self) -> &DetectOptions {
+        &self.options
+    }
+
+    pub const fn set_options(&mut self, options: DetectOptions) {
+        self.options = options;
+    }
+
+    /// Returns the current time without the periods in which the coordinator was suspended.
+    #[must_use]
+    pub const fn awake(&self) -> Micros {
+        Micros(self.now.0.saturating_sub(self.suspended_micros))
+    }
+
+    /// A detector that wakes up late was suspended or busy, and could not hear any answer. With a
+    /// larger tolerance, two late rounds would add up to the silence that makes an instance
+    /// suspect, and no mirror would stay up long enough to be promoted.
+    fn detect_own_stall(&mut self) {
+        let delay = self.next_due.map_or(0, |due| self.now.since(due));
+        if delay > self.options.interval() / 5 {
+            self.suspended_micros = self.suspended_micros.saturating_add(delay);
+            self.counters.own_stalls = self.counters.own_stalls.saturating_add(1);
+        }
+    }
+
+    fn watch(&mut self, instance: InstanceId, shard: ShardId) {
+        let now = self.awake();
+        let known = self.monitors.get(&instance).map(|monitor| monitor.shard);
+        if known != Some(shard) {
+            self.monitors.insert(instance, InstanceMonitor::new(shard, self.counter, now));
+        }
+    }
+
+    fn with_monitor(
+        &mut self,
+        instance: InstanceId,
+        update: impl FnOnce(&mut InstanceMonitor, Micros),
+    ) {
+        let now = self.awake();
+        if let Some(monitor) = self.monitors.get_mut(&instance) {
+            update(monitor, now);
+        }
+    }
+
+    fn record_heartbeat(
+        &mut self,
+        from: InstanceId,
+        heartbeat: &Heartbeat,
+        out: &mut Vec<DetectorAction>,
+    ) {
+        let now = self.awake();
+        let Some(monitor) = self.monitors.get_mut(&from) else { return };
+        let sender = (heartbeat.cluster, heartbeat.shard, heartbeat.instance);
+        let outcome = if sender == (self.cluster, monitor.shard, from) {
+            monitor.record_heartbeat(heartbeat, now, &self.options)
+        } else {
+            HeartbeatOutcome::Mismatch
+        };
+
+        let counters = &mut self.counters;
+        match outcome {
+            HeartbeatOutcome::Accepted => {}
+            HeartbeatOutcome::Restarted => counters.restarts = counters.restarts.saturating_add(1),
+            HeartbeatOutcome::Late => counters.late = counters.late.saturating_add(1),
+            HeartbeatOutcome::Mismatch => {
+                counters.mismatches = counters.mismatches.saturating_add(1);
+                if !monitor.mismatch_reported {
+                    monitor.mismatch_reported = true;
+                    out.push(DetectorAction::IdentityMismatch {
+                        instance: from,
+                        answer: *heartbeat,
+                    });
+                }
+            }
+        }
+    }
+
+    fn record_refusal(&mut self, instance: InstanceId, out: &mut Vec<DetectorAction>) {
+        let now = self.awake();
+        let Some(monitor) = self.monitors.get_mut(&instance) else { return };
+        if monitor.record_refusal(now, &self.options) {
+            self.ping(instance, out);
+        }
+    }
+
+    fn ping(&mut self, instance: InstanceId, out: &mut Vec<DetectorAction>) {
+        let now = self.awake();
+        let Some(monitor) = self.monitors.get_mut(&instance) else { return };
+        self.counter = self.counter.saturating_add(1);
+        monitor.record_ping(self.counter, now, &self.options);
+        out.push(DetectorAction::Ping { instance, shard: monitor.shard, counter: self.counter });
+    }
+
+    /// Sends due heartbeat requests, and reports changes of health.
+    fn run_due(&mut self, out: &mut Vec<DetectorAction>) {
+        let now = self.awake();
+        let options = self.options;
+        let due = self.monitors.iter().filter(|(_, monitor)| monitor.next_ping(&options) <= now);
+        let due: Vec<InstanceId> = due.map(|(instance, _)| *instance).collect();
+        for instance in due {
+            self.ping(instance, out);
+        }
+
+        for (instance, monitor) in &mut self.monitors {
+            let health = monitor.evaluate(now, &options);
+            if !health.is_same_state(&monitor.health) {
+                monitor.health_since = now;
+                let shard = monitor.shard;
+                let reported = health.shifted(self.suspended_micros);
+                out.push(DetectorAction::HealthChanged {
+                    instance: *instance,
+                    shard,
+                    health: reported,
+                });
+            }
+            monitor.health = health;
+        }
+    }
+}
+
+/// The coordinator's notice to a primary that the disk of this mirror fails or hangs. It is the
+/// body of a request that gets no response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DiskVerdict(pub InstanceId);
+
+derive_encoding!(DiskVerdict);

@@ -1,0 +1,383 @@
+//! Heartbeats: one datagram each way, [`HeartbeatRequest`] and [`Heartbeat`], apart from all other
+//! connections.
+//!
+//! Both datagrams have the same fixed length, so a forged request cannot amplify traffic. A
+//! heartbeat reports the progress of an instance, not only that it is alive; values that the
+//! instance does not know are marked as unknown. Neither datagram carries a command.
+//!
+//! Decoding accepts any bytes and allocates nothing, and it distinguishes corrupt datagrams from
+//! foreign ones. [`super::detect`] evaluates heartbeats.
+
+use bytes::{BufMut, BytesMut};
+use outrigger_net::{CodecError, ConfigVersion, FieldReader};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
+
+use crate::service::usage::Usage;
+
+/// Length of every heartbeat datagram in bytes.
+pub const DATAGRAM_BYTES: usize = 216;
+/// First bytes of a heartbeat; the first one is not ASCII.
+pub(crate) const MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'B'];
+/// Version of the layout of both datagrams. Raise [`outrigger_net::rpc::VERSION`] with it, because
+/// that is the one which a process reports.
+pub const HEARTBEAT_VERSION: u16 = 1;
+
+const REQUEST: u8 = 1;
+const RESPONSE: u8 = 2;
+const CRC_BYTES: usize = 4;
+/// Encodes an unknown value.
+const UNKNOWN: u64 = u64::MAX;
+
+/// Request of a coordinator.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HeartbeatRequest {
+    /// Cluster of the coordinator.
+    pub cluster: ClusterId,
+    /// Shard of the addressed instance.
+    pub shard: ShardId,
+    /// Instance of the coordinator.
+    pub from: InstanceId,
+    /// The addressed instance.
+    pub to: InstanceId,
+    /// Number of the request, increasing.
+    pub counter: u64,
+    /// Epoch number of the coordinator.
+    pub coordinator_epoch: u64,
+}
+
+/// Activity of an instance.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum InstancePhase {
+    /// It is recovering its log, and serves nothing yet.
+    Recovering,
+    /// It is open, and does not know its role yet.
+    Waiting,
+    /// It follows a primary.
+    Mirror,
+    /// It is being promoted to primary.
+    Promoting,
+    Primary,
+    /// It has failed, or is closing.
+    Down,
+}
+
+/// Progress of an open replica.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct ReplicaProgress {
+    /// Highest accepted epoch.
+    pub epoch: Epoch,
+    /// Version of the configuration in use; 0 before the first one.
+    pub version: ConfigVersion,
+    pub durable: Lsn,
+    /// Known commit LSN.
+    pub commit: Lsn,
+    /// LSN up to which the store has applied the log.
+    pub applied: Lsn,
+}
+
+/// A replica that reconnects to its primary again and again without making progress.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FlappingReplica {
+    pub replica: InstanceId,
+    /// Number of streams to it that started and ended since the last progress; above 0.
+    pub attempts: u32,
+}
+
+/// Answer of an instance.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Heartbeat {
+    pub cluster: ClusterId,
+    pub shard: ShardId,
+    pub instance: InstanceId,
+    /// Counter of the [`HeartbeatRequest`] that this answers.
+    pub counter: u64,
+    /// Random number, new at each start of the process.
+    pub incarnation: u64,
+    pub phase: InstancePhase,
+    /// Progress of its replica; `None` before it is open.
+    pub progress: Option<ReplicaProgress>,
+    /// Age of the oldest unfinished disk write in microseconds; 0 if there is none, `None` if
+    /// unknown.
+    pub oldest_write_micros: Option<u64>,
+    /// On a mirror: microseconds since the last message from its primary. `None` if there is no
+    /// stream, or if unknown.
+    pub stream_age_micros: Option<u64>,
+    /// Microseconds for which the disk probe is overdue; `None` if there is no probe.
+    pub probe_age_micros: Option<u64>,
+    /// LSN that log recovery has reached; `None` if no recovery is running, or if unknown.
+    pub recovering_at: Option<Lsn>,
+    /// On a primary: the replica with the most failed attempts; `None` if there is none.
+    pub flapping: Option<FlappingReplica>,
+    /// Counter that increases at least ten times a second while the serving threads make progress,
+    /// with or without load. 0 if it is not counted.
+    pub liveness_counter: u64,
+    /// Free space on the log's disk in MiB, at most 2^32 - 2; `None` if unknown.
+    pub free_mib: Option<u32>,
+    pub usage: Usage,
+}
+
+/// Reason why a datagram is not a valid heartbeat.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HeartbeatError {
+    /// The datagram does not start like a heartbeat.
+    #[error(
+        "the datagram is not a heartbeat; another program uses this port, or the port it \
+         came from"
+    )]
+    Foreign,
+    /// The checksum is wrong, or the datagram was truncated.
+    #[error("a heartbeat does not match its checksum: it was corrupted on the way")]
+    Checksum,
+    /// The layout has an unknown version.
+    #[error(
+        "the peer uses heartbeat version {found}, but this release supports only version \
+         {known}; upgrade the older side"
+    )]
+    Version {
+        found: u16,
+        /// The version that this side supports.
+        known: u16,
+    },
+    /// The checksum is right, but a field is invalid.
+    #[error("a heartbeat is malformed: {what}; the peer has a defect")]
+    Malformed {
+        /// The invalid field.
+        what: &'static str,
+    },
+}
+
+impl HeartbeatRequest {
+    #[must_use]
+    pub fn encode(&self) -> [u8; DATAGRAM_BYTES] {
+        encode_datagram(REQUEST, |out| {
+            out.put_u128_le(self.cluster.0);
+            out.put_i32_le(self.shard.0);
+            out.put_u128_le(self.from.0);
+            out.put_u128_le(self.to.0);
+            out.put_u64_le(self.counter);
+            out.put_u64_le(self.coordinator_epoch);
+        })
+    }
+
+    /// Decodes a request.
+    ///
+    /// # Errors
+    /// [`HeartbeatError`] for anything that [`HeartbeatRequest::encode`] does not produce.
+    pub fn decode(datagram: &[u8]) -> Result<Self, HeartbeatError> {
+        let mut reader = decode_datagram(REQUEST, datagram)?;
+        let request = Self {
+            cluster: ClusterId(reader.u128()?),
+            shard: ShardId(reader.i32()?),
+            from: reader.instance()?,
+            to: reader.instance()?,
+            counter: reader.u64()?,
+            coordinator_epoch: reader.u64()?,
+        };
+        expect_zero_padding(reader)?;
+        Ok(request)
+    }
+}
+
+impl InstancePhase {
+    const fn code(self) -> u8 {
+        match self {
+            Self::Recovering => 1,
+            Self::Waiting => 2,
+            Self::Mirror => 3,
+            Self::Promoting => 4,
+            Self::Primary => 5,
+            Self::Down => 6,
+        }
+    }
+
+    const fn from_code(code: u8) -> Option<Self> {
+        Some(match code {
+            1 => Self::Recovering,
+            2 => Self::Waiting,
+            3 => Self::Mirror,
+            4 => Self::Promoting,
+            5 => Self::Primary,
+            6 => Self::Down,
+            _ => return None,
+        })
+    }
+}
+
+impl Heartbeat {
+    #[must_use]
+    pub fn encode(&self) -> [u8; DATAGRAM_BYTES] {
+        encode_datagram(RESPONSE, |out| {
+            out.put_u128_le(self.cluster.0);
+            out.put_i32_le(self.shard.0);
+            out.put_u128_le(self.instance.0);
+            out.put_u64_le(self.counter);
+            out.put_u64_le(self.incarnation);
+            out.put_u8(self.phase.code());
+            out.put_u8(u8::from(self.progress.is_some()));
+
+            let progress = self.progress.unwrap_or_default();
+            out.put_u64_le(progress.epoch.number);
+            out.put_u128_le(progress.epoch.nonce);
+            out.put_u64_le(progress.version.0);
+            out.put_u64_le(progress.durable.0);
+            out.put_u64_le(progress.commit.0);
+            out.put_u64_le(progress.applied.0);
+            put_optional(out, self.oldest_write_micros);
+            put_optional(out, self.stream_age_micros);
+            put_optional(out, self.probe_age_micros);
+            put_optional(out, self.recovering_at.map(|lsn| lsn.0));
+
+            let flapping =
+                self.flapping.unwrap_or(FlappingReplica { replica: InstanceId(0), attempts: 0 });
+            out.put_u128_le(flapping.replica.0);
+            out.put_u64_le(u64::from(flapping.attempts));
+            out.put_u64_le(self.liveness_counter);
+
+            // 0 means unknown.
+            out.put_u32_le(self.free_mib.map_or(0, |free| free.saturating_add(1)));
+            out.put_u64_le(self.usage.commits);
+            out.put_u64_le(self.usage.commit_micros);
+            out.put_u64_le(self.usage.disk_bytes);
+        })
+    }
+
+    /// Decodes a heartbeat.
+    ///
+    /// # Errors
+    /// [`HeartbeatError`] for anything that [`Heartbeat::encode`] does not produce.
+    pub fn decode(datagram: &[u8]) -> Result<Self, HeartbeatError> {
+        let mut reader = decode_datagram(RESPONSE, datagram)?;
+        let cluster = ClusterId(reader.u128()?);
+        let shard = ShardId(reader.i32()?);
+        let instance = reader.instance()?;
+        let counter = reader.u64()?;
+        let incarnation = reader.u64()?;
+        let unknown = HeartbeatError::Malformed { what: "its phase is unknown here" };
+        let phase = InstancePhase::from_code(reader.u8()?).ok_or(unknown)?;
+
+        let has_progress = reader.flag()?;
+        let progress = ReplicaProgress {
+            epoch: reader.epoch()?,
+            version: ConfigVersion(reader.u64()?),
+            durable: reader.lsn()?,
+            commit: reader.lsn()?,
+            applied: reader.lsn()?,
+        };
+
+        if !has_progress && progress != ReplicaProgress::default() {
+            return Err(HeartbeatError::Malformed {
+                what: "it has progress values although it says that it has none",
+            });
+        }
+
+        let heartbeat = Self {
+            cluster,
+            shard,
+            instance,
+            counter,
+            incarnation,
+            phase,
+            progress: has_progress.then_some(progress),
+            oldest_write_micros: take_optional(&mut reader)?,
+            stream_age_micros: take_optional(&mut reader)?,
+            probe_age_micros: take_optional(&mut reader)?,
+            recovering_at: take_optional(&mut reader)?.map(Lsn),
+            flapping: take_flapping(&mut reader)?,
+            liveness_counter: reader.u64()?,
+            free_mib: reader.u32()?.checked_sub(1),
+            usage: Usage {
+                commits: reader.u64()?,
+                commit_micros: reader.u64()?,
+                disk_bytes: reader.u64()?,
+            },
+        };
+        expect_zero_padding(reader)?;
+        Ok(heartbeat)
+    }
+}
+
+impl From<CodecError> for HeartbeatError {
+    fn from(error: CodecError) -> Self {
+        match error {
+            CodecError::Malformed { what } => Self::Malformed { what },
+            _ => Self::Malformed { what: "a field cannot be read" },
+        }
+    }
+}
+
+/// Builds a datagram around `fields`, which must be shorter than it.
+fn encode_datagram(kind: u8, fields: impl FnOnce(&mut BytesMut)) -> [u8; DATAGRAM_BYTES] {
+    let mut out = BytesMut::with_capacity(DATAGRAM_BYTES);
+    out.put_slice(&MAGIC);
+    out.put_u16_le(HEARTBEAT_VERSION);
+    out.put_u8(kind);
+    out.put_u8(0);
+    fields(&mut out);
+    out.resize(DATAGRAM_BYTES.saturating_sub(CRC_BYTES), 0);
+    out.put_u32_le(crc32fast::hash(&out));
+
+    let mut datagram = [0; DATAGRAM_BYTES];
+    datagram.copy_from_slice(&out);
+    datagram
+}
+
+/// Verifies a datagram of this kind, and returns a reader for its fields.
+fn decode_datagram(kind: u8, datagram: &[u8]) -> Result<FieldReader<'_>, HeartbeatError> {
+    let (fields, crc) = datagram.split_last_chunk::<CRC_BYTES>().ok_or(HeartbeatError::Foreign)?;
+    let rest = fields.strip_prefix(&MAGIC).ok_or(HeartbeatError::Foreign)?;
+
+    // The checksum is verified before the version: it is last in every version.
+    if crc32fast::hash(fields) != u32::from_le_bytes(*crc) {
+        return Err(HeartbeatError::Checksum);
+    }
+
+    let mut reader = FieldReader::new(rest);
+    let found = reader.u16()?;
+    if found != HEARTBEAT_VERSION {
+        return Err(HeartbeatError::Version { found, known: HEARTBEAT_VERSION });
+    }
+    if datagram.len() != DATAGRAM_BYTES {
+        return Err(HeartbeatError::Malformed { what: "its length does not fit its version" });
+    }
+    if reader.u8()? != kind {
+        return Err(HeartbeatError::Malformed {
+            what: "it is a request instead of an answer, or the reverse",
+        });
+    }
+
+    if reader.u8()? != 0 {
+        return Err(HeartbeatError::Malformed { what: "it has unknown flags" });
+    }
+    Ok(reader)
+}
+
+fn take_flapping(reader: &mut FieldReader<'_>) -> Result<Option<FlappingReplica>, HeartbeatError> {
+    let malformed = HeartbeatError::Malformed { what: "a flapping replica has no failed attempts" };
+    let replica = reader.instance()?;
+    let attempts = reader.u64()?;
+    match u32::try_from(attempts) {
+        Ok(0) if replica == InstanceId(0) => Ok(None),
+        Ok(0) | Err(_) => Err(malformed),
+        Ok(attempts) => Ok(Some(FlappingReplica { replica, attempts })),
+    }
+}
+
+fn expect_zero_padding(mut reader: FieldReader<'_>) -> Result<(), HeartbeatError> {
+    while let Ok(byte) = reader.u8() {
+        if byte != 0 {
+            return Err(HeartbeatError::Malformed { what: "there are bytes after its last field" });
+        }
+    }
+    Ok(())
+}
+
+fn put_optional(out: &mut BytesMut, value: Option<u64>) {
+    out.put_u64_le(value.map_or(UNKNOWN, |value| value.min(UNKNOWN.saturating_sub(1))));
+}
+
+fn take_optional(reader: &mut FieldReader<'_>) -> Result<Option<u64>, HeartbeatError> {
+    let value = reader.u64()?;
+    Ok((value != UNKNOWN).then_some(value))
+}

@@ -1,0 +1,142 @@
+//! Thread that writes checkpoints of the store while records are applied.
+//!
+//! One checkpoint is written at a time. The next one is requested once enough log has been applied
+//! since the last. So a restart replays at most about twice that amount. If the disk is full, the
+//! thread waits for free space. Any other error or a panic of the store fails the replica, with one
+//! exception: a checkpoint that cannot be read back. Every replica has that same state, so failing
+//! would stop the whole shard although nothing is lost. The replica keeps its log instead.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::DirLock;
+use parking_lot::{Condvar, Mutex};
+
+use crate::panic;
+use crate::runtime::ReplicaError;
+use crate::runtime::driver::Shared;
+use crate::store::{StateStore, StoreError};
+
+/// Time until the next attempt if the store's disk is full.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct State {
+    is_due: bool,
+    is_closed: bool,
+    /// The applied LSN when a checkpoint last could not be read back.
+    refused_at: Lsn,
+}
+
+#[derive(Default)]
+struct Signal {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+impl Signal {
+    /// Returns false if the replica was closed instead.
+    fn wait_until_due(&self) -> bool {
+        let mut state = self.state.lock();
+        while !state.is_due && !state.is_closed {
+            self.changed.wait(&mut state);
+        }
+        !state.is_closed
+    }
+}
+
+/// Handle to the checkpoint thread.
+pub(super) struct Checkpointer {
+    signal: Arc<Signal>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Checkpointer {
+    pub(super) fn start(
+        store: Arc<dyn StateStore>,
+        shared_cell: Arc<OnceLock<Weak<Shared>>>,
+        lock: Arc<DirLock>,
+    ) -> std::io::Result<Self> {
+        let signal = Arc::new(Signal::default());
+        let thread_signal = Arc::clone(&signal);
+        let work = move || {
+            run(&*store, &shared_cell, &thread_signal);
+            // ORDER: the store is released before the directory that contains it.
+            drop(store);
+            drop(lock);
+        };
+        let thread = std::thread::Builder::new().name("checkpoint".to_owned()).spawn(work)?;
+        Ok(Self { signal, thread: Some(thread) })
+    }
+
+    /// Requests a checkpoint. Does nothing while one is being written, or if one was refused less
+    /// than `interval_bytes` of log ago, because each attempt encodes the whole state.
+    pub(super) fn request(&self, applied: Lsn, interval_bytes: u64) {
+        let mut state = self.signal.state.lock();
+        if !state.is_due && applied.since(state.refused_at) >= interval_bytes {
+            state.is_due = true;
+            self.signal.changed.notify_one();
+        }
+    }
+
+    /// Ends the thread after the current checkpoint.
+    pub(super) fn join(mut self) -> Result<(), ReplicaError> {
+        self.close();
+        match self.thread.take().map(JoinHandle::join) {
+            Some(Err(_)) => Err(ReplicaError::Down("the checkpoint thread panicked".to_owned())),
+            _ => Ok(()),
+        }
+    }
+
+    fn close(&self) {
+        self.signal.state.lock().is_closed = true;
+        self.signal.changed.notify_one();
+    }
+}
+
+impl Drop for Checkpointer {
+    /// The thread exits on its own and releases the store. Nobody waits for it.
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Signal) {
+    loop {
+        if !signal.wait_until_due() {
+            return;
+        }
+
+        let result = panic::catch_panic(|| store.checkpoint().map(|_| store.checkpointed()))
+            .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))));
+        if let Err(StoreError::UnreadableSnapshot { .. }) = result {
+            let applied = store.applied();
+            signal.state.lock().refused_at = applied;
+        }
+
+        // Cleared only now: a request that came during the checkpoint is covered by its result.
+        signal.state.lock().is_due = false;
+        let Some(shared) = shared_cell.get().and_then(Weak::upgrade) else { return };
+
+        match result {
+            Ok(at) => shared.on_checkpoint(at),
+            Err(error @ StoreError::UnreadableSnapshot { .. }) => {
+                shared.on_checkpoint_refused(&error)
+            }
+            Err(StoreError::DiskFull { .. }) => {
+                drop(shared);
+                let mut state = signal.state.lock();
+                if !state.is_closed {
+                    signal.changed.wait_for(&mut state, RETRY_DELAY);
+                    state.is_due = true;
+                }
+            }
+            Err(error) => {
+                shared.fail(format!("the store cannot write a checkpoint: {error}"));
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! The replay applier: rebuilds the state of a store from the committed log, on every replica.
+//!
+//! The core decides which blocks are committed. They are applied by a thread of their own, so that
+//! a slow store does not delay replication, and [`Replay`] decodes them into runs of records.
+//!
+//! The store receives records in LSN order and batches as a whole. If its disk is full, the thread
+//! waits for free space. Any other error or a panic of the store fails the replica.
+//! `checkpoint_thread` writes the checkpoints.
+//!
+//! While the thread sleeps, it leaves its [`Worker`] in the queue. A writer with a [`Claim`] may
+//! borrow it to apply a few blocks itself, which saves two thread switches. There is only one
+//! worker, and blocks are taken together with it, so they stay in order.
+
+mod checkpoint_thread;
+mod replay;
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::DirLock;
+use outrigger_wal::format::Block;
+use parking_lot::{Condvar, Mutex};
+
+use self::checkpoint_thread::Checkpointer;
+pub use self::replay::Replay;
+use super::ReplicaError;
+use super::driver::{Blocks, Shared};
+use crate::panic;
+use crate::store::{StateStore, StoreError};
+
+/// How long blocks are collected after some were applied, unless someone waits for them. Waking
+/// this thread for each commit would take the CPU from writers that wait for the next one.
+const BATCH_DELAY: Duration = Duration::from_millis(1);
+/// Time until the next attempt if the store's disk is full.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The most that a writer applies itself. With more, it had better append its next records.
+const MAX_CLAIMED_BYTES: usize = 64 << 10;
+
+/// Blocks that the thread has not taken yet.
+#[derive(Default)]
+struct Queue {
+    state: Mutex<QueueState>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct QueueState {
+    blocks: Blocks,
+    idle_worker: Option<Worker>,
+    /// The end of the records of a writer that means to apply them itself.
+    claimed: Option<Lsn>,
+    is_closed: bool,
+    /// Whether the thread sleeps until it is woken.
+    is_parked: bool,
+    /// Whether someone waits for the next run. The thread may be busy when it is told so.
+    is_awaited: bool,
+    /// Whether there was a run, and nobody waited for the last one.
+    may_batch: bool,
+}
+
+impl Queue {
+    /// Parks the worker until there are blocks, and takes them. There are none once the queue
+    /// is closed and empty. While nobody waits for them, blocks are first collected for a moment.
+    fn take(&self, worker: Worker) -> (Worker, Blocks) {
+        let mut state = self.state.lock();
+        state.idle_worker = Some(worker);
+        if state.may_batch && !state.is_awaited && !state.is_closed {
+            self.changed.wait_for(&mut state, BATCH_DELAY);
+        }
+
+        loop {
+            let is_due = state.is_closed || !state.blocks.is_empty();
+            if is_due && let Some(worker) = state.idle_worker.take() {
+                state.may_batch = !std::mem::take(&mut state.is_awaited);
+                return (worker, std::mem::take(&mut state.blocks));
+            }
+
+            state.is_parked = true;
+            self.changed.wait(&mut state);
+            state.is_parked = false;
+        }
+    }
+
+    fn wake(&self, is_awaited: bool) {
+        let mut state = self.state.lock();
+        state.is_awaited |= is_awaited;
+        let wants_blocks = state.is_awaited || state.is_parked;
+        if state.is_closed || (wants_blocks && !state.blocks.is_empty()) {
+            drop(state);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Waits for free space on the store's disk. Returns false if the replica is closed meanwhile.
+    fn wait_for_disk_space(&self) -> bool {
+        let mut state = self.state.lock();
+        let until = Instant::now() + RETRY_DELAY;
+        // Callers that wait for applied records notify this condition too, so the wait continues
+        // until its time is over.
+        while !state.is_closed && !self.changed.wait_until(&mut state, until).timed_out() {}
+        !state.is_closed
+    }
+}
+
+/// Handle to the apply thread.
+pub(super) struct Applier {
+    queue: Arc<Queue>,
+    thread: Mutex<Option<JoinHandle<Result<(), ReplicaError>>>>,
+}
+
+impl Applier {
+    /// Starts the apply thread and the checkpoint thread. `shared_cell` must be set before the
+    /// first blocks are queued. The directory stays locked until both threads have released the
+    /// store.
+    pub(super) fn start(
+        store: Arc<dyn StateStore>,
+        checkpoint_bytes: u64,
+        shared_cell: Arc<OnceLock<Weak<Shared>>>,
+        lock: Arc<DirLock>,
+    ) -> std::io::Result<Self> {
+        let queue = Arc::new(Queue::default());
+        let thread_queue = Arc::clone(&queue);
+        let checkpointer =
+            Checkpointer::start(Arc::clone(&store), Arc::clone(&shared_cell), Arc::clone(&lock))?;
+        let work = move || {
+            let run = || {
+                let worker = Worker {
+                    store: Arc::clone(&store),
+                    shared: Arc::clone(&shared_cell),
+                    replay: Replay::new(),
+                    checkpointer,
+                    checkpoint_bytes,
+                    last_checkpoint: store.checkpointed(),
+                    writers_error: None,
+                };
+                worker.run(&thread_queue)
+            };
+
+            let result = panic::catch_panic(run)
+                .unwrap_or_else(|text| Err(ReplicaError::Down(format!("it panicked: {text}"))));
+            if let Err(error) = &result
+                && let Some(shared) = shared_cell.get().and_then(Weak::upgrade)
+            {
+                shared.fail(format!("the store failed: {error}"));
+            }
+
+            // ORDER: the store is released before the directory that contains it.
+            drop(store);
+            drop(lock);
+            result
+        };
+        let thread = std::thread::Builder::new().name("apply".to_owned()).spawn(work)?;
+        Ok(Self { queue, thread: Mutex::new(Some(thread)) })
+    }
+
+    /// Queues blocks. The thread takes them once it is woken. If it has exited, it has already
+    /// reported the cause.
+    pub(super) fn queue(&self, blocks: Blocks) {
+        self.queue.state.lock().blocks.extend(blocks);
+    }
+
+    /// Wakes the thread: at once if someone waits for applied records (`is_awaited`), otherwise
+    /// only if it sleeps.
+    pub(super) fn wake(&self, is_awaited: bool) {
+        self.queue.wake(is_awaited);
+    }
+
+    /// Wakes the thread for the blocks up to `end`, unless the only one who waits for them is a
+    /// writer with a claim. If that writer is never polled, the next blocks or the next tick do.
+    pub(super) fn wake_for(&self, end: Lsn, is_awaited: bool) {
+        let claimed = self.queue.state.lock().claimed.take_if(|claimed| *claimed <= end);
+        if is_awaited || claimed.is_none() {
+            self.wake(is_awaited);
+        }
+    }
+
+    pub(super) fn claim(&self, end: Lsn) -> Claim {
+        self.queue.state.lock().claimed = Some(end);
+        Claim { queue: Arc::clone(&self.queue), end }
+    }
+
+    /// Ends the thread after all queued blocks are applied and a checkpoint is written.
+    pub(super) fn close(&self) -> Result<(), ReplicaError> {
+        self.queue.state.lock().is_closed = true;
+        self.wake(true);
+        match self.thread.lock().take().map(JoinHandle::join) {
+            Some(Ok(result)) => result,
+            Some(Err(_)) => Err(ReplicaError::Down("the apply thread panicked".to_owned())),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for Applier {
+    /// The thread exits on its own and releases the store. Nobody waits for it, because this may
+    /// run on that very thread.
+    fn drop(&mut self) {
+        self.queue.state.lock().is_closed = true;
+        self.wake(true);
+    }
+}
+
+/// A writer's offer to apply the blocks up to its records. The thread gets whatever it leaves.
+pub(super) struct Claim {
+    queue: Arc<Queue>,
+    end: Lsn,
+}
+
+impl Claim {
+    /// Applies the queued blocks on the calling thread, if they are few and the worker is idle.
+    pub(super) fn apply(self) {
+        let mut state = self.queue.state.lock();
+        let bytes: usize = state.blocks.iter().map(|block| block.stored().len()).sum();
+        let may_borrow =
+            |worker: &mut Worker| worker.writers_error.is_none() && bytes <= MAX_CLAIMED_BYTES;
+        let Some(mut worker) = state.idle_worker.take_if(may_borrow) else { return };
+
+        let blocks = std::mem::take(&mut state.blocks);
+        drop(state);
+        worker.writers_error = match panic::catch_panic(|| worker.apply(&blocks)) {
+            Ok(applied) => applied.err(),
+            Err(text) => Some(StoreError::other(format_args!("it panicked: {text}"))),
+        };
+
+        let mut state = self.queue.state.lock();
+        if worker.writers_error.is_some() {
+            state.blocks.splice(..0, blocks);
+        }
+        state.idle_worker = Some(worker);
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.queue.state.lock().claimed.take_if(|claimed| *claimed == self.end);
+        self.queue.wake(true);
+    }
+}
+
+/// The right to apply blocks, with everything that it takes.
+struct Worker {
+    store: Arc<dyn StateStore>,
+    shared: Arc<OnceLock<Weak<Shared>>>,
+    replay: Replay,
+    checkpointer: Checkpointer,
+    checkpoint_bytes: u64,
+    last_checkpoint: Lsn,
+    /// Why a writer has put its blocks back. The thread treats it as its own first attempt.
+    writers_error: Option<StoreError>,
+}
+
+impl Worker {
+    fn run(mut self, queue: &Queue) -> Result<(), ReplicaError> {
+        loop {
+            let blocks;
+            (self, blocks) = queue.take(self);
+            if blocks.is_empty() {
+                break;
+            }
+
+            let mut is_logged = false;
+            // A retry skips the blocks that are already applied.
+            while let Some(error) = self.writers_error.take().or_else(|| self.apply(&blocks).err())
+            {
+                if !matches!(error, StoreError::DiskFull { .. }) {
+                    return Err(error.into());
+                }
+
+                if !is_logged {
+                    is_logged = true;
+                    tracing::error!(%error, "committed records cannot be applied");
+                }
+
+                if !queue.wait_for_disk_space() {
+                    return self.checkpointer.join();
+                }
+            }
+        }
+
+        self.checkpointer.join()?;
+        match self.store.checkpoint() {
+            // Without the checkpoint, the next start replays more log.
+            Ok(_) | Err(StoreError::DiskFull { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn apply(&mut self, blocks: &[Block]) -> Result<(), StoreError> {
+        let Some(end) = blocks.last().map(Block::end) else { return Ok(()) };
+        let began = Instant::now();
+        self.replay.apply(&*self.store, blocks)?;
+
+        let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return Ok(()) };
+        shared.metrics.apply_seconds.record(began.elapsed());
+        shared.on_applied(end);
+
+        let checkpointed = self.store.checkpointed();
+        if end.since(checkpointed) >= self.checkpoint_bytes {
+            self.checkpointer.request(end, self.checkpoint_bytes);
+        }
+
+        // Stores may write checkpoints on their own.
+        if checkpointed > self.last_checkpoint {
+            self.last_checkpoint = checkpointed;
+            shared.on_checkpoint(checkpointed);
+        }
+        Ok(())
+    }
+}

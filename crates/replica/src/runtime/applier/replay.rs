@@ -1,0 +1,93 @@
+//! Replay of log blocks into a store.
+//!
+//! Each block is decoded once, and the store gets its records in runs. The runs are in LSN order,
+//! contain whole batches, and have no void records. `runtime::apply_thread` passes committed
+//! blocks.
+
+use outrigger_wal::format::{Block, Record, RecordFlag};
+
+use crate::panic;
+use crate::store::{StateStore, StoreError};
+
+/// Number of records after which a run is passed to the store, at the next end of a block.
+const RUN_RECORDS: usize = 4096;
+
+/// Applies blocks to stores, and reuses the memory for their records.
+///
+/// ```
+/// use outrigger_replica::{PairStore, Replay, StateStore};
+///
+/// let store = PairStore::default();
+/// Replay::new().apply(&store, &[])?;
+/// assert_eq!(store.applied().0, 0);
+/// # Ok::<(), outrigger_replica::StoreError>(())
+/// ```
+#[derive(Debug, Default)]
+pub struct Replay {
+    records: Vec<Record>,
+}
+
+impl Replay {
+    #[must_use]
+    pub const fn new() -> Self {
+        Self { records: Vec::new() }
+    }
+
+    /// Applies the records of consecutive blocks. When this returns, readers see all of them, and
+    /// the applied LSN is the end of the last block.
+    ///
+    /// # Errors
+    /// Returns the store's error, or [`StoreError::Corrupt`] if the records of a block cannot be
+    /// read. A panic of the store is an error that names the LSN.
+    pub fn apply(&mut self, store: &dyn StateStore, blocks: &[Block]) -> Result<(), StoreError> {
+        self.records.clear();
+        for block in blocks {
+            let inside = block.records().map_err(|error| corrupt_block(block, &error))?;
+            for record in inside {
+                let record = record.map_err(|error| corrupt_block(block, &error))?;
+                if record.flag != RecordFlag::Void {
+                    self.records.push(record);
+                }
+            }
+
+            // A batch lies in one block, so a run that ends with a block ends with a batch.
+            if self.records.len() >= RUN_RECORDS {
+                self.apply_run(store)?;
+            }
+        }
+
+        self.apply_run(store)?;
+        if let Some(last) = blocks.last() {
+            store.advance(last.end());
+        }
+        Ok(())
+    }
+
+    fn apply_run(&mut self, store: &dyn StateStore) -> Result<(), StoreError> {
+        let Some(first) = self.records.first() else {
+            return Ok(());
+        };
+        let Some(last) = self.records.last() else {
+            return Ok(());
+        };
+
+        panic::catch_panic(|| store.apply(&self.records)).map_err(|text| {
+            let from = first.lsn;
+            let to = last.end;
+            StoreError::other(format_args!(
+                "the store panicked at a record from LSN {from} to {to}: {text}; every replica \
+                 fails there, so start a corrected program"
+            ))
+        })??;
+
+        self.records.clear();
+        Ok(())
+    }
+}
+
+fn corrupt_block(block: &Block, cause: &dyn std::fmt::Display) -> StoreError {
+    StoreError::Corrupt {
+        place: format!("the block at LSN {}", block.lsn()),
+        what: format!("its records cannot be read ({cause})"),
+    }
+}

@@ -1,0 +1,194 @@
+//! Inputs, actions, events and options of the [`QuorumClient`](super::QuorumClient).
+
+use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_wal::{Epoch, InstanceId};
+
+use super::list::{VoterChange, VoterId, VoterList};
+use super::message::{VoterReply, VoterRequest};
+use super::outcome::ElectionOutcome;
+use crate::config::Denial;
+use crate::config::register::{DurableReport, Initiator};
+
+/// Timing of a [`QuorumClient`](super::QuorumClient).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct QuorumOptions {
+    /// Time after which a request is resent to voters that have not replied; default 200 ms.
+    pub resend_millis: u64,
+    /// Time to wait for a majority; default 3 s. An activation fails then; a start reports the
+    /// missing voters and continues. A start or takeover whose voters were too slow to save it gets
+    /// twice the time for its next round, up to eight times this.
+    pub quorum_timeout_millis: u64,
+    /// Interval at which a coordinator asks the voters whether it was deposed, and tells them its
+    /// commit LSN; default 1 s.
+    pub watch_millis: u64,
+    /// Delay before a preempted candidate tries again, randomized to one to two times this; default
+    /// 50 ms.
+    pub back_off_millis: u64,
+    /// Maximum attempts of an activation against a competing candidate; default 5.
+    pub max_attempts: u32,
+    /// Silence of a primary after which an in-sync replica takes over by itself, if a majority of
+    /// the voters does not hear the primary either; default `None`: only an operator activates a
+    /// replica.
+    pub takeover_millis: Option<u32>,
+    /// Whether a primary that cannot work gives way, and mirrors take over in the order of their
+    /// progress, as the nodes of a group do. It needs `takeover_millis`; default `false`.
+    pub is_group: bool,
+}
+
+impl Default for QuorumOptions {
+    fn default() -> Self {
+        Self {
+            resend_millis: 200,
+            quorum_timeout_millis: 3000,
+            watch_millis: 1000,
+            back_off_millis: 50,
+            max_attempts: 5,
+            takeover_millis: None,
+            is_group: false,
+        }
+    }
+}
+
+/// Input of a [`QuorumClient`](super::QuorumClient).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Input {
+    /// The process's own replica asks for the recorded configuration.
+    Read,
+    /// The process's own replica, or an operator, proposes a change. A higher epoch is a start
+    /// (S5); the same epoch is a change within it (S2, S4).
+    Swap {
+        /// The version to replace.
+        seen: ConfigVersion,
+        new: ShardConfig,
+        /// The proposer.
+        by: Initiator,
+    },
+    /// Changes the list of voters, if this process's replica is the primary. The result shows in
+    /// [`QuorumClient::recorded_voters`](super::QuorumClient::recorded_voters).
+    ChangeVoters(VoterChange),
+    /// The voters to ask first, unless newer ones are known.
+    Voters(VoterList),
+    /// A catalog replica reports its durable LSN (S6).
+    Report(DurableReport),
+    /// An operator makes this process the coordinator.
+    Activate {
+        /// Request id, echoed in the result.
+        op: u64,
+        /// Accepts fewer voters than a majority, and a replica that is not known to be in sync.
+        force: bool,
+    },
+    /// How long the process's own replica has not heard its primary, in milliseconds; `None` if
+    /// it has no other primary.
+    PrimarySilence(Option<u32>),
+    /// The primary has ended its epoch in favour of the process's own replica (S9).
+    PrimarySteppedDown,
+    /// A voter has replied.
+    Reply(VoterReply),
+    /// A voter cannot be reached at the moment.
+    Unreachable(VoterId),
+    /// The time of [`QuorumClient::deadline`](super::QuorumClient::deadline) has come.
+    Tick,
+}
+
+/// Action that a [`QuorumClient`](super::QuorumClient) requests from its driver.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Action {
+    /// Send this request to the voter that it names.
+    Send(VoterRequest),
+    /// Tell the process's own replica that this configuration is recorded.
+    Recorded {
+        /// The recorded configuration; its epoch is the coordinator's.
+        config: ShardConfig,
+    },
+    /// Tell the process's own replica to step down in this epoch, if it has not done so, and close
+    /// the connections to the voters, so that they need not wait for a silence.
+    StepDown(Epoch),
+    /// The activation is recorded.
+    Activated {
+        /// Id of the request.
+        op: u64,
+        config: ShardConfig,
+        /// How much of the activation is proved.
+        outcome: ElectionOutcome,
+        /// The outcome.
+        text: String,
+    },
+    /// The activation was refused or timed out.
+    Denied {
+        /// Id of the request.
+        op: u64,
+        /// The reason, and what to do next.
+        denial: Denial,
+    },
+    /// Write this event to the log.
+    Event(Event),
+}
+
+/// Event for the log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// This client has recorded a configuration.
+    Recorded {
+        /// Version of the configuration.
+        version: ConfigVersion,
+        /// Epoch of the configuration.
+        epoch: Epoch,
+    },
+    /// No majority replies, so nothing can start or change. The client keeps asking.
+    NoMajority {
+        /// Number of voters that replied.
+        answered: usize,
+        /// Number of voters in the list.
+        voters: usize,
+        /// The voters that have not replied.
+        missing: Vec<VoterId>,
+    },
+    /// The voters that reply have missed a coordinator, so nothing can start. The client keeps
+    /// asking.
+    OutdatedVoters {
+        /// The situation, with the next step.
+        text: String,
+    },
+    /// A voter has promised a higher or foreign epoch. This process takes a new epoch if it is
+    /// still the primary.
+    Preempted {
+        /// The epoch that the voter has promised.
+        by: Epoch,
+    },
+    /// This replica takes over, because a majority of the voters does not hear the primary.
+    TakeoverStarted {
+        /// The silent primary.
+        from: InstanceId,
+    },
+    /// This replica did not take over.
+    TakeoverFailed { text: String },
+    /// Another instance is the coordinator.
+    Deposed {
+        /// The current coordinator.
+        primary: InstanceId,
+        /// The situation, with the next step.
+        text: String,
+    },
+    /// This instance has no replica of the catalog.
+    NotAReplica {
+        /// The next step.
+        text: String,
+    },
+    /// The process's own replica does not become the primary, because it lacks commits (S6).
+    RolledBack {
+        /// The reason, and what to do.
+        text: String,
+    },
+    /// A change was refused.
+    Refused { text: String },
+    /// A voter refused a request that was not meant for it.
+    Misdirected {
+        voter: VoterId,
+        /// The mismatch.
+        text: String,
+    },
+    /// A change is pending, and no majority has accepted it yet.
+    Undecided,
+    /// A majority now holds a value that was recorded by force.
+    MajorityRestored,
+}

@@ -1,0 +1,345 @@
+//! Decisions about the members of a group: which change comes next when a node joins, returns
+//! without its files, moves to another address, or leaves.
+//!
+//! The primary repeats the decision until nothing is left to change. So an interrupted change is
+//! finished by repeating the request, also on another primary. One voter changes at a time.
+
+use outrigger_net::{Copies, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_wal::{DurableMark, InstanceId};
+
+use super::{RegisterValue, VoterChange, VoterId};
+
+/// A node as it describes itself.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeIdentity {
+    /// Its address, `host:port`.
+    pub address: String,
+    /// The id of its replica, which a witness has too.
+    pub instance: InstanceId,
+    /// The id of its vote. A node that lost its files has a new one.
+    pub voter: VoterId,
+}
+
+/// The next step of a change of the members.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MemberStep {
+    /// Everything is recorded.
+    Done,
+    /// Decide again when something was recorded. The text says what is missing.
+    Wait(&'static str),
+    /// Propose this change of the voters.
+    Voters(VoterChange),
+    /// Propose this configuration.
+    Replicas(ShardConfig),
+    /// Make a mirror the primary, which then continues.
+    SwitchOver,
+    /// The change is impossible, for this reason.
+    Refuse(&'static str),
+}
+
+/// What a node does in its group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub enum MemberKind {
+    /// It holds the data and votes. Until it has caught up it is a learner, which neither votes nor
+    /// delays commits.
+    Replica,
+    /// It holds the data and stays a learner, so it serves reads but never takes over.
+    ReadReplica,
+    /// It only votes. In a group with two replicas, that lets one of them commit alone.
+    Witness,
+}
+
+/// Decides the next step to make a node a member. Without `added`, only a node that replaces a
+/// member, or is one, is accepted. A learner gets its vote when it asks again after it was in sync.
+pub fn admit_member(
+    value: &RegisterValue,
+    node: &NodeIdentity,
+    added: Option<MemberKind>,
+) -> MemberStep {
+    let RegisterValue { config, voters } = value;
+    if voters.is_changing() {
+        return MemberStep::Wait("another change of the voters is pending");
+    }
+
+    let is_here = |addresses: &[String]| addresses.contains(&node.address);
+    let addresses = vec![node.address.clone()];
+    let is_replaced =
+        |replica: &ReplicaInfo| is_here(&replica.addresses) && replica.instance != node.instance;
+    let own = config.replica(node.instance);
+    let replaced = config.replicas.iter().find(|replica| is_replaced(replica));
+    let kind = own.or(replaced).map(|replica| replica.kind);
+
+    let vote = voters.addresses(node.voter);
+    let old_vote = voters
+        .iter()
+        .find(|(voter, addresses)| is_here(addresses) && *voter != node.voter)
+        .map(|(voter, _)| voter);
+    let has_vote = vote.is_some() || old_vote.is_some();
+
+    // Only a new node proves that the old one at its address is gone. Two members may merely have
+    // each other's disks.
+    let is_member = own.is_some() || (vote.is_some() && vote != Some(&addresses));
+    if (vote.is_some() && old_vote.is_some()) || (is_member && replaced.is_some()) {
+        return MemberStep::Refuse(
+            "another member has this address; move this node to a free one first",
+        );
+    }
+
+    let kind = match (added, kind) {
+        (None, None) if !has_vote => {
+            return MemberStep::Refuse("it is no member of the group; add it first");
+        }
+        (Some(MemberKind::Witness), Some(_)) => {
+            return MemberStep::Refuse("it holds the data; remove it before it becomes a witness");
+        }
+        (Some(MemberKind::ReadReplica), _) if has_vote || config.is_in_sync(node.instance) => {
+            return MemberStep::Refuse("it votes; remove it before it becomes a read replica");
+        }
+        (Some(MemberKind::ReadReplica), _) => Some(ReplicaKind::ReadReplica),
+        (Some(MemberKind::Replica), None | Some(ReplicaKind::ReadReplica)) => {
+            Some(ReplicaKind::Learner)
+        }
+        _ => kind,
+    };
+
+    let should_vote = has_vote || !kind.is_some_and(ReplicaKind::is_learner);
+    if should_vote && vote != Some(&addresses) {
+        let remove = if vote.is_some() { Some(node.voter) } else { old_vote };
+        return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
+    }
+    if let Some(replaced) = replaced.filter(|replica| replica.in_sync) {
+        return release_member(config, replaced.instance);
+    }
+
+    let mut new = config.clone();
+    new.replicas.retain(|replica| !is_replaced(replica));
+    match (kind, new.replicas.iter_mut().find(|replica| replica.instance == node.instance)) {
+        (Some(kind), Some(own)) => {
+            own.addresses = addresses;
+            own.kind = kind;
+        }
+        (Some(kind), None) => new.replicas.push(ReplicaInfo {
+            instance: node.instance,
+            addresses,
+            in_sync: false,
+            excluded: false,
+            kind,
+            durable: DurableMark::NONE,
+        }),
+        (None, _) if added.is_some() && new.min_in_sync.copies == Copies::Majority => {
+            new.min_in_sync.copies = Copies::MajorityUnlessPair;
+        }
+        (None, _) => {}
+    }
+
+    propose(config, new)
+}
+
+/// Decides the next step to remove the node at this address, whether it runs or not. It becomes a
+/// read replica first, so that it leaves the in-sync set and does not return. `answers` tells
+/// whether a voter can be reached, because the others must be able to go on.
+pub fn remove_member(
+    value: &RegisterValue,
+    address: &str,
+    answers: impl Fn(VoterId) -> bool,
+) -> MemberStep {
+    let RegisterValue { config, voters } = value;
+    if voters.is_changing() {
+        return MemberStep::Wait("another change of the voters is pending");
+    }
+
+    let is_here = |addresses: &[String]| addresses.iter().any(|known| known == address);
+    let replica = config.replicas.iter().find(|replica| is_here(&replica.addresses));
+    let vote = voters.iter().find(|(_, addresses)| is_here(addresses)).map(|(voter, _)| voter);
+    let staying: Vec<_> = voters.iter().filter(|(voter, _)| Some(*voter) != vote).collect();
+    if staying.is_empty() {
+        return MemberStep::Refuse("it is the last voter");
+    }
+
+    // A lost voter may always go, because after a forced start that is the way back to a majority.
+    let answering = staying.iter().filter(|(voter, _)| answers(*voter)).count();
+    if vote.is_some_and(&answers) && answering * 2 <= staying.len() {
+        return MemberStep::Refuse(
+            "no majority of the other nodes answers; start them, or remove the lost ones first",
+        );
+    }
+
+    let mut new = match replica {
+        Some(replica) if replica.instance == config.primary => return MemberStep::SwitchOver,
+        Some(replica) => config.with_kind(replica.instance, ReplicaKind::ReadReplica),
+        None => config.clone(),
+    };
+
+    let holds_data =
+        |addresses: &[String]| config.replicas.iter().any(|replica| replica.addresses == addresses);
+    if new.min_in_sync.copies == Copies::MajorityUnlessPair
+        && staying.iter().all(|(_, addresses)| holds_data(addresses))
+    {
+        new.min_in_sync.copies = Copies::Majority;
+    }
+
+    if new.missing_copies() > config.missing_copies() {
+        return MemberStep::Wait("too few of the other replicas are in sync");
+    }
+
+    if new == *config {
+        if replica.is_some_and(|replica| replica.in_sync) {
+            return MemberStep::Wait("its replica is still in sync");
+        }
+        if vote.is_some() {
+            return MemberStep::Voters(VoterChange { remove: vote, add: None });
+        }
+        new.replicas.retain(|replica| !is_here(&replica.addresses));
+    }
+    propose(config, new)
+}
+
+/// Decides the next step to take a replica that has lost its data out of the in-sync set, in which
+/// the floor may keep it.
+#[must_use]
+pub fn release_member(config: &ShardConfig, instance: InstanceId) -> MemberStep {
+    if !config.is_in_sync(instance) {
+        MemberStep::Done
+    } else if config.kind(instance) == Some(ReplicaKind::Full) && instance != config.primary {
+        propose(config, config.with_kind(instance, ReplicaKind::Incomplete))
+    } else {
+        MemberStep::Wait("its former replica still counts as in sync")
+    }
+}
+
+fn propose(current: &ShardConfig, new: ShardConfig) -> MemberStep {
+    if new == *current {
+        return MemberStep::Done;
+    }
+    MemberStep::Replicas(ShardConfig { version: current.version.next(), ..new })
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_net::{ConfigVersion, MinInSync};
+    use outrigger_wal::Epoch;
+
+    use super::*;
+    use crate::voters::VoterList;
+
+    /// Nodes `a` (the primary) and `b` hold the data, and `c` votes. Their voters are 0, 1 and 2.
+    fn group() -> RegisterValue {
+        let replica = |(instance, address): (u128, &str)| ReplicaInfo {
+            instance: InstanceId(instance),
+            addresses: vec![address.to_owned()],
+            in_sync: true,
+            excluded: false,
+            kind: ReplicaKind::Full,
+            durable: DurableMark::NONE,
+        };
+
+        let config = ShardConfig {
+            version: ConfigVersion(7),
+            epoch: Epoch::NONE,
+            primary: InstanceId(1),
+            replicas: [(1, "a"), (2, "b")].map(replica).to_vec(),
+            min_in_sync: MinInSync::ONE,
+            accepted_loss: None,
+        };
+
+        RegisterValue {
+            config,
+            voters: VoterList::new(["a", "b", "c"].map(|address| vec![address.to_owned()])),
+        }
+    }
+
+    fn node(address: &str, instance: u128, voter: u64) -> NodeIdentity {
+        let instance = InstanceId(instance);
+        let voter = VoterId(voter);
+        NodeIdentity { address: address.to_owned(), instance, voter }
+    }
+
+    /// Carries out all steps, as a primary that drops the silent `b` from the in-sync set.
+    fn carry_out(
+        mut value: RegisterValue,
+        decide: impl Fn(&RegisterValue) -> MemberStep,
+    ) -> Result<RegisterValue, &'static str> {
+        for _ in 0..10 {
+            match decide(&value) {
+                MemberStep::Done => return Ok(value),
+                MemberStep::Refuse(text) => return Err(text),
+                MemberStep::SwitchOver => value.config.primary = InstanceId(2),
+                MemberStep::Wait(_) => value.config.replicas[1].in_sync = false,
+                MemberStep::Replicas(config) => value.config = config,
+                MemberStep::Voters(change) => {
+                    let pending = value.voters.change(change).unwrap();
+                    let voters = pending.iter().map(|(id, addresses)| (id, addresses.to_vec()));
+                    value.voters = VoterList::from_iter(voters);
+                }
+            }
+        }
+
+        Err("it never ends")
+    }
+
+    fn voters(value: &RegisterValue) -> Vec<(u64, String)> {
+        value.voters.iter().map(|(voter, addresses)| (voter.0, addresses.join(","))).collect()
+    }
+
+    #[test]
+    fn a_member_that_lost_its_files_is_replaced_by_its_new_self() {
+        let fresh = node("b", 9, 99);
+        let value = carry_out(group(), |value| admit_member(value, &fresh, None)).unwrap();
+        assert_eq!(voters(&value), [(0, "a".into()), (2, "c".into()), (99, "b".into())]);
+        let replicas: Vec<_> =
+            value.config.replicas.iter().map(|replica| replica.instance.0).collect();
+        assert_eq!(replicas, [1, 9]);
+        assert!(!value.config.is_in_sync(InstanceId(9)), "it has no data yet");
+    }
+
+    #[test]
+    fn a_member_that_only_moved_keeps_its_vote_and_its_replica() {
+        let value =
+            carry_out(group(), |value| admit_member(value, &node("new", 2, 1), None)).unwrap();
+        assert_eq!(voters(&value), [(0, "a".into()), (1, "new".into()), (2, "c".into())]);
+        assert_eq!(value.config.replica(InstanceId(2)).unwrap().addresses, ["new"]);
+    }
+
+    #[test]
+    fn a_member_at_the_address_of_another_one_does_not_evict_it() {
+        assert!(matches!(admit_member(&group(), &node("c", 2, 1), None), MemberStep::Refuse(_)));
+    }
+
+    #[test]
+    fn a_stranger_is_refused_until_somebody_adds_it() {
+        let stranger = node("d", 9, 99);
+        assert!(matches!(admit_member(&group(), &stranger, None), MemberStep::Refuse(_)));
+        for kind in [MemberKind::Replica, MemberKind::ReadReplica, MemberKind::Witness] {
+            let value =
+                carry_out(group(), |value| admit_member(value, &stranger, Some(kind))).unwrap();
+            let is_witness = kind == MemberKind::Witness;
+            assert_eq!(value.voters.len(), if is_witness { 4 } else { 3 });
+            assert_eq!(value.config.replica(InstanceId(9)).is_none(), is_witness);
+        }
+    }
+
+    #[test]
+    fn a_learner_votes_and_raises_the_floor_only_after_it_has_caught_up() {
+        let mut value = group();
+        let new = node("d", 9, 99);
+        value.config.min_in_sync.copies = Copies::MajorityUnlessPair;
+        value =
+            carry_out(value, |value| admit_member(value, &new, Some(MemberKind::Replica))).unwrap();
+        assert_eq!(admit_member(&value, &new, None), MemberStep::Done);
+        assert_eq!((value.voters.len(), value.config.required_copies()), (3, 1));
+
+        value.config.replicas[2].kind = ReplicaKind::Full;
+        value = carry_out(value, |value| admit_member(value, &new, None)).unwrap();
+        assert_eq!((value.voters.len(), value.config.required_copies()), (4, 2));
+    }
+
+    #[test]
+    fn a_node_is_removed_unless_the_others_could_not_go_on() {
+        let value = carry_out(group(), |value| remove_member(value, "b", |_| true)).unwrap();
+        assert_eq!(voters(&value), [(0, "a".into()), (2, "c".into())]);
+        assert_eq!(value.config.replicas.len(), 1);
+        assert_eq!(remove_member(&group(), "a", |_| true), MemberStep::SwitchOver);
+        assert!(matches!(remove_member(&group(), "b", |voter| voter.0 < 2), MemberStep::Refuse(_)));
+    }
+}

@@ -1,0 +1,135 @@
+//! Actions, results and errors of a [`PaxosProposer`].
+
+use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId};
+
+use super::list::{VoterChangeError, VoterId};
+use super::message::VoterRequest;
+use crate::config::register::Conflict;
+
+#[cfg(doc)]
+use super::proposer::PaxosProposer;
+
+/// Identity of a proposer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct ProposerIdentity {
+    pub cluster: ClusterId,
+    /// The candidate, which has a replica of the catalog.
+    pub instance: InstanceId,
+}
+
+/// Parameters for replacing a lost catalog.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct CatalogReplacement {
+    /// Addresses of the new coordinator.
+    pub addresses: Vec<String>,
+    /// The newest value, by (epoch, version), when the old catalog was declared lost.
+    pub last_seen: (u64, u64),
+    /// The highest coordinator epoch known from other sources than the voters.
+    pub highest_epoch: u64,
+}
+
+/// Action that a [`PaxosProposer`] requests from its driver.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ProposerAction {
+    /// Send this request to the voter that it names.
+    Send(VoterRequest),
+    /// This value is recorded, and the candidate is its primary.
+    Recorded(ShardConfig),
+    /// Result of [`PaxosProposer::read`].
+    Read(QuorumRead),
+    /// The newest value rules the candidate out. If no voter has promised yet, nothing has changed.
+    Ineligible(Ineligibility),
+    /// A voter has promised a higher or foreign epoch, so this epoch has ended.
+    Preempted {
+        /// The epoch that the voter has promised.
+        by: Epoch,
+        /// The newest value of that voter, recorded or not.
+        newest: ShardConfig,
+    },
+    /// A voter refused a request that was not meant for it.
+    Misdirected {
+        voter: VoterId,
+        /// The mismatch.
+        text: String,
+    },
+    /// A majority now holds a value that was recorded by force.
+    MajorityRestored,
+}
+
+/// Result of a read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct QuorumRead {
+    /// The newest recorded value, or else the newest accepted one.
+    pub config: ShardConfig,
+    /// Whether a majority holds this value. Otherwise nobody may act on it.
+    pub is_recorded: bool,
+    /// The newest accepted value. It differs from `config` if only a minority holds it.
+    pub newest: ShardConfig,
+}
+
+/// How a start or activation was decided.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct ElectionOutcome {
+    /// Number of voters that promised.
+    pub answered: usize,
+    /// Number of voters in the list.
+    pub voters: usize,
+    /// Whether these voters were a majority.
+    pub had_majority: bool,
+    /// Whether the candidate was in sync in the newest value of these voters, and its log reached
+    /// the commit LSN that they know.
+    pub was_in_sync: bool,
+}
+
+impl ElectionOutcome {
+    /// Returns whether the result lacks a majority or an in-sync candidate.
+    #[must_use]
+    pub const fn is_forced(self) -> bool {
+        !self.was_in_sync || !self.had_majority
+    }
+}
+
+/// Reason why the newest value rules a candidate out.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Ineligibility {
+    /// The candidate has no replica in it.
+    NotAReplica(ShardConfig),
+    /// Another instance is the primary in it.
+    Deposed(ShardConfig),
+    /// The candidate is not in sync in it and may lack committed changes.
+    NotInSync(ShardConfig),
+    /// The candidate is in sync in it, but its log does not reach what it once held (S6).
+    RolledBack(RolledBack),
+    /// It was recorded after the catalog was declared lost, so a coordinator is alive.
+    Superseded(ShardConfig),
+}
+
+/// Evidence that the disk of a replica was rolled back.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct RolledBack {
+    /// The end of its log, with the epoch of its history.
+    pub end: DurableMark,
+    /// What it is known to have held.
+    pub held: DurableMark,
+}
+
+/// Error of [`PaxosProposer::change`] and [`PaxosProposer::change_voters`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ProposalError {
+    /// This process has no epoch of its own.
+    #[error("this process is not the coordinator")]
+    NotCoordinator,
+    /// No majority has accepted the previous change yet.
+    #[error("the change to version {} is pending; wait until it is recorded", open.0)]
+    ChangePending {
+        /// Version of the pending change.
+        open: ConfigVersion,
+    },
+    /// The recorded configuration does not allow the change.
+    #[error(transparent)]
+    Conflict(#[from] Conflict),
+    /// The recorded list of voters does not allow the change.
+    #[error(transparent)]
+    Voters(#[from] VoterChangeError),
+}

@@ -1,0 +1,849 @@
+//! Paxos client with retries and timeouts, used by coordinators, standbys, and the nodes of a
+//! group.
+//!
+//! It connects the [`PaxosProposer`](super::PaxosProposer) with the voters, the process's own
+//! catalog replica and the operator.
+//!
+//! - The replica learns only recorded configurations.
+//! - A process starts as coordinator only if it is the primary of the newest value. Otherwise an
+//!   operator activates it, or it takes over because a majority does not hear the primary
+//!   ([`QuorumOptions::takeover_millis`]).
+//! - Only the process that has recorded an epoch can record changes in it. So the replica is never
+//!   promoted in an epoch that the proposer does not hold, and a proposer that has lost its epoch
+//!   keeps asking until it has a new one or knows its successor.
+//! - An activation needs at least one voter, even with force.
+//! - Time decides only when to retry, when to report a timeout, and when to give way.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Micros};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::event::{Action, Event, Input, QuorumOptions};
+use super::list::{VoterChange, VoterId, VoterList};
+use super::message::{PaxosReply, VoterReply};
+use super::outcome::{
+    Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
+};
+use super::position::ReplicaPosition;
+use super::proposer::PaxosProposer;
+use super::succession::{Succession, takeover_delay};
+use super::text;
+use crate::config::register::{DurableReport, Initiator, Register};
+use crate::config::{Denial, DenialReason};
+use crate::core::Fitness;
+use crate::rules::{Rule, Rules};
+
+/// Current goal of the client.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) enum Goal {
+    Idle,
+    Read,
+    /// Reads after a refused start. It leads to no other start, which would be refused again.
+    ReadAfterRefusal,
+    Start(Epoch),
+    /// Asks the voters whether they hear the primary.
+    PollSilence,
+    Activate {
+        op: u64,
+        nonce: u128,
+        force: bool,
+        attempts_left: u32,
+    },
+}
+
+impl Goal {
+    /// Returns whether the goal changes nothing at the voters, so that another one may replace it.
+    pub(super) const fn is_passive(self) -> bool {
+        matches!(self, Self::Idle | Self::Read | Self::ReadAfterRefusal | Self::PollSilence)
+    }
+}
+
+/// What a voter has answered to a read.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Hearing {
+    Silence,
+    /// It hears a primary or a candidate, and has promised this epoch number.
+    Epoch(u64),
+}
+
+/// Limit of the factor by which slow voters prolong [`QuorumOptions::quorum_timeout_millis`].
+const MAX_TIMEOUT_FACTOR: u64 = 8;
+/// Longest pause between two polls of the voters, before its random part.
+const MAX_POLL_PAUSE_MILLIS: u64 = 100;
+const MIN_POLL_PAUSE_MICROS: u64 = 5_000;
+/// A candidate that gives way leaves its rival this many times the duration of the failed round.
+/// That round took two round trips, and the voters hear the rival again within about four.
+const GIVE_WAY_ROUNDS: u64 = 3;
+/// Id of an activation that no operator has requested.
+const TAKEOVER_OP: u64 = u64::MAX;
+
+/// The quorum client of a coordinator or standby process.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct QuorumClient {
+    identity: ProposerIdentity,
+    options: QuorumOptions,
+    rules: Rules,
+    seed: u128,
+    draws: u64,
+    pub(super) proposer: PaxosProposer,
+    pub(super) goal: Goal,
+    /// The configuration that the process's own replica was told last.
+    pub(super) last_notified: Option<ShardConfig>,
+    /// Whether the proposer has ever held an epoch.
+    pub(super) has_held_epoch: bool,
+    /// The last evidence against the process's own replica that was logged.
+    logged_rollback: Option<RolledBack>,
+    durable_marks: BTreeMap<InstanceId, DurableMark>,
+    unreachable: BTreeSet<VoterId>,
+    now: Micros,
+    requested_at: Micros,
+    goal_since: Micros,
+    /// Doubles whenever a start or takeover times out while voters save it.
+    timeout_factor: u64,
+    pub(super) retry_at: Option<Micros>,
+    watched_at: Micros,
+    /// How long the process's own replica has not heard its primary.
+    primary_silence: Option<u32>,
+    /// The answers to the current poll.
+    heard: BTreeMap<VoterId, Hearing>,
+    /// When the voters may be polled again.
+    next_poll: Micros,
+    /// Until when this process leaves the takeover to a rival that has preempted it.
+    give_way_until: Micros,
+    /// Only in a group.
+    succession: Option<Succession>,
+}
+
+impl QuorumClient {
+    /// Creates an idle client. `seed` must be random.
+    #[must_use]
+    pub fn new(
+        cluster: ClusterId,
+        me: InstanceId,
+        list: &VoterList,
+        options: QuorumOptions,
+        rules: Rules,
+        seed: u128,
+        now: Micros,
+    ) -> Self {
+        let identity = ProposerIdentity { cluster, instance: me };
+        let first_op = u64::try_from(seed >> 64).unwrap_or_default();
+        Self {
+            identity,
+            options,
+            rules,
+            seed,
+            draws: 0,
+            proposer: PaxosProposer::new(identity, list.clone(), first_op, rules),
+            goal: Goal::Idle,
+            last_notified: None,
+            has_held_epoch: false,
+            logged_rollback: None,
+            durable_marks: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
+            now,
+            requested_at: now,
+            goal_since: now,
+            timeout_factor: 1,
+            retry_at: None,
+            watched_at: now,
+            primary_silence: None,
+            heard: BTreeMap::new(),
+            next_poll: now,
+            give_way_until: now,
+            succession: options.is_group.then(Succession::default),
+        }
+    }
+
+    /// Sets the position of the process's own replica. Call it before each step, because a stale
+    /// position can make a complete replica look as if it had been rolled back.
+    pub const fn set_position(&mut self, position: ReplicaPosition) {
+        self.proposer.set_position(position);
+    }
+
+    /// Handles one input and appends the resulting actions to `out`.
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
+        self.now = self.now.max(now);
+        let mut proposer_actions = Vec::new();
+        match input {
+            Input::Read => self.read(&mut proposer_actions, out),
+            Input::Swap { seen, new, by } => self.swap(seen, &new, by, &mut proposer_actions, out),
+            Input::ChangeVoters(change) => self.change_voters(change, &mut proposer_actions, out),
+            Input::Voters(voters) => self.proposer.set_voters(voters),
+            Input::Report(report) => self.report(&report, out),
+            Input::Activate { op, force } => self.activate(op, force, &mut proposer_actions, out),
+            Input::PrimarySilence(silence) => self.primary_silence = silence,
+            Input::PrimarySteppedDown => {
+                if self.options.takeover_millis.is_some()
+                    && self.goal.is_passive()
+                    && self.proposer.recorded().is_none()
+                {
+                    self.take_over(&mut proposer_actions);
+                }
+            }
+            Input::Reply(reply) => self.on_reply(reply, &mut proposer_actions),
+            Input::Unreachable(voter) => {
+                self.unreachable.insert(voter);
+                self.skip_unreachable(&mut proposer_actions);
+            }
+            Input::Tick => self.tick(&mut proposer_actions, out),
+        }
+        self.consider_takeover(&mut proposer_actions);
+        while !proposer_actions.is_empty() {
+            for action in std::mem::take(&mut proposer_actions) {
+                self.perform(action, &mut proposer_actions, out);
+            }
+        }
+        self.consider_step_down(out);
+
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
+    }
+
+    /// Returns when the next [`Input::Tick`] is due.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Micros> {
+        let resend = self
+            .proposer
+            .is_waiting()
+            .then(|| self.after(self.requested_at, self.options.resend_millis));
+        let timeout =
+            (self.goal != Goal::Idle).then(|| self.after(self.goal_since, self.timeout_millis()));
+        let watch = self
+            .proposer
+            .recorded()
+            .map(|_| self.after(self.watched_at, self.options.watch_millis));
+        [resend, timeout, watch, self.retry_at, self.next_read_without_epoch()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Returns the recorded configuration while this process is the coordinator.
+    #[must_use]
+    pub const fn recorded(&self) -> Option<&ShardConfig> {
+        self.proposer.recorded()
+    }
+
+    /// Returns the newest list of voters that is known, recorded or not.
+    #[must_use]
+    pub fn voters(&self) -> &VoterList {
+        self.proposer.voters()
+    }
+
+    /// Returns the voters of [`Self::recorded`].
+    #[must_use]
+    pub const fn recorded_voters(&self) -> Option<&VoterList> {
+        self.proposer.recorded_voters()
+    }
+
+    /// Returns the addresses of a voter that a request names.
+    #[must_use]
+    pub fn addresses(&self, voter: VoterId) -> &[String] {
+        self.proposer.addresses(voter)
+    }
+
+    /// Returns whether a reply to the request with this id still matters.
+    #[must_use]
+    pub fn awaits(&self, op: u64) -> bool {
+        self.proposer.awaits(op)
+    }
+
+    fn on_reply(&mut self, reply: VoterReply, proposer_actions: &mut Vec<ProposerAction>) {
+        self.unreachable.remove(&reply.voter);
+        if let Some(succession) = &mut self.succession {
+            succession.on_answer(reply.voter, self.now);
+        }
+
+        if let PaxosReply::Current { promised, .. } = &reply.reply
+            && self.options.takeover_millis.is_some()
+            && self.proposer.awaits(reply.op)
+        {
+            let hearing = if self.is_too_long(reply.primary_silence_millis) {
+                Hearing::Silence
+            } else {
+                Hearing::Epoch(promised.number)
+            };
+            self.heard.insert(reply.voter, hearing);
+        }
+
+        self.proposer.receive(reply, proposer_actions);
+        self.skip_unreachable(proposer_actions);
+    }
+
+    fn read(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
+        match self.proposer.recorded().cloned() {
+            Some(config) => self.notify(config, out),
+            None if self.goal == Goal::Idle => self.pursue(Goal::Read, proposer_actions),
+            None => {}
+        }
+    }
+
+    fn swap(
+        &mut self,
+        seen: ConfigVersion,
+        new: &ShardConfig,
+        by: Initiator,
+        proposer_actions: &mut Vec<ProposerAction>,
+        out: &mut Vec<Action>,
+    ) {
+        self.proposer.observe_version(seen);
+        let is_own_start = by == Initiator::Instance(self.identity.instance)
+            && new.primary == self.identity.instance;
+        let Some(recorded) = self.proposer.recorded().cloned() else {
+            // A change within an epoch that has ended has to wait for the new epoch, which
+            // `next_read_without_epoch` brings about. The replica repeats its request.
+            let has_epoch_ended =
+                self.last_notified.as_ref().is_some_and(|last| last.epoch == new.epoch);
+            if is_own_start && !has_epoch_ended && self.goal.is_passive() {
+                self.pursue(Goal::Start(new.epoch), proposer_actions);
+            }
+            return;
+        };
+
+        if new.epoch == recorded.epoch {
+            match self.proposer.change(seen, new, by, &self.durable_marks, proposer_actions) {
+                Ok(()) => {}
+                // The replica learns when the pending change is recorded, and proposes again.
+                Err(ProposalError::ChangePending { .. }) => {}
+                Err(error) => {
+                    out.push(Action::Event(Event::Refused { text: error.to_string() }));
+                    self.notify(recorded, out);
+                }
+            }
+        } else if new.epoch.nonce == recorded.epoch.nonce
+            || !is_own_start
+            || seen != recorded.version
+        {
+            self.notify(recorded, out);
+        } else {
+            self.pursue(Goal::Start(new.epoch), proposer_actions);
+        }
+    }
+
+    fn change_voters(
+        &mut self,
+        change: VoterChange,
+        proposer_actions: &mut Vec<ProposerAction>,
+        out: &mut Vec<Action>,
+    ) {
+        if let Err(error) = self.proposer.change_voters(change, proposer_actions) {
+            out.push(Action::Event(Event::Refused { text: error.to_string() }));
+        }
+    }
+
+    fn report(&mut self, report: &DurableReport, out: &mut Vec<Action>) {
+        let Some(config) = self.proposer.recorded().cloned() else { return };
+        let mut register =
+            Register::from_parts(Some(config), std::mem::take(&mut self.durable_marks));
+        if let Err(refused) = register.report(report) {
+            out.push(Action::Event(Event::Refused { text: refused.to_string() }));
+        }
+        self.durable_marks.clone_from(register.durable_floors());
+    }
+
+    fn activate(
+        &mut self,
+        op: u64,
+        force: bool,
+        proposer_actions: &mut Vec<ProposerAction>,
+        out: &mut Vec<Action>,
+    ) {
+        let denied = |text: String| Action::Denied { op, denial: text.into() };
+        // A coordinator that has lost its majority for good can be forced, too.
+        if self.proposer.recorded().is_some() && !force {
+            out.push(denied("this process is already the coordinator".to_owned()));
+        } else if matches!(self.goal, Goal::Activate { .. }) {
+            out.push(denied("another activation is in progress".to_owned()));
+        } else if self.voters().len() < 3 && !force {
+            out.push(denied(text::too_few_voters(self.voters().len())));
+        } else {
+            let nonce = self.next_random();
+            let attempts_left = self.options.max_attempts;
+            self.pursue(Goal::Activate { op, nonce, force, attempts_left }, proposer_actions);
+        }
+    }
+
+    fn pursue(&mut self, goal: Goal, proposer_actions: &mut Vec<ProposerAction>) {
+        if self.goal != goal {
+            self.goal_since = self.now;
+        }
+
+        self.goal = goal;
+        self.retry_at = None;
+        self.unreachable.clear();
+        self.heard.clear();
+
+        match goal {
+            Goal::Idle => {}
+            Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
+                self.proposer.read(proposer_actions)
+            }
+            Goal::Start(epoch) => self.proposer.start(epoch, proposer_actions),
+            Goal::Activate { nonce, force, .. } => {
+                self.proposer.activate(nonce, force, proposer_actions)
+            }
+        }
+    }
+
+    fn perform(
+        &mut self,
+        action: ProposerAction,
+        proposer_actions: &mut Vec<ProposerAction>,
+        out: &mut Vec<Action>,
+    ) {
+        match action {
+            ProposerAction::Send(request) => {
+                // A frequent watch must not put off the next attempt of a request.
+                if !self.proposer.is_watch(request.op) {
+                    self.requested_at = self.now;
+                }
+                out.push(Action::Send(request));
+            }
+            ProposerAction::Recorded(config) => self.on_recorded(config, out),
+            ProposerAction::Read(found) => self.on_read(found, proposer_actions, out),
+            ProposerAction::Ineligible(reason) => {
+                self.on_ineligible(&reason, proposer_actions, out)
+            }
+            ProposerAction::Preempted { by, .. } => self.on_preempted(by, out),
+            ProposerAction::Misdirected { voter, text } => {
+                out.push(Action::Event(Event::Misdirected { voter, text }))
+            }
+            ProposerAction::MajorityRestored => {
+                out.push(Action::Event(Event::MajorityRestored));
+                if let Some(config) = self.proposer.recorded().cloned() {
+                    self.notify(config, out);
+                }
+            }
+        }
+    }
+
+    fn on_recorded(&mut self, config: ShardConfig, out: &mut Vec<Action>) {
+        for replica in &config.replicas {
+            let known_mark = self.durable_marks.entry(replica.instance).or_default();
+            *known_mark = replica.durable.max(*known_mark);
+        }
+
+        let outcome = self.proposer.outcome();
+        if let (Goal::Activate { op, .. }, Some(outcome)) = (self.goal, outcome)
+            && op != TAKEOVER_OP
+        {
+            let text = text::activated(&config, outcome);
+            out.push(Action::Activated { op, config: config.clone(), outcome, text });
+        }
+
+        if let Some(succession) = &mut self.succession
+            && self.goal != Goal::Idle
+        {
+            succession.elected_at = self.now;
+        }
+
+        self.goal = Goal::Idle;
+        self.retry_at = None;
+        self.watched_at = self.now;
+        self.has_held_epoch = true;
+        self.timeout_factor = 1;
+        if let Some(evidence) = self.proposer.rolled_back(&config) {
+            self.log_rollback(evidence, out);
+        }
+
+        let version = config.version;
+        let epoch = config.epoch;
+        out.push(Action::Event(Event::Recorded { version, epoch }));
+        self.notify(config, out);
+    }
+
+    fn on_read(
+        &mut self,
+        quorum_read: QuorumRead,
+        proposer_actions: &mut Vec<ProposerAction>,
+        out: &mut Vec<Action>,
+    ) {
+        let goal = self.goal;
+        if goal == Goal::Idle || !goal.is_passive() {
+            return;
+        }
+
+        self.goal = Goal::Idle;
+        let QuorumRead { config, is_recorded, newest } = quorum_read;
+        let me = self.identity.instance;
+
+        // A replica that has just started learns no configuration while the value is undecided. So
+        // it reports no silence, although only a takeover can decide the value of a lost primary.
+        // Neither does a primary whose way to a new epoch is blocked by a lost candidate's value.
+        let knows_no_primary =
+            self.primary_silence.is_none() && (!is_recorded || config.primary == me);
+        let rival = if newest.primary == me { &config } else { &newest };
+
+        if (goal == Goal::PollSilence || knows_no_primary)
+            && (config.is_in_sync(me) || newest.is_in_sync(me))
+            && self.is_unheard(rival)
+            && self.give_way_until <= self.now
+        {
+            if let Some(evidence) = self.proposer.rolled_back(&newest) {
+                self.log_rollback(evidence, out);
+            } else {
+                out.push(Action::Event(Event::TakeoverStarted { from: rival.primary }));
+                return self.take_over(proposer_actions);
+            }
+        }
+
+        if config.replica(me).is_none() {
+            out.push(Action::Event(Event::NotAReplica { text: text::not_a_replica(me, &config) }));
+        }
+
+        let is_restart = is_recorded && config.primary == me && self.is_restart(&config);
+        if is_restart || (is_recorded && config.primary != me) {
+            self.notify(config, out);
+        } else if newest.primary != me {
+            out.push(Action::Event(Event::Undecided));
+        }
+
+        let may_start = goal != Goal::ReadAfterRefusal
+            && !self
+                .succession
+                .as_ref()
+                .is_some_and(|succession| succession.is_holding_off(self.now));
+        if newest.primary == me && !is_restart && may_start {
+            // The value lacks a majority, or got one after its round was given up. A new epoch has
+            // it accepted again, and lets this proposer record the changes that follow.
+            let epoch = Epoch { number: 0, nonce: self.next_random() };
+            self.pursue(Goal::Start(epoch), proposer_actions);
+        }
+    }
+
+    /// Returns whether the replica has begun this epoch of its own in an earlier process. It cannot
+    /// be promoted in it again, and answers the configuration by proposing the next epoch (S5).
+    fn is_restart(&self, config: &ShardConfig) -> bool {
+        let has_begun = |position: ReplicaPosition| position.epoch >= config.epoch.number;
+        (!self.has_held_epoch && self.proposer.position().is_none_or(has_begun))
+            || !self.rules.enforces(Rule::S8OwnEpoch)
+    }
+
+    /// Returns when to read again, if the replica still acts as primary although the proposer has
+    /// lost its epoch. Such a replica neither reads nor misses a primary, and can record nothing.
+    fn next_read_without_epoch(&self) -> Option<Micros> {
+        let is_primary = |config: &ShardConfig| config.primary == self.identity.instance;
+        let has_lost_epoch = self.has_held_epoch
+            && self.goal == Goal::Idle
+            && self.proposer.recorded().is_none()
+            && self.last_notified.as_ref().is_some_and(is_primary)
+            && self.rules.enforces(Rule::S8OwnEpoch);
+        has_lost_epoch.then(|| self.after(self.goal_since, self.options.resend_millis))
+    }
+
+    /// Logs the evidence once, because the replica keeps trying.
+    fn log_rollback(&mut self, evidence: RolledBack, out: &mut Vec<Action>) {
+        if self.logged_rollback != Some(evidence) {
+            self.logged_rollback = Some(evidence);
+            let text = text::rolled_back(self.identity.instance, evidence);
+            out.push(Action::Event(Event::RolledBack { text }));
+        }
+    }
+
+    fn on_ineligible(
+        &mut self,
+        ineligibility: &Ineligibility,
+        proposer_actions: &mut Vec<ProposerAction>,
+        out: &mut Vec<Action>,
+    ) {
+        let text = text::ineligible(self.identity.instance, ineligibility);
+        if let Goal::Activate { op, .. } = self.goal {
+            self.goal = Goal::Idle;
+            let reason = match ineligibility {
+                Ineligibility::NotInSync(_) | Ineligibility::RolledBack(_) => {
+                    DenialReason::DataLoss
+                }
+                _ => DenialReason::Rejected,
+            };
+            return deny(op, Denial { reason, text }, out);
+        }
+
+        match ineligibility {
+            Ineligibility::NotAReplica(_) | Ineligibility::Superseded(_) => {
+                out.push(Action::Event(Event::NotAReplica { text }));
+            }
+            Ineligibility::Deposed(newest) | Ineligibility::NotInSync(newest) => {
+                out.push(Action::Event(Event::Deposed { primary: newest.primary, text }));
+            }
+            Ineligibility::RolledBack(evidence) => self.log_rollback(*evidence, out),
+        }
+
+        // Reads the recorded value, so that the replica follows it.
+        self.pursue(Goal::ReadAfterRefusal, proposer_actions);
+    }
+
+    /// S8: a preempted candidate takes a new epoch if it is still the primary.
+    fn on_preempted(&mut self, by: Epoch, out: &mut Vec<Action>) {
+        out.push(Action::Event(Event::Preempted { by }));
+        match self.goal {
+            Goal::Activate { op, nonce, attempts_left: 0 | 1, .. } => {
+                // After a tie both candidates know both nonces, so they agree on who gives way.
+                if op == TAKEOVER_OP && nonce < by.nonce {
+                    self.give_way();
+                }
+                self.goal = Goal::Idle;
+                return deny(op, text::preempted(by).into(), out);
+            }
+            Goal::Activate { op, force, attempts_left, .. } => {
+                let nonce = self.next_random();
+                self.goal = Goal::Activate { op, nonce, force, attempts_left: attempts_left - 1 };
+            }
+            Goal::Start(_) => {}
+            Goal::Idle | Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
+                let nonce = self.next_random();
+                self.goal = Goal::Start(Epoch { number: 0, nonce });
+                self.goal_since = self.now;
+            }
+        }
+
+        let back_off = self.options.back_off_millis.saturating_mul(1000);
+        self.retry_at = Some(self.after_random_pause(back_off));
+    }
+
+    /// Leaves the next attempt to a rival. The wait follows the duration of the failed round,
+    /// because on a long link any fixed pause runs out during a round, and both would tie again.
+    ///
+    /// Polls continue meanwhile, since they tell the voters that this candidate has given up.
+    fn give_way(&mut self) {
+        let longest_round = self.options.quorum_timeout_millis.saturating_mul(1000);
+        let round = self.now.since(self.goal_since).min(longest_round);
+        let takeover = u64::from(self.options.takeover_millis.unwrap_or(0)) * 1000;
+
+        self.give_way_until = self.now.plus(takeover).plus(round.saturating_mul(GIVE_WAY_ROUNDS));
+    }
+
+    fn tick(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
+        if self.retry_at.is_some_and(|due| due <= self.now) {
+            self.pursue(self.goal, proposer_actions);
+        }
+
+        if self.proposer.is_waiting()
+            && self.has_elapsed(self.requested_at, self.options.resend_millis)
+        {
+            self.requested_at = self.now;
+            // While a value is undecided, a read would wait for the voter of a silent primary.
+            if self.options.is_group && matches!(self.goal, Goal::Read | Goal::PollSilence) {
+                self.proposer.stop_waiting(proposer_actions);
+            }
+            self.proposer.resend(proposer_actions);
+        }
+
+        if self.proposer.recorded().is_some()
+            && self.has_elapsed(self.watched_at, self.options.watch_millis)
+        {
+            self.watched_at = self.now;
+            self.proposer.watch(self.is_at_work(), proposer_actions);
+        }
+
+        if self.goal != Goal::Idle && self.has_elapsed(self.goal_since, self.timeout_millis()) {
+            self.on_quorum_timeout(proposer_actions, out);
+        }
+        if self.next_read_without_epoch().is_some_and(|due| due <= self.now) {
+            self.pursue(Goal::Read, proposer_actions);
+        }
+    }
+
+    /// Returns the time limit of the current goal. A round starts over after it, so a fixed limit
+    /// would never let one finish on voters whose disks are slower than that.
+    fn timeout_millis(&self) -> u64 {
+        let is_operator_waiting =
+            matches!(self.goal, Goal::Activate { op, .. } if op != TAKEOVER_OP);
+        let is_prolonged = self.proposer.is_writing() && !is_operator_waiting;
+        let factor = if is_prolonged { self.timeout_factor } else { 1 };
+        self.options.quorum_timeout_millis.saturating_mul(factor)
+    }
+
+    fn on_quorum_timeout(
+        &mut self,
+        proposer_actions: &mut Vec<ProposerAction>,
+        out: &mut Vec<Action>,
+    ) {
+        self.goal_since = self.now;
+        if self.proposer.is_writing() {
+            self.timeout_factor = self.timeout_factor.saturating_mul(2).min(MAX_TIMEOUT_FACTOR);
+        }
+
+        let before = proposer_actions.len();
+        self.proposer.stop_waiting(proposer_actions);
+        if proposer_actions.len() > before {
+            return;
+        }
+
+        let missing: Vec<VoterId> = self.proposer.missing().collect();
+        let answered = self.proposer.answered();
+        let voters = self.voters().len();
+        let outdated = self.proposer.missed_epoch().map(text::outdated);
+
+        if let Goal::Activate { op, force, .. } = self.goal {
+            self.goal = Goal::Idle;
+            self.retry_at = None;
+            self.proposer.stop();
+            let missing = missing.iter().map(|voter| self.describe(*voter)).collect::<Vec<_>>();
+            let text =
+                outdated.unwrap_or_else(|| text::no_majority(answered, voters, &missing, force));
+            deny(op, text.into(), out);
+        } else if let Some(text) = outdated {
+            out.push(Action::Event(Event::OutdatedVoters { text }));
+        } else {
+            let are_gone = missing.iter().all(|voter| self.unreachable.contains(voter));
+            out.push(Action::Event(Event::NoMajority { answered, voters, missing }));
+            // The voters that have replied may know by now who has replaced the missing ones.
+            if are_gone || self.goal.is_passive() {
+                self.pursue(self.goal, proposer_actions);
+            }
+        }
+    }
+
+    /// Returns whether the replica acts as primary in the recorded epoch, or still has time to
+    /// begin. One whose disk hangs never does, and must not keep the others from taking over.
+    fn is_at_work(&self) -> bool {
+        let Some(succession) = &self.succession else {
+            return true;
+        };
+        let Some(position) = self.proposer.position() else {
+            return true;
+        };
+
+        matches!(position.fitness, Fitness::Working(_) | Fitness::Blocked(_))
+            || !self.has_elapsed(succession.elected_at, self.options.quorum_timeout_millis)
+    }
+
+    /// Lets go of an epoch in which the replica has stepped down, or in which it needs a change
+    /// that no majority is there to record. The latter is Raft's CheckQuorum: without it, the nodes
+    /// that still hear this primary would keep a majority from replacing it.
+    fn consider_step_down(&mut self, out: &mut Vec<Action>) {
+        let Some(succession) = &mut self.succession else { return };
+        let Some(takeover) = self.options.takeover_millis else { return };
+        let Some(position) = self.proposer.position() else { return };
+
+        let takeover = u64::from(takeover) * 1_000;
+        let held_epoch = self.proposer.recorded().map(|config| config.epoch);
+
+        // Voters that are slow to save a change answer nobody meanwhile, so each step-down allows
+        // them more time, until the replica works again.
+        let patience = takeover * succession.patience_factor(position.fitness);
+        let epoch = match position.fitness {
+            Fitness::SteppedDown(epoch) if held_epoch == Some(epoch) => {
+                succession.hold_off(self.now, takeover);
+                epoch
+            }
+            Fitness::Blocked(epoch)
+                if !self.proposer.is_forced()
+                    && self.now.since(succession.elected_at) >= patience
+                    && !self.proposer.is_majority(&succession.answering(self.now, patience)) =>
+            {
+                epoch
+            }
+            _ => return,
+        };
+
+        if held_epoch == Some(epoch) {
+            succession.step_downs += 1;
+            self.proposer.stop();
+        }
+        out.push(Action::StepDown(epoch));
+    }
+
+    /// Polls the voters if the process's own replica has not heard its primary for too long.
+    fn consider_takeover(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
+        let Some(limit) = self.options.takeover_millis else { return };
+        let is_silent = self.primary_silence.is_some_and(|silence| self.is_too_long(silence));
+        let mut pause = u64::from(limit).min(MAX_POLL_PAUSE_MILLIS).saturating_mul(1000);
+        if let (Some(succession), Some(config)) = (&mut self.succession, &self.last_notified) {
+            let unapplied = self.proposer.position().map_or(0, |position| position.unapplied_bytes);
+            let waited = succession.orphaned_for(self.now, is_silent);
+            if waited < takeover_delay(config, self.identity.instance, unapplied) {
+                return;
+            }
+
+            // The voters miss the primary at nearly the same time, so an early poll is soon
+            // repeated.
+            pause = pause.min(waited / 4 + MIN_POLL_PAUSE_MICROS);
+        }
+
+        if is_silent
+            && self.goal == Goal::Idle
+            && self.proposer.recorded().is_none()
+            && self.next_poll <= self.now
+        {
+            // Two replicas that poll at the same time would compete, so the next poll is random.
+            self.next_poll = self.after_random_pause(pause);
+            self.pursue(Goal::PollSilence, proposer_actions);
+        }
+    }
+
+    /// Activates the process's own replica. The voters refuse that unless it is in sync.
+    fn take_over(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
+        let op = TAKEOVER_OP;
+        let nonce = self.next_random();
+        let force = false;
+        self.pursue(Goal::Activate { op, nonce, force, attempts_left: 1 }, proposer_actions);
+    }
+
+    /// Returns whether this configuration has another primary, which a majority does not hear.
+    fn is_unheard(&self, config: &ShardConfig) -> bool {
+        // A voter with an old value may hear a deposed primary, such as that of its own process.
+        let silent = self.heard.iter().filter(|(_, hearing)| match hearing {
+            Hearing::Silence => true,
+            Hearing::Epoch(promised) => *promised < config.epoch.number,
+        });
+        config.primary != self.identity.instance
+            && self.proposer.is_majority(&silent.map(|(voter, _)| *voter).collect())
+    }
+
+    /// Returns the address of a voter, or else its id.
+    fn describe(&self, voter: VoterId) -> String {
+        self.addresses(voter).first().cloned().unwrap_or_else(|| voter.to_string())
+    }
+
+    fn is_too_long(&self, silence_millis: u32) -> bool {
+        self.options.takeover_millis.is_some_and(|limit| silence_millis >= limit)
+    }
+
+    /// Stops waiting once every voter has either replied or is unreachable.
+    fn skip_unreachable(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
+        if self.proposer.missing().all(|voter| self.unreachable.contains(&voter)) {
+            self.proposer.stop_waiting(proposer_actions);
+        }
+    }
+
+    fn notify(&mut self, config: ShardConfig, out: &mut Vec<Action>) {
+        self.last_notified = Some(config.clone());
+        out.push(Action::Recorded { config });
+    }
+
+    fn has_elapsed(&self, since: Micros, millis: u64) -> bool {
+        self.after(since, millis) <= self.now
+    }
+
+    const fn after(&self, since: Micros, millis: u64) -> Micros {
+        since.plus(millis.saturating_mul(1000))
+    }
+
+    /// Returns a time that is one to two times `pause_micros` from now.
+    fn after_random_pause(&mut self, pause_micros: u64) -> Micros {
+        let random = u64::try_from(self.next_random() >> 64).unwrap_or_default();
+        let jitter = random % pause_micros.max(1);
+        self.now.plus(pause_micros.saturating_add(jitter))
+    }
+
+    fn next_random(&mut self) -> u128 {
+        self.draws = self.draws.wrapping_add(1);
+        let mut input = self.seed.to_le_bytes().to_vec();
+        input.extend_from_slice(&self.draws.to_le_bytes());
+        xxh3_128(&input)
+    }
+}
+
+/// Reports a failed activation: to the operator who requested it, or to the log.
+fn deny(op: u64, denial: Denial, out: &mut Vec<Action>) {
+    if op == TAKEOVER_OP {
+        out.push(Action::Event(Event::TakeoverFailed { text: denial.text }));
+    } else {
+        out.push(Action::Denied { op, denial });
+    }
+}

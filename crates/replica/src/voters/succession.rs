@@ -1,0 +1,84 @@
+//! When the primary of a group gives way, and which mirror is the first to take its place.
+//!
+//! All of this is timing, which decides who asks the voters and when. What they answer decides who
+//! serves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use outrigger_net::ShardConfig;
+use outrigger_wal::{InstanceId, Micros, PAGE_BYTES};
+
+use super::list::VoterId;
+use crate::core::Fitness;
+
+/// A mirror waits this long for each one before it in the configuration. That is about the time in
+/// which the voters hear of a candidate, so that two of them rarely compete.
+const RANK_MICROS: u64 = 25_000;
+/// A mirror waits this long for each doubling of the log that it has yet to apply.
+const BACKLOG_MICROS: u64 = 40_000;
+/// A primary that could not work leaves the others this many takeover times. After that it is
+/// better than none, because its successor may have failed too.
+const HOLD_OFF_FACTOR: u64 = 4;
+/// How often a primary's wait for a majority can double.
+const MAX_DOUBLINGS: u32 = 5;
+
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
+pub(super) struct Succession {
+    answered_at: BTreeMap<VoterId, Micros>,
+    /// When this process last recorded an epoch.
+    pub(super) elected_at: Micros,
+    /// Since when its replica has taken the primary for lost.
+    orphaned_at: Option<Micros>,
+    hold_off_until: Micros,
+    /// Epochs that this process has let go of since its replica last worked.
+    pub(super) step_downs: u32,
+}
+
+impl Succession {
+    pub(super) fn on_answer(&mut self, voter: VoterId, now: Micros) {
+        self.answered_at.insert(voter, now);
+    }
+
+    /// Returns the voters that have answered within this time.
+    pub(super) fn answering(&self, now: Micros, micros: u64) -> BTreeSet<VoterId> {
+        let recent =
+            self.answered_at.iter().filter(|(_, answered_at)| now.since(**answered_at) < micros);
+        recent.map(|(voter, _)| *voter).collect()
+    }
+
+    /// Returns for how many takeover times a primary waits for a majority.
+    pub(super) fn patience_factor(&mut self, fitness: Fitness) -> u64 {
+        if matches!(fitness, Fitness::Working(_)) {
+            self.step_downs = 0;
+        }
+        1 << self.step_downs.min(MAX_DOUBLINGS)
+    }
+
+    pub(super) const fn hold_off(&mut self, now: Micros, takeover_micros: u64) {
+        self.hold_off_until = now.plus(takeover_micros.saturating_mul(HOLD_OFF_FACTOR));
+    }
+
+    /// Returns whether this process leaves the next epoch to the others.
+    pub(super) fn is_holding_off(&self, now: Micros) -> bool {
+        now < self.hold_off_until
+    }
+
+    /// Returns for how many microseconds the primary has counted as lost.
+    pub(super) fn orphaned_for(&mut self, now: Micros, is_primary_lost: bool) -> u64 {
+        if !is_primary_lost {
+            self.orphaned_at = None;
+            return 0;
+        }
+        now.since(*self.orphaned_at.get_or_insert(now))
+    }
+}
+
+/// Returns how many microseconds the mirror `me` leaves to better candidates. A new primary serves
+/// only when it has applied its whole log, so the one with the least left goes first. No mirror
+/// needs to hear from another one for that.
+pub(super) fn takeover_delay(config: &ShardConfig, me: InstanceId, unapplied_bytes: u64) -> u64 {
+    let mirrors = config.in_sync_set().filter(|instance| *instance != config.primary);
+    let rank = mirrors.take_while(|instance| *instance != me).count() as u64;
+    let doublings = (unapplied_bytes.div_ceil(PAGE_BYTES) + 1).ilog2();
+    rank * RANK_MICROS + u64::from(doublings) * BACKLOG_MICROS
+}
