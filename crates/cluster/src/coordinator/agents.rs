@@ -209,6 +209,12 @@ impl Agents {
         self.hosts.get(host).is_some_and(|agent| agent.connected)
     }
 
+    /// Returns whether an agent is connected and does not refuse its specifications. The newest
+    /// ones may still be on their way.
+    pub(super) fn is_cooperating(&self, host: &str) -> bool {
+        self.hosts.get(host).is_some_and(|agent| agent.connected && !agent.is_refusing)
+    }
+
     /// Returns whether an agent has accepted its current specifications.
     pub(super) fn has_accepted_specs(&self, host: &str) -> bool {
         let sent = self.hosts.get(host).and_then(|agent| agent.sent.as_ref());

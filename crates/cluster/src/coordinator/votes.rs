@@ -140,7 +140,7 @@ impl Coordinator {
         self.catalog.read(|state| {
             let mut placement = self.vote_placement(state);
             let lacks_voter = |place: &&Place<'_>| {
-                place.voter.is_none() && self.agents.has_accepted_specs(&place.host.name)
+                place.voter.is_none() && self.agents.is_cooperating(&place.host.name)
             };
             if let Some(place) = placement.places.iter().find(lacks_voter) {
                 return Some(format!("the agent of {} cannot vote yet", place.host.name));
