@@ -79,6 +79,14 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
     founder.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
     assert_eq!(founder.write(add("a")).await, Ok(1));
     wait_for_in_sync(&second, 2).await;
+
+    // A new replica is in sync before it votes, and the survivors need its vote.
+    outrigger_testkit::eventually_async("three voters are recorded", async || {
+        let recorded = founder.shared.local.member().and_then(|member| member.recorded());
+        recorded.is_some_and(|value| value.voters.len() == 3 && !value.voters.is_changing())
+    })
+    .await;
+
     founder.shutdown().await.unwrap();
     std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
     let founder = open(&group, 0, &group.peers[..1]).await;
