@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use outrigger_cluster::admin::ShardLocation;
-use outrigger_cluster::locate_shard;
+use outrigger_cluster::{CATALOG, locate_shard};
 use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_net::{Role, Tls, first_success};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
@@ -17,8 +17,6 @@ use tokio::time::{Instant, timeout};
 
 use super::protocol::{Answer, BucketOwners, Change, Request};
 
-/// Shard of the catalog. Clients address the router by it.
-const CATALOG: ShardId = ShardId(-1);
 /// Time limit for one address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -247,7 +247,7 @@ impl Service {
                     Err(_) => Answer::Failed {
                         text:
                             "committed data was not applied in time; check whether the instance's \
-                           disk is full"
+                             disk is full"
                                 .to_owned(),
                     },
                 }

@@ -434,7 +434,7 @@ pub(crate) async fn repair_offline(
             Ok(job) => {
                 job.install(&mut disk).map_err(|error| error.to_string())?;
                 tracing::info!(from = %range.start, to = %range.end, "repaired a corrupt range of \
-                    the log");
+                                                                      the log");
                 done.repaired_ranges += 1;
                 done.moved_bytes += job.received_bytes();
             }

@@ -352,7 +352,7 @@ impl VoterTask {
             }
             Event::Misdirected { voter, text } => {
                 tracing::error!(%voter, %text, "a voter refused a request that was not meant for \
-                                               it; check the addresses of the hosts")
+                                                it; check the addresses of the hosts")
             }
             Event::NoMajority { answered, voters, .. } => {
                 tracing::warn!(answered, voters, "too few voters answer; waiting for a majority");

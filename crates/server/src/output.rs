@@ -85,7 +85,7 @@ pub(crate) fn confirm(question: &str) -> Result<bool, Error> {
     if !io::stdin().is_terminal() {
         return Err(Error::refused(
             "nothing was done: cannot ask for confirmation without a terminal; use -a to \
-                    skip the question",
+             skip the question",
         ));
     }
 

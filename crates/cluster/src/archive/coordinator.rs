@@ -153,7 +153,8 @@ impl ClusterArchive {
             && *term.recorded_shards.lock() == Some(state.shards.len())
     }
 
-    /// Returns whether further moves of rows should wait. They may change the map in every survey.
+    /// Returns whether further moves of rows should wait for a restore point. Its cut needs a
+    /// survey during which the partition map does not change, and steady moves could prevent that.
     pub(crate) fn awaits_cut(&self) -> bool {
         self.term().is_some_and(|term| term.cuts.receiver_count() > 0)
     }
@@ -326,8 +327,9 @@ impl Term {
         let mut open_period: Option<(Instant, u64)> = None;
 
         while latest.changed().await.is_ok() {
-            let Survey { layout, cut, is_settled, has_archive, shards } =
-                latest.borrow_and_update().clone();
+            let survey = latest.borrow_and_update().clone();
+            let ready = self.count_ready_shards(&survey);
+            let Survey { layout, cut, is_settled, has_archive, .. } = survey;
             let Some(has_archive) = has_archive else { continue };
 
             let cluster = self.cluster;
@@ -337,15 +339,6 @@ impl Term {
                 && open_period.is_some_and(|(recorded_at, recorded)| {
                     recorded == fingerprint && recorded_at.elapsed() < REFRESH_INTERVAL
                 });
-
-            // A second site follows a new shard from an archived position before its first row.
-            let is_cut = |shard| cut.as_ref().is_some_and(|cut| cut.positions.contains_key(shard));
-            let ready = shards.iter().filter(|report| {
-                self.settings.location.is_none()
-                    || layout.shards.contains(&report.shard)
-                    || (report.archive.restorable_until.is_some() && is_cut(&report.shard))
-            });
-            let ready = ready.count();
 
             if !is_current && let Some(location) = self.settings.location.clone() {
                 let until =
@@ -357,10 +350,7 @@ impl Term {
                         None => Archive::open(&location)?,
                     };
                     if has_archive {
-                        archive.check_owner(cluster).map_err(|error| match error {
-                            ArchiveError::NoArchive => ArchiveError::Vanished,
-                            error => error,
-                        })?;
+                        check_still_owned(&archive, cluster)?;
                     }
 
                     archive.record_layout(cluster, epoch, &layout, is_settled, cut.as_ref())?;
@@ -383,6 +373,22 @@ impl Term {
         }
     }
 
+    /// Returns how many shards may receive rows. A new shard needs an archived position before its
+    /// first row, because a second site follows it from there.
+    fn count_ready_shards(&self, survey: &Survey) -> usize {
+        let Survey { layout, cut, shards, .. } = survey;
+        if self.settings.location.is_none() {
+            return shards.len();
+        }
+
+        let is_cut = |shard| cut.as_ref().is_some_and(|cut| cut.positions.contains_key(shard));
+        let ready = shards.iter().filter(|report| {
+            layout.shards.contains(&report.shard)
+                || (report.archive.restorable_until.is_some() && is_cut(&report.shard))
+        });
+        ready.count()
+    }
+
     /// Waits for a cut, and has the primaries upload it.
     async fn cut(&self, name: String) -> RestorePoint {
         let order = Order { coordinator_epoch: self.epoch, settings: None, is_claimed: false };
@@ -401,5 +407,13 @@ impl Term {
             }
             sleep(START_INTERVAL).await;
         }
+    }
+}
+
+/// Checks that an archive which `cluster` has written to still exists and belongs to it.
+fn check_still_owned(archive: &Archive, cluster: ClusterId) -> Result<(), ArchiveError> {
+    match archive.check_owner(cluster) {
+        Err(ArchiveError::NoArchive) => Err(ArchiveError::Vanished),
+        checked => checked,
     }
 }

@@ -192,7 +192,7 @@ impl CatalogState {
         if *id > self.last_operation {
             self.last_operation = *id;
             let text = format!("{administrator} asked to {title} (operation {id})");
-            self.add_history(at, Dbid(0), truncate_text(text));
+            self.add_history(at, Dbid::WHOLE_CLUSTER, truncate_text(text));
         }
 
         if let Some(outcome) = outcome {
@@ -201,7 +201,7 @@ impl CatalogState {
                 text.push_str("; ");
                 text.push_str(failure);
             }
-            self.add_history(at, Dbid(0), truncate_text(text));
+            self.add_history(at, Dbid::WHOLE_CLUSTER, truncate_text(text));
         }
 
         self.operations.retain(|other| other.id != *id);

@@ -68,7 +68,7 @@ impl CatalogState {
             }
             _ => return Ok(()),
         };
-        self.add_history(at, Dbid(0), text);
+        self.add_history(at, Dbid::WHOLE_CLUSTER, text);
         Ok(())
     }
 

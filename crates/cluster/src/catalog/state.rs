@@ -247,7 +247,7 @@ impl CatalogState {
             Change::SetRunState(run_state) => {
                 if self.run_state != *run_state {
                     let text = format!("the cluster is {}", describe_run_state(run_state));
-                    self.add_history(at, Dbid(0), text);
+                    self.add_history(at, Dbid::WHOLE_CLUSTER, text);
                 }
 
                 self.run_state = run_state.clone();
@@ -267,7 +267,11 @@ impl CatalogState {
                     return Err(CatalogError::ArchiveSettingsChanged);
                 }
                 self.archive_settings = value.clone();
-                self.add_history(at, Dbid(0), "the settings of the archive were changed".into());
+                self.add_history(
+                    at,
+                    Dbid::WHOLE_CLUSTER,
+                    "the settings of the archive were changed".into(),
+                );
                 Ok(())
             }
             Change::PutOperations(operations) => {
@@ -295,7 +299,7 @@ impl CatalogState {
                 let original = self.cluster.replace(*cluster).unwrap_or_default();
                 self.archive_settings.clear();
                 let text = format!("this copy of cluster {original} has become cluster {cluster}");
-                self.add_history(at, Dbid(0), text);
+                self.add_history(at, Dbid::WHOLE_CLUSTER, text);
                 Ok(())
             }
             Change::CreateShard { shard, log, segment_bytes, config } => {
@@ -405,8 +409,8 @@ impl CatalogState {
                 let host = &row.host;
                 self.add_history(at, dbid, format!("added for contentid {shard} on host {host}"));
             }
-            // The row was derived before a later order was recorded. Agents ignore lower numbers,
-            // so taking that order back would leave the instance beyond the next one's reach.
+            // The new row has a stale `run` number, so keep the order that is recorded. An agent
+            // ignores numbers below one it has seen: if `run` went back, it would miss orders.
             Some(&Instance { run, desired_state, max_rate_bytes, .. }) if row.run < run => {
                 let row = Instance { run, desired_state, max_rate_bytes, ..row.clone() };
                 self.instances.insert(dbid, row);

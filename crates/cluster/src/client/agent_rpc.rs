@@ -6,10 +6,11 @@ use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, Rpc
 use outrigger_net::{Role, agent_id};
 use outrigger_node::Error;
 use outrigger_replica::voters::Acceptor;
-use outrigger_wal::{InstanceId, ShardId};
+use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 
 use crate::agent::{AgentRequest, AgentResponse};
+use crate::placement::CATALOG;
 
 /// The agent that a request is meant for.
 #[derive(Clone, Debug)]
@@ -46,7 +47,7 @@ impl AgentTarget {
         RpcTarget {
             addresses: self.addresses.clone(),
             cluster: self.cluster.id(),
-            shard: ShardId(-1),
+            shard: CATALOG,
             instance: self.id,
             role: Role::Operator,
         }

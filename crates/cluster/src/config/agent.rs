@@ -70,7 +70,7 @@ impl ConfigFile for AgentConfig {
                 "path",
                 "",
                 "the directory for the agent's state, its vote, and the configurations and \
-                      logs of its instances",
+                 logs of its instances",
             ),
             key(
                 "listen",
@@ -83,7 +83,7 @@ impl ConfigFile for AgentConfig {
                 "list of paths",
                 "[]",
                 "the agent creates, starts and removes instances only below these \
-                      directories; if empty, anywhere",
+                 directories; if empty, anywhere",
             ),
             key(
                 "stop_timeout",
@@ -96,35 +96,35 @@ impl ConfigFile for AgentConfig {
                 "path",
                 "none",
                 "the certificate directory of the host, from `outrigger cert`; connections use \
-              mutual TLS 1.3, and heartbeats are authenticated",
+                 mutual TLS 1.3, and heartbeats are authenticated",
             ),
             key(
                 "plaintext",
                 "true or false",
                 "false",
                 "allow listening without `tls` on addresses other than loopback; everybody who can \
-              reach the port can then read data and send commands",
+                 reach the port can then read data and send commands",
             ),
             key(
                 "metrics_port_offset",
                 "number",
                 "0",
                 "serve `/metrics`, `/health` and the coordinator's status page on the port of \
-              `listen` plus this number; 0 disables them",
+                 `listen` plus this number; 0 disables them",
             ),
             key(
                 "metrics_tls",
                 "path",
                 "none",
                 "a PEM file with a web server's certificate chain and its key; the pages then use \
-              HTTPS",
+                 HTTPS",
             ),
             key(
                 "metrics_plaintext",
                 "true or false",
                 "false",
                 "allow the pages without `metrics_tls` on addresses other than loopback; \
-              `plaintext` allows that too",
+                 `plaintext` allows that too",
             ),
             key(
                 "metrics_hosts",
@@ -137,7 +137,7 @@ impl ConfigFile for AgentConfig {
                 "level",
                 "\"info\"",
                 "the level of log lines on standard error: error, warn, info, debug, trace, \
-                      or directives of tracing; its instances use the same, but not those of `program`",
+                 or directives of tracing; its instances use the same, but not those of `program`",
             ),
             key("tcp", "table", "none", "options of TCP sockets: see \"Sockets\""),
             key(
@@ -145,7 +145,7 @@ impl ConfigFile for AgentConfig {
                 "list of text",
                 "[]",
                 "the program that serves the contents, with its first arguments; if empty, \
-                      the key-value server. See `ClusterInstance` in the library",
+                 the key-value server. See `ClusterInstance` in the library",
             ),
         ]
     }

@@ -347,7 +347,7 @@ fn check_name(address: &str) -> Result<(), String> {
     } else {
         Err(format!(
             "{address:?} is not an address; use a host name or an IP address, without a \
-                     port"
+             port"
         ))
     }
 }
@@ -428,8 +428,8 @@ fn layout_keys() -> Vec<Key> {
             "list of paths",
             "",
             "directories for primaries: one for all, or one for each primary of a host; each \
-         instance gets a subdirectory `gpseg<content>`, and `{host}` stands for the name of the \
-         host",
+             instance gets a subdirectory `gpseg<content>`, and `{host}` stands for the name of \
+             the host",
         ),
         key(
             "mirror_data_dirs",
@@ -466,14 +466,14 @@ fn layout_keys() -> Vec<Key> {
             "name",
             "",
             "letters, digits, `.`, `_`, `-`; instances are placed on the hosts in the order of the \
-         file",
+             file",
         ),
         key(
             "host.addresses",
             "list of addresses",
             "",
             "one address per network, with the networks in the same order on each host; primary and \
-         mirror of a content use different networks",
+             mirror of a content use different networks",
         ),
         key(
             "host.agent",
@@ -487,14 +487,14 @@ fn layout_keys() -> Vec<Key> {
             "name",
             "none",
             "the storage system that the host shares with others; two replicas of a content never \
-         share one",
+             share one",
         ),
         key(
             "host.segments",
             "boolean",
             "true",
             "whether the host carries primaries and mirrors; if not, it is for the coordinator, the \
-         standby or a vote",
+             standby or a vote",
         ),
     ]
 }

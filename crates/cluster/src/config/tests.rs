@@ -243,7 +243,7 @@ fn an_agent_can_have_an_address_on_each_network() {
         (
             "[\"a:1\", \"b:2\"]",
             "line 21: host.agent: all addresses of an agent must have the \
-                                same port",
+             same port",
         ),
         (
             "[\"a:7070\", \"10.0.0.2:7070\"]",

@@ -59,7 +59,7 @@ fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, String> 
     // ORDER: the hosts come last, so that their rows show that the change is complete.
     for host in new.hosts.into_values().filter(|host| state.hosts.get(&host.name) != Some(host)) {
         let text = format!("host {} is now at {}", host.name, host.addresses.join(", "));
-        changes.extend([Change::PutHost(host), Change::Note { dbid: Dbid(0), text }]);
+        changes.extend([Change::PutHost(host), Change::Note { dbid: Dbid::WHOLE_CLUSTER, text }]);
     }
     Ok(changes)
 }

@@ -103,7 +103,7 @@ impl Coordinator {
                 self.primary_changes.back_off_all(self.now.plus(RETRY_MICROS));
             }
             Some(PendingRecord::MarkUnverified | PendingRecord::MarkVerified) => {
-                self.verification.record_decided(false, self.now)
+                self.verification.back_off(self.now)
             }
             Some(PendingRecord::Batch { id }) => {
                 self.batch_change_decided(id, Err(text.to_owned()), out);
@@ -140,7 +140,7 @@ impl Coordinator {
                 PendingRecord::FailOver { shard } => self.failover_decided(shard, &result),
                 PendingRecord::ShutDown => {}
                 PendingRecord::MarkUnverified | PendingRecord::MarkVerified => {
-                    self.verification.record_decided(true, self.now)
+                    self.verification.record_decided(self.now)
                 }
                 PendingRecord::Swap { requester, shard, .. } => {
                     self.send_swap_result(requester, shard, result.is_ok(), out);

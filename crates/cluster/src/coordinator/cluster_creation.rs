@@ -50,7 +50,7 @@ impl Coordinator {
         if let Some((dbid, _)) = foreign {
             let text = format!(
                 "another cluster was partly created here: instance {dbid} does not \
-                         belong to this one"
+                 belong to this one"
             );
             return self.deny(requester, text, out);
         }

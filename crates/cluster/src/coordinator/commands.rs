@@ -54,7 +54,7 @@ impl Coordinator {
 
         // The entry does not wait for the outcome, which may come under another coordinator.
         if !was_denied && let Some((name, change)) = entry {
-            self.add_history(Dbid(0), format!("{name} asked to {change}"), out);
+            self.add_history(Dbid::WHOLE_CLUSTER, format!("{name} asked to {change}"), out);
         }
     }
 

@@ -101,7 +101,7 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
             Some(_) => {
                 return Err(format!(
                     "instance {dbid} exists already with another identity \
-                                           or content; plan the expansion again"
+                     or content; plan the expansion again"
                 ));
             }
             None if row.shard.0 < 0 || state.shards.contains_key(&row.shard) => {

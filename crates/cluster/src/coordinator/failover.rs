@@ -72,9 +72,9 @@ impl Coordinator {
     fn advance_verification(&mut self, out: &mut Vec<Action>) {
         let record = self.verification.advance(&self.catalog, &self.reports, self.now);
         let Some(VerificationRecord { change, pending, text }) = record else { return };
-        self.add_history(Dbid(0), text.to_owned(), out);
+        self.add_history(Dbid::WHOLE_CLUSTER, text.to_owned(), out);
         if !self.append(change, pending, out) {
-            self.verification.record_decided(false, self.now);
+            self.verification.back_off(self.now);
         }
     }
 

@@ -215,7 +215,7 @@ fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<()
 
     let own = catalog.epoch_number();
     let advice = "the catalog of this coordinator lacks changes; stop the coordinator and \
-                investigate";
+                  investigate";
     if envelope.coordinator_epoch > own {
         let text = format!(
             "{} follows a coordinator of epoch {}, but this one has epoch {own}: {advice}",

@@ -35,7 +35,7 @@ impl Coordinator {
             Err(denial) => return self.deny(requester, denial, out),
         };
         let text = format!("host {host} was removed");
-        changes.push(Change::Note { dbid: Dbid(0), text: text.clone() });
+        changes.push(Change::Note { dbid: Dbid::WHOLE_CLUSTER, text: text.clone() });
 
         let id = self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
         self.advance_batch(id, out);

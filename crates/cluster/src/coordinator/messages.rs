@@ -119,7 +119,7 @@ impl Coordinator {
             // The applied version only increases: a request that cannot win now cannot win later.
             let Err(conflict) = register.decide(seen, &new, proposer, rules) else { return None };
             tracing::debug!(%shard, %instance, %conflict, "an instance proposed a \
-                configuration change that cannot win");
+                                                           configuration change that cannot win");
             Some(false)
         });
 

@@ -113,10 +113,14 @@ impl Verification {
         self.record_at.is_none()
     }
 
-    /// Schedules the next record. `recorded` is false if the last one was not recorded.
-    pub(super) fn record_decided(&mut self, recorded: bool, now: Micros) {
-        let pause = if recorded { 0 } else { RETRY_MICROS };
-        self.record_at = Some(now.plus(pause));
+    /// Allows the next record at once, because the catalog has decided on the last one.
+    pub(super) fn record_decided(&mut self, now: Micros) {
+        self.record_at = Some(now);
+    }
+
+    /// Delays the next record, because the last one could not be appended.
+    pub(super) fn back_off(&mut self, now: Micros) {
+        self.record_at = Some(now.plus(RETRY_MICROS));
     }
 
     pub(super) fn is_verified(

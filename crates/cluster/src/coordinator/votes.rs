@@ -70,7 +70,11 @@ impl Coordinator {
             self.votes.next_check = self.now;
             let votes = self.catalog.read(|state| self.vote_states(state));
             let hosts: Vec<_> = votes.into_iter().map(|vote| vote.host).collect();
-            self.add_history(Dbid(0), format!("the voters are now {}", hosts.join(", ")), out);
+            self.add_history(
+                Dbid::WHOLE_CLUSTER,
+                format!("the voters are now {}", hosts.join(", ")),
+                out,
+            );
         }
     }
 

@@ -134,7 +134,7 @@ impl RebuildSignal {
                     &config.data_dir,
                     cause,
                     "this replica must be rebuilt from its primary: run `outrigger \
-                             recover`",
+                     recover`",
                 );
             }
             self.notify.notified().await;

@@ -162,7 +162,7 @@ pub enum PlacementError {
     /// Both replicas are on the same host.
     #[error(
         "content {shard}: primary and mirror are both on host {host}: put the mirror on \
-             another host"
+         another host"
     )]
     SameHost {
         /// The shard; -1 is the coordinator with its standby.

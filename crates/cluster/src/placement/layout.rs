@@ -56,6 +56,11 @@ pub enum Mirroring {
 )]
 pub struct Dbid(pub u16);
 
+impl Dbid {
+    /// The history records events of the whole cluster under this number.
+    pub const WHOLE_CLUSTER: Self = Self(0);
+}
+
 /// Role of an instance in its shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Role {

@@ -14,14 +14,12 @@ use outrigger_net::{
     Capabilities, ConnectionId, Envelope, History, LocalIdentity, Message, RefusalReason, Role,
     check_hello, naming,
 };
-use outrigger_wal::{ClusterId, LogId, ShardId};
+use outrigger_wal::{ClusterId, LogId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::placement::CATALOG;
 use crate::service::routing_table::RoutingTable;
-
-/// Shard of the catalog. Clients address the router by it.
-const CATALOG: ShardId = ShardId(-1);
 
 /// Receives the requests of clients at the coordinator's port.
 ///

@@ -145,7 +145,7 @@ pub enum BucketsError {
     /// Too many shards, or one that cannot hold rows.
     #[error(
         "{found} contents cannot hold the rows: give 1 to {BUCKETS} contents, none of them \
-             negative"
+         negative"
     )]
     Shards {
         /// Number of shards given.

@@ -85,7 +85,7 @@ fn move_steps_follow_their_order_and_past_owners_are_recorded() {
         map.assignment(bucket).owner,
         ShardId(0),
         "the old owner serves while rows are \
-                                                        copied"
+         copied"
     );
 
     map.begin_handoff(&there).unwrap();

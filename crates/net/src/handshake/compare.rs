@@ -126,7 +126,7 @@ impl fmt::Display for RebuildReason {
                 write!(
                     f,
                     "the logs diverge at {divergence}, before the start of the replica's log at \
-                           {start}"
+                     {start}"
                 )
             }
             Self::BelowCommit { divergence, commit } => write!(

@@ -83,7 +83,7 @@ impl ConnectionObserver for TrackedConnection {
                 count(&self.counts.over_limit);
                 crate::limited!(
                     tracing::warn!(remote = %self.remote, ?class, "connection limit reached; \
-                    dropping a new connection")
+                                                                   dropping a new connection")
                 );
 
                 let source =

@@ -151,7 +151,7 @@ impl Comparison {
     #[expect(
         clippy::should_implement_trait,
         reason = "this is no iterator: the caller acts \
-                                                       between two calls"
+                  between two calls"
     )]
     pub fn next(&mut self) -> ComparisonAction {
         if std::mem::take(&mut self.must_wait) {

@@ -29,7 +29,7 @@ pub enum CompareError {
     /// The two stores could not be paused at the same LSN.
     #[error(
         "could not take snapshots of both replicas at the same LSN, because their states \
-             change too fast; try again under less load"
+         change too fast; try again under less load"
     )]
     NoCommonState,
 }

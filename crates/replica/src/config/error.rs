@@ -9,7 +9,7 @@ pub enum ConfigError {
     /// The operating system reported an error.
     #[error(
         "{place}: {operation} failed: {cause}; no further writes are accepted until it is \
-             reopened"
+         reopened"
     )]
     Io {
         /// The file or directory.

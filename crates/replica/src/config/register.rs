@@ -86,7 +86,7 @@ pub enum Conflict {
     /// epoch number: this raises an alarm.
     #[error(
         "epoch {proposed} has the number of {recorded}, but another nonce: two primaries \
-             share an epoch number"
+         share an epoch number"
     )]
     ForeignNonce { proposed: Epoch, recorded: Epoch },
     /// The new epoch reuses the nonce of the recorded one.
@@ -160,7 +160,7 @@ pub enum Conflict {
     /// excluded.
     #[error(
         "after an accepted data loss only instance {to} may be in sync, and all others must \
-             be excluded"
+         be excluded"
     )]
     LossNotExclusive {
         /// The instance to promote.

@@ -217,7 +217,7 @@ impl ReplicaCore {
             .primary_heard_at()
             .is_some_and(|heard_at| self.now.since(heard_at) / 1000 >= limit);
 
-        self.drop_stream(out);
+        self.dismiss_primary(out);
         self.primary_marks.commit = self.commit;
         self.control.truncation = None;
         self.control.epoch = config.epoch;

@@ -79,7 +79,7 @@ impl ReplicaCore {
         if let Some(peer) = peer {
             self.links.on_closed(link, peer);
         } else if self.phase.stream_on(link).is_some() {
-            self.lose_stream();
+            self.on_stream_closed();
         }
     }
 

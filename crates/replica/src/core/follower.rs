@@ -35,25 +35,25 @@ type Refusal = (RefusalReason, String);
 
 impl ReplicaCore {
     /// Ends the stream from the primary, which has not closed the connection.
-    pub(super) fn drop_stream(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn dismiss_primary(&mut self, out: &mut Vec<Action>) {
         if let Some(stream) = self.phase.take_stream() {
             out.push(Action::Hangup(stream.link()));
         }
     }
 
     /// Forgets the stream from the primary, whose connection is closed.
-    pub(super) fn lose_stream(&mut self) {
+    pub(super) fn on_stream_closed(&mut self) {
         if let Some(stream) = self.phase.take_stream() {
             self.links.on_closed(stream.link(), stream.primary());
         }
     }
 
     /// Closes the connection of the primary, which needs to connect again.
-    fn close_stream(&mut self, out: &mut Vec<Action>) {
+    fn make_primary_reconnect(&mut self, out: &mut Vec<Action>) {
         if let Some(stream) = self.phase.stream() {
             out.push(Action::Hangup(stream.link()));
         }
-        self.lose_stream();
+        self.on_stream_closed();
     }
 
     /// Refuses a message of the primary, and ends its stream.
@@ -62,7 +62,7 @@ impl ReplicaCore {
             let link = stream.link();
             let session = stream.session();
             self.refuse(link, session, reason, text, out);
-            self.lose_stream();
+            self.on_stream_closed();
         }
     }
 
@@ -72,7 +72,7 @@ impl ReplicaCore {
             let link = stream.link();
             let session = stream.session();
             self.output(out).send_needs_base_backup(link, session, text, risk);
-            self.close_stream(out);
+            self.make_primary_reconnect(out);
         }
     }
 
@@ -98,14 +98,15 @@ impl ReplicaCore {
         };
 
         self.step_down("a primary with a higher epoch connected", out);
-        self.drop_stream(out);
+        self.dismiss_primary(out);
         self.primary_marks.commit = self.commit;
 
         if self.control.epoch != envelope.epoch || self.control.version < envelope.version {
             self.control.epoch = envelope.epoch;
             self.control.version = self.control.version.max(envelope.version);
 
-            // S8: its coordinator may have given a version that is known here another meaning.
+            // S8: the primary's coordinator may have reused the version of the stored configuration
+            // for another epoch. In that case its coordinator epoch is not adopted.
             let own = self.control.config.as_ref().filter(|own| own.version == envelope.version);
             if own.is_none_or(|own| own.epoch == envelope.epoch) {
                 let coordinator = self.control.coordinator_epoch.max(envelope.coordinator_epoch);
@@ -221,11 +222,11 @@ impl ReplicaCore {
             (_, Message::Keepalive) => {}
             (_, Message::NeedsBaseBackup { text, risk }) => {
                 out.push(Action::Event(Event::NeedsBaseBackup { text, risk }));
-                self.close_stream(out);
+                self.make_primary_reconnect(out);
             }
             (_, Message::Refuse { text, .. }) => {
                 out.push(Action::Event(Event::Refused { text }));
-                self.close_stream(out);
+                self.make_primary_reconnect(out);
             }
             (_, other) => {
                 let text = format!("unexpected message: {}", message_name(&other));

@@ -309,7 +309,7 @@ impl ReplicaCore {
             Input::StoreCorrupt(text) => {
                 self.mark_store_corrupt(text);
                 // The primary connects again and learns the cause then.
-                self.drop_stream(out);
+                self.dismiss_primary(out);
             }
             Input::Close => self.on_close(out),
         }
@@ -419,7 +419,7 @@ impl ReplicaCore {
     fn fail(&mut self, cause: FailureCause, text: String, out: &mut Vec<Action>) {
         if !matches!(self.phase, Phase::Failed) {
             self.step_down("the replica failed", out);
-            self.drop_stream(out);
+            self.dismiss_primary(out);
             self.phase = Phase::Failed;
             out.push(Action::Event(Event::Failed { cause, text }));
         }
@@ -464,7 +464,7 @@ impl ReplicaCore {
         self.notify_commit(0, out);
         self.step_down("the replica is shutting down", out);
         // Further blocks from the primary would keep the disk busy.
-        self.drop_stream(out);
+        self.dismiss_primary(out);
         self.is_closing = true;
     }
 

@@ -323,7 +323,7 @@ impl RebuildTarget {
             {
                 // If the source refuses everything, the next request gets the same answer.
                 tracing::info!(%reason, "the source cannot send the files of its store; fetching \
-                                       pairs instead");
+                                         pairs instead");
                 self.wants_files = false;
                 Ok(())
             }

@@ -26,7 +26,7 @@ pub enum RepairError {
     /// Nothing after the range proves what it contained.
     #[error(
         "the corrupt range cannot be repaired: no intact block at its end, LSN {to}, proves \
-             what it contained"
+         what it contained"
     )]
     Unverifiable {
         /// End of the range.

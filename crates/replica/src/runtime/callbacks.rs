@@ -66,7 +66,7 @@ impl Callbacks {
         while let Some((turn, action)) = self.next() {
             if let Err(text) = panic::catch_panic(|| self.call(action)) {
                 tracing::error!(%text, "the configuration store panicked, so its request is lost \
-                    and commits may wait; correct the program");
+                                        and commits may wait; correct the program");
             }
             drop(turn);
         }

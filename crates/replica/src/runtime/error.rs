@@ -40,7 +40,7 @@ pub enum ReplicaError {
     /// an old state.
     #[error(
         "the store has applied records up to {applied}, but the log ends at {end}; rebuild \
-             this replica"
+         this replica"
     )]
     StoreAhead {
         /// The LSN up to which the store has applied records.

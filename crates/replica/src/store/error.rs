@@ -36,7 +36,7 @@ pub enum StoreError {
     /// The store's disk is full. No data is lost, and the same call succeeds once there is space.
     #[error(
         "{path}: {operation} failed because the disk is full ({cause}); free some space and \
-             the store continues"
+         the store continues"
     )]
     DiskFull {
         /// Directory of the store.
@@ -94,7 +94,7 @@ pub enum StoreError {
     /// A restore was requested for a store that is not empty.
     #[error(
         "cannot restore into a store that is not empty (its applied LSN is {applied}); \
-             remove its directory first"
+         remove its directory first"
     )]
     NotEmpty { applied: Lsn },
     /// The pairs to restore are not in ascending key order.

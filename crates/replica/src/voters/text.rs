@@ -94,7 +94,7 @@ pub(super) fn activated(config: &ShardConfig, outcome: ElectionOutcome) -> Strin
     if !had_majority {
         text.push_str(
             "; not proved: that the other voters hold nothing newer, and that no other \
-                       primary relies on them",
+             primary relies on them",
         );
     }
 

@@ -21,7 +21,7 @@ use crate::output::{confirm, print_answer, print_error, print_json, print_line};
 use crate::{Error, Verdict};
 
 const UNEXPECTED_ANSWER: &str = "the coordinator sent an unexpected answer; is it of another \
-                               release?";
+                                 release?";
 /// Pause before a request is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Default time limit of an answer.
@@ -349,7 +349,7 @@ impl Confirm {
         if json {
             return Err(Error::refused(
                 "nothing was done: cannot ask for confirmation with --json; use -a to \
-                        skip the question",
+                 skip the question",
             ));
         }
 

@@ -218,7 +218,7 @@ mod tests {
             (of(0, "mode"), of(5, "mode")),
             ("n".into(), "s".into()),
             "always the same for the \
-            catalog"
+             catalog"
         );
         assert_eq!((of(1, "mode"), of(1, "status")), ("s".into(), "u".into()));
         assert!(rows.iter().all(|row| row.cells.len() == CONFIGURATION.len()));

@@ -100,7 +100,7 @@ pub(super) async fn is_same_cluster(
 fn other_cluster(client: &AdminClient, state: &ClusterState, reason: &str) -> Error {
     Error::refused(format!(
         "the coordinator at {} is that of cluster {}, but {reason}. Nothing was changed; if \
-             you mean another cluster, name its coordinator with --coordinator",
+         you mean another cluster, name its coordinator with --coordinator",
         client.address.coordinator, state.cluster
     ))
 }

@@ -208,13 +208,13 @@ impl Stop {
         let task = client.check(Task::StopHost(host.clone())).await?;
         plan.line(format!(
             "plan: move the primaries and the coordinator away from {host}, if it has them, \
-                 and stop its instances"
+             and stop its instances"
         ));
         self.confirm.plan(&plan, client, "Stop?").await?;
 
         let done = format!(
             "the instances of {host} are stopped; `outrigger start --host {host}` brings them \
-                 back"
+             back"
         );
         Follow::default().run(client, task).await?.print(client, &done)
     }

@@ -92,7 +92,7 @@ impl AddMirrors {
         let after = add_mirrors(&before, mirroring).map_err(|refusal| match refusal {
             PlacementError::HasMirrors { .. } => Error::refused(format!(
                 "{refusal}; to wait for mirrors that are being created, run \
-                               `outrigger operations`"
+                 `outrigger operations`"
             )),
             other => Error::refused(other),
         })?;

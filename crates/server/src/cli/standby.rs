@@ -187,7 +187,7 @@ impl ActivateStandby {
         if self.force {
             plan.line(
                 "changes that the old coordinator recorded and the standby has not \
-                       received are lost",
+                 received are lost",
             );
         }
 

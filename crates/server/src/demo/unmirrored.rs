@@ -16,8 +16,6 @@ use crate::load::ack_log::AckLog;
 
 /// Short, because nobody answers requests to the lost shard.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The history records events of the whole cluster under this dbid.
-const WHOLE_CLUSTER: Dbid = Dbid(0);
 
 impl Story<'_> {
     pub(super) async fn lose_only_replica(
@@ -30,7 +28,8 @@ impl Story<'_> {
 
         let killed_at = self.kill(&load, summary).await?;
         let reason = retry(MAX_WAIT, async || self.shutdown_reason().await).await?;
-        summary.detect_ms = self.detection_millis([WHOLE_CLUSTER].into_iter(), killed_at).await?;
+        summary.detect_ms =
+            self.detection_millis([Dbid::WHOLE_CLUSTER].into_iter(), killed_at).await?;
         self.say(format!("The cluster shuts down in order: {reason}"))?;
         // Rows of the input that were not written yet are not made up for.
         load.stop().await;

@@ -176,8 +176,8 @@ async fn existing_or_new_cluster(
     if let (Some((used, cluster)), Some(new)) = (in_use, unclaimed) {
         return Err(Error::refused(format!(
             "the agent at {} belongs to cluster {cluster}, but the one at {} does not; nothing \
-                 was changed. Give a new cluster its own agents, or use `outrigger recover` for a \
-                 host that was replaced",
+             was changed. Give a new cluster its own agents, or use `outrigger recover` for a \
+             host that was replaced",
             used.agent.join(", "),
             new.agent.join(", ")
         )));

@@ -86,7 +86,8 @@ impl GroupSim {
 
     /// Starts a node whose vote begins with the value of any other node, however old that is.
     fn start_empty_node(&mut self, address: String) -> Option<usize> {
-        let (node, present) = (self.control.nodes.len(), self.present_nodes().collect::<Vec<_>>());
+        let node = self.control.nodes.len();
+        let present = self.present_nodes().collect::<Vec<_>>();
         let accepted =
             self.control.nodes[*self.faults.pick(&present)?].acceptor().accepted().clone();
         let acceptor = Acceptor::join(CLUSTER, VoterId(node as u64), accepted).ok()?;
@@ -97,16 +98,21 @@ impl GroupSim {
     }
 
     fn continue_member_change(&mut self, primary: usize) -> Option<()> {
-        let (change, quorum) = (self.control.change?, self.control.nodes[primary].quorum.as_ref()?);
-        let (config, voters) = (quorum.recorded()?.clone(), quorum.recorded_voters()?.clone());
+        let change = self.control.change?;
+        let quorum = self.control.nodes[primary].quorum.as_ref()?;
+        let config = quorum.recorded()?.clone();
+        let voters = quorum.recorded_voters()?.clone();
         let value = RegisterValue { config, voters };
-        let (nodes, dead, stats) = (&self.control.nodes, &self.dead, &mut self.stats);
+        let nodes = &self.control.nodes;
+        let dead = &self.dead;
+        let stats = &mut self.stats;
         let admit = |node: usize, added| {
             // A primary admits only a node that answers. A dead voter more could cost the majority.
             if dead.contains(&node) {
                 return MemberStep::Wait("the node does not answer");
             }
-            let (address, voter) = (nodes[node].address.clone(), nodes[node].acceptor().id());
+            let address = nodes[node].address.clone();
+            let voter = nodes[node].acceptor().id();
             let identity = NodeIdentity { address, instance: instance(node), voter };
             let is_learner = value.config.kind(identity.instance) == Some(ReplicaKind::Learner);
             match admit_member(&value, &identity, added) {
@@ -138,7 +144,8 @@ impl GroupSim {
             }
             MemberStep::Voters(change) => self.step_quorum(primary, Input::ChangeVoters(change)),
             MemberStep::Replicas(new) => {
-                let (seen, by) = (value.config.version, Initiator::Operator);
+                let seen = value.config.version;
+                let by = Initiator::Operator;
                 self.step_quorum(primary, Input::Swap { seen, new, by });
             }
             MemberStep::Done | MemberStep::Wait(_) | MemberStep::Refuse(_) => {}

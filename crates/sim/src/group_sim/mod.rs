@@ -46,7 +46,8 @@ impl GroupPlan {
     /// Returns the run of a seed. It has no faults after which a node needs a base backup.
     #[must_use]
     pub(crate) fn swarm(seed: u64) -> Self {
-        let (mut world, rng) = (Plan::swarm(seed), &mut Rng::new(seed).fork("group"));
+        let mut world = Plan::swarm(seed);
+        let rng = &mut Rng::new(seed).fork("group");
         let partition = world.faults.partition / 2;
         world.faults = Faults { partition, split: partition, bit_flip: 0, ..world.faults };
         world.retain_whole_log();
@@ -55,7 +56,8 @@ impl GroupPlan {
         let takeover_millis: u32 = [150, 300, 1_000][rng.index(3)];
         world.core.step_down_millis = Some(takeover_millis.into());
         if rng.fork("floor").chance(600) {
-            (world.replicas, world.min_in_sync) = (nodes, MinInSync::new(Copies::Majority));
+            world.replicas = nodes;
+            world.min_in_sync = MinInSync::new(Copies::Majority);
         }
         Self {
             world,
@@ -151,7 +153,8 @@ impl ControlPlane for Group {
     }
 
     fn on_opened(world: &mut GroupSim, node: usize) {
-        let (seed, rules) = (world.rng.u128(), world.plan.rules);
+        let seed = world.rng.u128();
+        let rules = world.plan.rules;
         let running = world.present_nodes().filter(|other| world.is_up(*other));
         let Some(known) = world.newest_value(running) else { return };
         let takeover_millis = Some(world.control.takeover_millis);
@@ -282,7 +285,8 @@ impl GroupSim {
     }
 
     fn route_to_voter(&mut self, node: usize, request: &VoterRequest) {
-        let (nodes, own) = (&self.control.nodes, &self.control.nodes[node]);
+        let nodes = &self.control.nodes;
+        let own = &self.control.nodes[node];
         let addresses = own.quorum.as_ref().map_or(&[][..], |it| it.addresses(request.voter));
         let host = if own.acceptor().id() == request.voter {
             Some(node)
@@ -298,7 +302,8 @@ impl GroupSim {
 
     /// Checks that all recorded configurations form one sequence, and tells the replica.
     fn on_recorded(&mut self, node: usize, config: ShardConfig) {
-        let (order, coordinator_epoch) = (config_order(&config), config.epoch.number);
+        let order = config_order(&config);
+        let coordinator_epoch = config.epoch.number;
         let contradicts = |known: &&ShardConfig| {
             **known != config
                 && (known.version == config.version
@@ -333,7 +338,8 @@ impl GroupSim {
 
     /// Returns whether the nodes that are not dead are a majority in every value that may count.
     fn has_live_majority(&self) -> bool {
-        let (nodes, recorded) = (&self.control.nodes, config_order(&self.shards[0].config));
+        let nodes = &self.control.nodes;
+        let recorded = config_order(&self.shards[0].config);
         let values = self.present_nodes().map(|node| nodes[node].acceptor().accepted());
         values.filter(|value| config_order(&value.config) >= recorded).all(|value| {
             let is_live = |voter: VoterId| {

@@ -20,7 +20,8 @@ impl GroupSim {
         };
         let Some(snapshot) = self.take_snapshot(node) else { return };
         let committed_end = |sim: &Self| sim.shards[0].checker.committed_end();
-        let (vote, before) = (self.control.nodes[node].acceptor().clone(), committed_end(self));
+        let vote = self.control.nodes[node].acceptor().clone();
+        let before = committed_end(self);
         self.start_clients();
         self.run_while(5_000, |sim| committed_end(sim) == before);
         self.are_clients_stopped = true;

@@ -36,7 +36,7 @@ pub enum BlockError {
     /// unknown kind, checksum algorithm or reserved byte.
     #[error(
         "the block has a kind, flag or algorithm that this program does not know; a newer \
-             version may have written it"
+         version may have written it"
     )]
     UnknownFlags,
     /// An unknown compression, or a payload that does not decompress to exactly the length in the

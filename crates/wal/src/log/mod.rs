@@ -321,6 +321,9 @@ impl Log {
     }
 
     /// Returns whether a disk operation is in flight.
+    ///
+    /// This is not the opposite of [`Self::is_idle`]: a log whose blocks wait for a write or a sync
+    /// that has not begun is neither busy nor idle.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         !self.in_flight.is_empty() || self.unsynced.is_busy() || !self.segments.is_idle()

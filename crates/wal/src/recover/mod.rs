@@ -238,7 +238,7 @@ fn identify(
         return Err(Error::Config {
             setting: "log",
             cause: "no segment names its log, so log, shard and segment size must be given (the \
-                 control file has them)"
+                    control file has them)"
                 .to_owned(),
         });
     };

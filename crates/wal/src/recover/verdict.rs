@@ -131,7 +131,7 @@ impl ChainScan {
         }
         if self.start > Lsn::ZERO && reached == self.start {
             let source = "earlier segments were recycled, which happens only after this one is \
-                       durable";
+                          durable";
             return Err(self.corrupt(
                 bytes,
                 self.break_cause.to_string(),

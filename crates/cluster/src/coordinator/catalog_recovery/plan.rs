@@ -234,7 +234,7 @@ fn place_coordinator(
     let data_dir = target.data_dir.clone().or_else(|| same.map(|(_, row)| row.data_dir.clone()));
     let data_dir = data_dir.ok_or_else(|| {
         no("its data directory is unknown; name one with \
-                                              --data-dir")
+            --data-dir")
     })?;
     let taken = there.instances.iter().find(|at| at.spec.data_dir == data_dir);
 
@@ -459,7 +459,7 @@ fn history_of(doubts: &[RecoveryCaveat]) -> VecDeque<HistoryEntry> {
         std::iter::once(rebuilt).chain(doubts.iter().map(|doubt| format!("not proved: {doubt}")));
     let row = |description: String| {
         let description = crate::catalog::tables::truncate_text(description);
-        HistoryEntry { at: 0, dbid: Dbid(0), description }
+        HistoryEntry { at: 0, dbid: Dbid::WHOLE_CLUSTER, description }
     };
     texts.map(row).collect()
 }

@@ -182,8 +182,12 @@ impl ChildProcesses {
                 Ok(_) => {
                     self.configured.insert(*dbid, spec.clone());
                 }
-                Err(error) => tracing::error!(%dbid, %error, "the configuration file of an \
-                    instance cannot be written; it keeps its old configuration"),
+                Err(error) => tracing::error!(
+                    %dbid,
+                    %error,
+                    "the configuration file of an instance cannot be written; it keeps its old \
+                     configuration"
+                ),
             }
         }
     }

@@ -33,9 +33,13 @@ impl AgentLoop {
 
             // An earlier instance may have had the same directory.
             kept.retain(|earlier| *earlier != spec.data_dir);
-            if self.children.data_dirs.check_permitted(dir).is_err()
-                || remove_owned(dir, spec.instance)? == Removal::OtherFilesRemain
-            {
+            if self.children.data_dirs.check_permitted(dir).is_err() {
+                kept.push(spec.data_dir.clone());
+                continue;
+            }
+
+            let removal = remove_owned(dir, spec.instance)?;
+            if removal == Removal::OtherFilesRemain {
                 kept.push(spec.data_dir.clone());
             }
         }

@@ -127,7 +127,7 @@ impl ConnectionTask {
                         Err(error) = self.inform(&connection, &mut lines) => error,
                     };
                     tracing::info!(host = %self.host, why = %reason, "lost the connection to an \
-                        agent; reconnecting");
+                                                                      agent; reconnecting");
                     self.send_event(Input::AgentConnection {
                         host: self.host.clone(),
                         connected: false,

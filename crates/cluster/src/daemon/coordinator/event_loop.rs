@@ -393,7 +393,7 @@ impl EventLoop {
                 let Some(work) = self.archive.serve(request.clone()) else { return false };
                 if let Some(change) = request.change() {
                     let text = format!("{administrator} asked to {change}");
-                    self.step_coordinator(Input::Note { dbid: Dbid(0), text });
+                    self.step_coordinator(Input::Note { dbid: Dbid::WHOLE_CLUSTER, text });
                 }
                 tokio::spawn(async move { answer_with(reply, work.await.map(Answer::Archive)) });
                 return true;
@@ -401,7 +401,7 @@ impl EventLoop {
             (Request::CreateRestorePoint(name), _) => {
                 let Some(creation) = self.archive.create_point(name.clone()) else { return false };
                 let text = format!("{administrator} asked to create the restore point {name}");
-                self.step_coordinator(Input::Note { dbid: Dbid(0), text });
+                self.step_coordinator(Input::Note { dbid: Dbid::WHOLE_CLUSTER, text });
                 let done =
                     move |time| format!("the restore point {name} has every commit before {time}");
                 tokio::spawn(async move { answer_with(reply, creation.await.map(done)) });

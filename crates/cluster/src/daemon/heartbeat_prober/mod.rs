@@ -97,7 +97,7 @@ impl HeartbeatProber {
         if self.requests.send(ProbeRequest { addresses, ping: *ping }).is_err() {
             tracing::error!(
                 "the heartbeat thread has exited, so failures are no longer detected; \
-                             restart the coordinator"
+                 restart the coordinator"
             );
         }
     }

@@ -803,7 +803,7 @@ impl World {
                 assert!(
                     !matches!(held, Some(Ownership::NotOwned { .. })),
                     "the owner must not have \
-                    released it: {held:?}"
+                     released it: {held:?}"
                 );
             }
         }

@@ -103,10 +103,17 @@ impl Peers {
     ) -> Option<LinkId> {
         let peer = self.by_instance.get(&instance)?;
         let connection = peer.connection()?;
-        let grace = options.replica_grace_millis.saturating_mul(1000);
-        let since = if peer.is_streaming() { connection.last_progress } else { peer.lost_at };
         let is_behind = peer.blocks_commits(config, instance) && peer.observed_durable < end;
-        (is_behind && now.since(since) >= grace).then_some(connection.link)
+        if !is_behind {
+            return None;
+        }
+
+        let grace = options.replica_grace_millis.saturating_mul(1000);
+        let stalled_at = if peer.is_streaming() { connection.last_progress } else { peer.lost_at };
+        if now.since(stalled_at) < grace {
+            return None;
+        }
+        Some(connection.link)
     }
 
     /// Lets a disconnected replica leave the in-sync set at once.
@@ -140,7 +147,7 @@ impl Peers {
         let silence = options.silence_millis.saturating_mul(1000);
         let stall = options.replica_stall_millis.saturating_mul(1000);
         let mut dials = Vec::new();
-        let mut silent = Vec::new();
+        let mut lost = Vec::new();
         let mut stalled = Vec::new();
         let mut start = Vec::new();
 
@@ -168,7 +175,7 @@ impl Peers {
             }
 
             if now.since(connection.sender.last_received_at()) >= silence {
-                silent.push((connection.link, "the replica does not answer"));
+                lost.push((connection.link, "the replica does not answer"));
             } else if !connection.is_start_sent
                 && let Some(mine) = own_history
                 && let Some(theirs) = &connection.history
@@ -178,7 +185,7 @@ impl Peers {
                 // promoted.
                 if peer.is_unchecked && !reaches_durable_floor(config, *instance, theirs) {
                     peer.is_incomplete = true;
-                    silent.push((
+                    lost.push((
                         connection.link,
                         "the log of the replica ends below its durable floor",
                     ));
@@ -204,8 +211,8 @@ impl Peers {
         for dial in dials {
             output.push(dial);
         }
-        silent.append(&mut stalled);
-        DueConnections { lost: silent, start }
+        lost.append(&mut stalled);
+        DueConnections { lost, start }
     }
 
     /// Returns when the next connection attempt, timeout or repeated request is due.

@@ -88,13 +88,7 @@ impl ConnectedPeer {
     /// rest arrive.
     fn ship_in_frames(&mut self, mut blocks: &[Block], output: &mut Output<'_>) {
         loop {
-            let mut bytes = 0_u64;
-            let fitting = blocks.iter().take_while(|block| {
-                bytes = bytes.saturating_add(block.stored().len() as u64);
-                bytes <= SHIP_BYTES
-            });
-            let count = fitting.count().max(1).min(blocks.len());
-            let (frame, rest) = blocks.split_at(count);
+            let (frame, rest) = blocks.split_at(blocks_in_next_frame(blocks));
             self.ship(frame, output);
 
             if rest.is_empty() {
@@ -112,4 +106,16 @@ impl ConnectedPeer {
         let message = self.sender.ship(output.now, blocks, output.commit, output.retain_from);
         output.send_blocks(self.link, self.session, message, blocks);
     }
+}
+
+/// Returns how many of `blocks` fit in one message. The first one goes even if it is too large.
+fn blocks_in_next_frame(blocks: &[Block]) -> usize {
+    let mut bytes = 0_u64;
+    for (index, block) in blocks.iter().enumerate() {
+        bytes = bytes.saturating_add(block.stored().len() as u64);
+        if bytes > SHIP_BYTES {
+            return index.max(1);
+        }
+    }
+    blocks.len()
 }

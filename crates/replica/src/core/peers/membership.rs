@@ -3,7 +3,7 @@
 //! S2: a replica leaves only by a recorded configuration. S4: commits wait for a joining replica
 //! before the new configuration is requested, and until the answer arrives.
 //!
-//! At the floor of the set a lost replica stays in it, and commits wait until another one has
+//! At `min_in_sync` a lost replica stays in it, and commits wait until another one has
 //! joined. Waiting longer breaks no rule, and the lost replica can still take over if it returns.
 
 use outrigger_net::{ConfigVersion, History, Message, ReplicaKind, SenderStage, ShardConfig};
@@ -29,6 +29,13 @@ pub(super) struct ConfigChange {
     pub(super) base: ConfigVersion,
     pub(super) new: ShardConfig,
     pub(super) requested_at: Micros,
+}
+
+/// Whether a replica moves into the in-sync set or out of it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Direction {
+    Join,
+    Leave,
 }
 
 /// A replica that is joining the in-sync set (S4).
@@ -62,9 +69,9 @@ pub(in crate::core) struct OwnProgress {
     pub(in crate::core) end: Lsn,
     pub(in crate::core) durable: DurableMark,
     pub(in crate::core) applied: Lsn,
-    /// The part of that which writers want to see applied on the mirrors, too.
+    /// The LSN, at most `applied`, up to which writers wait for the mirrors to apply the log.
     pub(in crate::core) awaited_applied: Lsn,
-    /// It holds everything committed, so any other replica may leave.
+    /// Whether this replica holds everything committed, so that any other replica may leave.
     pub(in crate::core) is_complete: bool,
 }
 
@@ -133,7 +140,7 @@ impl Peers {
         durable.clone().filter(is_held).max().unwrap_or_default()
     }
 
-    /// Returns whether commits wait for the floor: too few in-sync replicas keep up.
+    /// Returns whether commits wait for `min_in_sync`: too few in-sync replicas keep up.
     fn is_join_needed(
         &self,
         config: &ShardConfig,
@@ -235,7 +242,7 @@ impl Peers {
             {
                 join.requested_on = Some(config.version);
             }
-            self.request_change(instance, true, config, own.durable, output);
+            self.request_change(instance, Direction::Join, config, own.durable, output);
         }
     }
 
@@ -251,8 +258,9 @@ impl Peers {
     ) {
         let now = output.now;
         let lost = self.next_to_remove(config, options, rules, own, now);
-        let lost = lost
-            .filter(|instance| own.is_complete || self.is_floor_covered_without(*instance, config));
+        let lost = lost.filter(|instance| {
+            own.is_complete || self.is_durable_floor_covered_without(*instance, config)
+        });
 
         if let Some(change) = &mut self.change {
             // The answer may be lost. Repeat the request, or replace it by a removal that overrides
@@ -269,11 +277,11 @@ impl Peers {
         }
 
         if let Some(instance) = lost {
-            self.request_change(instance, false, config, own.durable, output);
+            self.request_change(instance, Direction::Leave, config, own.durable, output);
         }
     }
 
-    /// Returns a replica that commits should no longer wait for, and that the floor lets go. Lost
+    /// Returns a replica that commits should no longer wait for, and that may leave. Lost
     /// replicas leave before slow ones, since there may be room for only one. Among equals it is
     /// the one with the highest id.
     fn next_to_remove(
@@ -298,7 +306,7 @@ impl Peers {
                 || peer.exceeds_apply_lag(own.applied, options.max_apply_lag_bytes);
             let may_leave = || {
                 peer.is_incomplete
-                    || !is_held_by_floor(config, *instance)
+                    || !is_held_by_min_in_sync(config, *instance)
                     || !rules.enforces(Rule::S2MinInSync)
             };
 
@@ -350,7 +358,7 @@ impl Peers {
     }
 
     /// S5: returns the lost replicas without whose answers a restarted primary goes on, because the
-    /// floor keeps them in the in-sync set. The condition is the same as for their removal.
+    /// in-sync set is at its minimum size. The condition is the same as for their removal.
     pub(in crate::core) fn dispensable(
         &self,
         config: &ShardConfig,
@@ -360,9 +368,9 @@ impl Peers {
         now: Micros,
     ) -> Vec<InstanceId> {
         let is_dispensable = |instance: &InstanceId| {
-            is_held_by_floor(config, *instance)
+            is_held_by_min_in_sync(config, *instance)
                 && self.is_lost(*instance, config, options, rules, now)
-                && (own.is_complete || self.is_floor_covered_without(*instance, config))
+                && (own.is_complete || self.is_durable_floor_covered_without(*instance, config))
         };
         self.by_instance.keys().copied().filter(is_dispensable).collect()
     }
@@ -380,7 +388,7 @@ impl Peers {
     ///
     /// Until then no replica may leave the in-sync set: it could be the only complete one (S5, S6).
     /// Once this replica is primary, its own log counts instead.
-    fn is_floor_covered_without(&self, excluded: InstanceId, config: &ShardConfig) -> bool {
+    fn is_durable_floor_covered_without(&self, excluded: InstanceId, config: &ShardConfig) -> bool {
         self.is_collecting
             && self.by_instance.iter().any(|(instance, peer)| {
                 let history = peer.connection().and_then(|connection| connection.history.as_ref());
@@ -396,18 +404,19 @@ impl Peers {
     fn request_change(
         &mut self,
         instance: InstanceId,
-        in_sync: bool,
+        direction: Direction,
         config: &ShardConfig,
         own: DurableMark,
         output: &mut Output<'_>,
     ) {
+        let in_sync = direction == Direction::Join;
         let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
         for replica in &mut new.replicas {
             if replica.instance == instance {
                 let is_incomplete = self.get(instance).is_some_and(|peer| peer.is_incomplete);
                 if in_sync {
                     replica.kind = ReplicaKind::Full;
-                } else if is_incomplete && is_held_by_floor(config, instance) {
+                } else if is_incomplete && is_held_by_min_in_sync(config, instance) {
                     replica.kind = ReplicaKind::Incomplete;
                 }
                 replica.in_sync = in_sync;
@@ -577,7 +586,7 @@ pub(super) fn is_copy(config: &ShardConfig, instance: InstanceId) -> bool {
         .is_some_and(|replica| replica.in_sync && replica.kind == ReplicaKind::Full)
 }
 
-fn is_held_by_floor(config: &ShardConfig, instance: InstanceId) -> bool {
+fn is_held_by_min_in_sync(config: &ShardConfig, instance: InstanceId) -> bool {
     is_copy(config, instance) && config.copies() <= config.required_copies()
 }
 

@@ -135,7 +135,7 @@ impl Shared {
 
                 self.end_epoch();
                 tracing::warn!(%shard, ?event, "this primary has stepped down; any uncommitted \
-                                                  writes are in doubt");
+                                                writes are in doubt");
             }
             Event::Failed { text, .. } => {
                 self.end_epoch();
@@ -169,7 +169,7 @@ impl Shared {
             }
             Event::LogTruncated(saved) => {
                 tracing::warn!(%shard, ?saved, "truncated the log at the divergence point; the \
-                                                  removed bytes were saved");
+                                                removed bytes were saved");
                 state.status_update.last_truncation = Some(*saved);
             }
             Event::SlotDropped { replica, needs, limit } => {
@@ -183,7 +183,7 @@ impl Shared {
             Event::WritesPaused { replica, limit } => {
                 let advice = "bring the replica back, or remove it from the configuration";
                 tracing::error!(%shard, %replica, %limit, advice, "writes are paused because a \
-                    replica is too far behind");
+                                                                   replica is too far behind");
             }
             Event::NeedsBaseBackup { text, risk } => {
                 // On a primary, this event is about one of its mirrors.

@@ -70,7 +70,7 @@ pub(super) async fn of_change(
         Some((now, later)) => plan.line(format!("now: {now}")).line(format!("afterwards: {later}")),
         None => plan.line(
             "the archive cannot be read from here; `outrigger backup list` on a host \
-                           shows its history",
+             shows its history",
         ),
     };
     Some(plan)

@@ -139,7 +139,8 @@ async fn ask_all(
             Err((host.name, reason))
         });
     }
-    let (mut found, mut silent) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut silent = Vec::new();
     while let Some(answer) = asked.join_next().await {
         match answer {
             Ok(Ok(host)) => found.push(host),

@@ -113,7 +113,8 @@ impl RebuildCatalog {
                     unreachable: again.unreachable,
                     voters,
                 };
-                let (dbid, coordinator) = (plan.dbid, plan.coordinator.clone());
+                let dbid = plan.dbid;
+                let coordinator = plan.coordinator.clone();
                 let location = CoordinatorTarget {
                     host: Some(coordinator.host.clone()),
                     data_dir: Some(coordinator.data_dir.clone()),

@@ -53,7 +53,7 @@ pub(super) fn done(
         page.remark(
             "warnings",
             "warning: check the facts that are not confirmed, and `outrigger \
-                                 state -e`",
+             state -e`",
         );
     }
     (page, wrong)

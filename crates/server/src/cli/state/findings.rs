@@ -466,7 +466,7 @@ impl Evidence<'_> {
             CaveatKind::NotCompared => (
                 "two logs were not compared",
                 "`outrigger recover`; if its partner was restored from a disk snapshot, copy this \
-             data first",
+                 data first",
             ),
             CaveatKind::BelowFloor => {
                 ("a replica lacks commits", "bring the host of the other replica back")
@@ -482,7 +482,7 @@ impl Evidence<'_> {
             CaveatKind::AheadOfCatalog => (
                 "this coordinator is out of date",
                 "start the host of the newer coordinator; if it is lost, stop this one, then \
-             `outrigger rebuild-catalog --force`",
+                 `outrigger rebuild-catalog --force`",
             ),
         };
 
@@ -501,7 +501,7 @@ pub(super) fn certificate(place: &str, expiry: &Expiry, now: SystemTime) -> Opti
     let renewal = match expiry.party() {
         Some((kind, name)) => format!(
             "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
-                 old files"
+             old files"
         ),
         None => "create another authority with `outrigger cert NEWDIR`, and change to it".into(),
     };

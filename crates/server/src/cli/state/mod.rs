@@ -22,6 +22,7 @@ use outrigger_cluster::admin::ClusterState;
 use serde_json::{Map, Value, json};
 
 use self::findings::{Assessment, Level};
+use self::tables::CheckedPage;
 use super::admin_client::AdminClient;
 use super::hosts::is_same_cluster;
 use super::page::Page;
@@ -69,16 +70,22 @@ struct View {
 
 impl View {
     /// Returns the table, and whether it calls for exit code 1.
-    fn page(self, state: &ClusterState, found: &Assessment) -> (Page, bool) {
+    fn page(self, state: &ClusterState, found: &Assessment) -> CheckedPage {
         match self {
-            Self { problems: true, .. } => (problems::page(state, found), found.is_wrong()),
+            Self { problems: true, .. } => {
+                CheckedPage { page: problems::page(state, found), is_wrong: found.is_wrong() }
+            }
             Self { mirrors: true, .. } => tables::mirrors(state),
             Self { configured: true, .. } => tables::configured(state),
-            Self { segments: true, .. } => (details::detailed(state), found.is_wrong()),
-            Self { map: true, .. } => (tables::map(state), false),
-            Self { standby: true, .. } => (details::standby(state), false),
-            Self { ports: true, .. } => (tables::ports(state), false),
-            _ => (details::brief(state), found.is_wrong()),
+            Self { segments: true, .. } => {
+                CheckedPage { page: details::detailed(state), is_wrong: found.is_wrong() }
+            }
+            Self { map: true, .. } => CheckedPage { page: tables::map(state), is_wrong: false },
+            Self { standby: true, .. } => {
+                CheckedPage { page: details::standby(state), is_wrong: false }
+            }
+            Self { ports: true, .. } => CheckedPage { page: tables::ports(state), is_wrong: false },
+            _ => CheckedPage { page: details::brief(state), is_wrong: found.is_wrong() },
         }
     }
 
@@ -131,7 +138,7 @@ impl State {
         let mut assessment = Assessment::new(&state, &diagnostics, others, now);
         assessment.verdict.push_str(unchecked);
 
-        let (mut page, wrong) = view.page(&state, &assessment);
+        let CheckedPage { mut page, is_wrong } = view.page(&state, &assessment);
         let is_general = view.problems || view.segments || view.name() == "brief";
         if is_general && let Some(report) = ArchiveReport::of(&diagnostics) {
             archive::add(&mut page, &report);
@@ -141,7 +148,7 @@ impl State {
         }
 
         if client.json {
-            print_json(&as_json(&state, view, &assessment, &page, wrong))?;
+            print_json(&as_json(&state, view, &assessment, &page, is_wrong))?;
         } else {
             let (style, line) = match assessment.level {
                 // The exit code of such a table is about that table alone.
@@ -154,7 +161,7 @@ impl State {
             page.print(false)?;
         }
 
-        Ok(Verdict::good_if(!wrong))
+        Ok(Verdict::good_if(!is_wrong))
     }
 }
 

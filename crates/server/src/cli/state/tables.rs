@@ -35,6 +35,12 @@ const PORTS: &[Label] = &[
     ("Role", "role"),
 ];
 
+/// A page, and whether what it shows calls for exit code 1.
+pub(super) struct CheckedPage {
+    pub(super) page: Page,
+    pub(super) is_wrong: bool,
+}
+
 /// Returns how mirrors are placed; `None` if that was never recorded.
 pub(in crate::cli) fn mirroring(state: &ClusterState) -> Option<Mirroring> {
     let recorded: ClusterSettings = listed_settings(&state.settings);
@@ -42,7 +48,7 @@ pub(in crate::cli) fn mirroring(state: &ClusterState) -> Option<Mirroring> {
 }
 
 /// `-m`: the preferred mirrors, and whether any of them has a problem.
-pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
+pub(super) fn mirrors(state: &ClusterState) -> CheckedPage {
     let mut page = Page::default();
     let pairs = data_pairs(state);
     let mirrors: Vec<_> = pairs
@@ -53,7 +59,7 @@ pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
 
     if mirrors.is_empty() {
         page.remark("notes", "Mirroring is not configured");
-        return (page, false);
+        return CheckedPage { page, is_wrong: false };
     }
 
     let kind = mirroring(state).map_or(Cell::Missing("Not recorded"), |kind| {
@@ -103,7 +109,7 @@ pub(super) fn mirrors(state: &ClusterState) -> (Page, bool) {
     for (count, what) in warnings.iter().filter(|(count, _)| *count > 0) {
         page.remark("warnings", format!("warning: {count} segment(s) {what}"));
     }
-    (page, acting + failed + behind > 0)
+    CheckedPage { page, is_wrong: acting + failed + behind > 0 }
 }
 
 /// `-c`: each primary with its mirror, by preferred role.
@@ -152,7 +158,7 @@ fn map_row(pair: &Pair<'_>) -> Row {
 
 /// `-Q`: the status in the catalog, without checking the instances; and whether any segment is
 /// marked as down.
-pub(super) fn configured(state: &ClusterState) -> (Page, bool) {
+pub(super) fn configured(state: &ClusterState) -> CheckedPage {
     let pairs = data_pairs(state);
     let (up, down): (Vec<_>, Vec<_>) = pairs
         .iter()
@@ -175,7 +181,7 @@ pub(super) fn configured(state: &ClusterState) -> (Page, bool) {
         };
         page.rule().rows("down_segments", "", DOWN, down.iter().map(row).collect());
     }
-    (page, !down.is_empty())
+    CheckedPage { page, is_wrong: !down.is_empty() }
 }
 
 /// `-p`: the ports of all instances.

@@ -10,6 +10,7 @@ use outrigger_wal::Lsn;
 use serde_json::Value;
 
 use super::findings::Assessment;
+use super::tables::CheckedPage;
 use super::{View, details, problems, tables};
 use crate::cli::page::Page;
 
@@ -28,7 +29,8 @@ fn assert_finds(state: &ClusterState, text: &str) {
 }
 
 fn problems_of(state: &ClusterState) -> Value {
-    let (page, wrong) = View { problems: true, ..View::default() }.page(state, &assess(state));
+    let CheckedPage { page, is_wrong: wrong } =
+        View { problems: true, ..View::default() }.page(state, &assess(state));
     assert_eq!(wrong, assess(state).verdict != "Cluster sales is healthy");
     assert_eq!(wrong, !page.text().contains("All segments are running normally"));
     json(&page)
@@ -199,7 +201,7 @@ fn a_running_standby_that_does_not_replicate_is_a_problem() {
 
 #[test]
 fn mirrors_are_listed_with_the_configured_layout() {
-    let (page, wrong) = tables::mirrors(&sample_clusters::healthy());
+    let CheckedPage { page, is_wrong: wrong } = tables::mirrors(&sample_clusters::healthy());
     assert!(!wrong);
     let shown = json(&page);
     assert_eq!(shown["mirroring"]["type"], "Group");
@@ -209,15 +211,19 @@ fn mirrors_are_listed_with_the_configured_layout() {
 
     let mut state = sample_clusters::healthy();
     state.settings = vec![("mirroring".to_owned(), 3)];
-    assert_eq!(json(&tables::mirrors(&state).0)["mirroring"]["type"], "Spread");
+    assert_eq!(json(&tables::mirrors(&state).page)["mirroring"]["type"], "Spread");
 
     state.settings.clear();
-    assert_eq!(json(&tables::mirrors(&state).0)["mirroring"]["type"], Value::Null, "never guessed");
+    assert_eq!(
+        json(&tables::mirrors(&state).page)["mirroring"]["type"],
+        Value::Null,
+        "never guessed"
+    );
 }
 
 #[test]
 fn a_mirror_that_acts_as_primary_is_marked_and_counted() {
-    let (page, wrong) = tables::mirrors(&sample_clusters::failed_over());
+    let CheckedPage { page, is_wrong: wrong } = tables::mirrors(&sample_clusters::failed_over());
     assert!(wrong);
     let text = page.text();
     let line = text.lines().find(|line| line.contains("Acting as Primary")).unwrap();
@@ -234,7 +240,7 @@ fn a_lost_mirror_is_shown_as_failed() {
         replica.excluded = true;
         replica.is_reachable = false;
     });
-    let (page, wrong) = tables::mirrors(&state);
+    let CheckedPage { page, is_wrong: wrong } = tables::mirrors(&state);
     assert!(wrong && page.text().contains("1 segment(s) configured as mirror(s) have failed"));
     assert!(tables::map(&state).text().contains("Primary Active, Mirror Failed"));
 }
@@ -242,7 +248,7 @@ fn a_lost_mirror_is_shown_as_failed() {
 #[test]
 fn a_cluster_without_mirrors_has_no_mirror_problems() {
     let state = sample_clusters::without_mirrors();
-    let (page, wrong) = tables::mirrors(&state);
+    let CheckedPage { page, is_wrong: wrong } = tables::mirrors(&state);
     assert!(!wrong && page.text() == "Mirroring is not configured");
     assert!(tables::map(&state).text().contains("Primary Active, No Mirror"));
     assert_eq!(problems_of(&state)["notes"][0], "All segments are running normally");
@@ -265,17 +271,20 @@ fn the_map_uses_preferred_roles() {
 
 #[test]
 fn configured_counts_follow_the_catalog() {
-    let (page, wrong) = tables::configured(&sample_clusters::healthy());
+    let CheckedPage { page, is_wrong: wrong } = tables::configured(&sample_clusters::healthy());
     assert!(!wrong && page.text().contains("# of up segments, from configuration table"));
     assert_eq!(json(&page)["segments"]["up"], 4);
 
-    let (page, wrong) = tables::configured(&sample_clusters::failed_over());
+    let CheckedPage { page, is_wrong: wrong } = tables::configured(&sample_clusters::failed_over());
     assert!(wrong);
     assert_eq!(json(&page)["down_segments"][0]["segment"], "sdw1");
 
     // In a double fault the catalog still marks the acting primary as up, and this table repeats
     // it.
-    assert_eq!(json(&tables::configured(&sample_clusters::double_fault()).0)["segments"]["up"], 3);
+    assert_eq!(
+        json(&tables::configured(&sample_clusters::double_fault()).page)["segments"]["up"],
+        3
+    );
 }
 
 #[test]
@@ -347,7 +356,7 @@ fn every_view_renders_every_cluster() {
 
     for state in &worlds {
         for view in views {
-            let (page, wrong) = view.page(state, &assess(state));
+            let CheckedPage { page, is_wrong: wrong } = view.page(state, &assess(state));
             assert!(!page.text().is_empty());
             let shown = super::as_json(state, view, &assess(state), &page, wrong);
             assert_eq!(shown["cluster"], state.cluster.to_string());
@@ -358,7 +367,7 @@ fn every_view_renders_every_cluster() {
             state,
             View::default(),
             &assess(state),
-            &View::default().page(state, &assess(state)).0,
+            &View::default().page(state, &assess(state)).page,
             false,
         );
         assert_eq!(shown["contents"].as_array().unwrap().len(), state.shards.len());

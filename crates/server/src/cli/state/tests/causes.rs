@@ -9,6 +9,7 @@ use outrigger_cluster::{ArchiveReport, DesiredState, FollowSettings};
 
 use super::sample_clusters::{healthy, instance, with_replica};
 use super::{Assessment, View, assess, details};
+use crate::cli::state::tables::CheckedPage;
 
 /// Both segments of sdw2 are excluded, and the mirror of content 1 has taken over.
 fn after_reboot() -> ClusterState {
@@ -103,7 +104,7 @@ fn nothing_looks_healthy_while_only_the_archive_is_broken() {
     for view in
         [View { problems: true, ..View::default() }, View { segments: true, ..View::default() }]
     {
-        let (page, wrong) = view.page(&healthy(), &found);
+        let CheckedPage { page, is_wrong: wrong } = view.page(&healthy(), &found);
         assert!(wrong && !page.text().contains("normally"));
     }
 }
