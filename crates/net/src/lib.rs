@@ -20,9 +20,9 @@
 //! let mut server = Connection::new(far, timeout, timeout);
 //!
 //! // Until it is opened, a connection accepts only a greeting. A real server checks that first.
-//! server.reader.open(Limits::REQUESTS);
+//! server.reader.open(FrameLimits::REQUESTS);
 //!
-//! let head = encode(&Envelope::default(), &Message::Keepalive)?;
+//! let head = encode_frame(&Envelope::default(), &Message::Keepalive)?;
 //! client.writer.send(head, Vec::new()).await?;
 //!
 //! let frame = server.reader.next().await?.expect("the client is still connected");

@@ -178,6 +178,5 @@ fn cut_power_during_the_script(sweep: Sweep) {
         }
     });
     let cuts = cuts.into_inner();
-    assert!(cuts > 0, "no power cut in {operations} operations");
     assert!(cuts as u64 > sweep.share_of(2000), "{cuts}");
 }

@@ -43,10 +43,12 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, SavedRange};
 
 use crate::control::{ControlFile, Identity};
 use crate::core::{
-    BackupGrant, BackupRefused, CoreOptions, Counters, Event, Fitness, HostFault, Input, Role,
+    BackupGrant, BackupRefused, CoreOptions, Counters, Event, Fitness, HostFault, Input, PauseAt,
+    RetainReason, Role, StreamStatus,
 };
 use crate::store::{StateStore, StoreError};
 
+pub use self::applier::Replay;
 pub use self::commit::{CommitOutcome, PendingCommit};
 pub use self::config_store::{ConfigSink, ConfigStore};
 pub use self::connections::ClientService;
@@ -55,10 +57,6 @@ pub use self::error::ReplicaError;
 pub use self::metrics::ReplicaMetrics;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
 pub use self::request_port::RequestPort;
-pub(crate) use crate::core::PauseAt;
-pub(crate) use crate::core::RetainReason;
-pub(crate) use crate::core::StreamStatus;
-pub use applier::Replay;
 
 /// Options for opening a replica.
 #[derive(Clone, Debug)]

@@ -8,8 +8,8 @@
 //!   directory.
 //! - An operation owns its buffers until its completion is reaped.
 //!
-//! Implementations: [`PlainDisk`] (files), `MemoryDisk`, and the simulator's. File names are derived from
-//! a [`FileId`] only, never from a peer's input.
+//! Implementations: [`PlainDisk`] (files), `MemoryDisk`, and the simulator's. File names are
+//! derived from a [`FileId`] only, never from a peer's input.
 
 use std::fmt;
 
