@@ -4,6 +4,7 @@
 //! are equal. [`crate::format`] defines how these types are stored.
 
 use std::fmt;
+use std::time::Duration;
 
 /// Alignment of every block start: 4096 bytes, a constant of the format.
 pub const PAGE_BYTES: u64 = PAGE as u64;
@@ -237,6 +238,25 @@ impl fmt::Debug for ShardId {
 pub struct Micros(pub u64);
 
 impl Micros {
+    /// Returns the moment at which the clock has run for `elapsed`.
+    #[must_use]
+    pub const fn from_elapsed(elapsed: Duration) -> Self {
+        let whole_seconds = elapsed.as_secs().saturating_mul(1_000_000);
+        Self(whole_seconds.saturating_add(elapsed.subsec_micros() as u64))
+    }
+
+    /// Returns the moment that is `span` later, or the last moment of the clock.
+    #[must_use]
+    pub const fn plus_span(self, span: Duration) -> Self {
+        Self(self.0.saturating_add(Self::from_elapsed(span).0))
+    }
+
+    /// Returns the time since `earlier`, which is zero if `earlier` is later.
+    #[must_use]
+    pub const fn span_since(self, earlier: Self) -> Duration {
+        Duration::from_micros(self.0.saturating_sub(earlier.0))
+    }
+
     /// Returns the moment `micros` microseconds later.
     #[must_use]
     pub const fn plus(self, micros: u64) -> Self {
