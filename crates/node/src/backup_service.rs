@@ -4,6 +4,9 @@
 //! The network thread never waits for a disk. A thread of its own answers these requests one after
 //! the other, so all rebuilds together use at most one processor and the configured rate. A client
 //! that does not read its answers is disconnected.
+//!
+//! Only a summary is answered on the network thread. It needs no disk, and a rebuild relies on it
+//! to learn that a source whose thread hangs has been deposed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,8 @@ use std::time::{Duration, Instant};
 use outrigger_net::ConnectionId;
 use outrigger_net::rpc::{ClientHandle, Reply, Services};
 use outrigger_replica::{
-    Replica, ReplicaSource, StateStore, TransferRequest, TransferResponse, TransferServer,
+    Replica, ReplicaSource, ReplicaSummary, StateStore, TransferRequest, TransferResponse,
+    TransferServer,
 };
 use outrigger_wal::Micros;
 use parking_lot::Mutex;
@@ -33,7 +37,13 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Queues requests for the backup thread. The default has no thread yet, and refuses them.
 #[derive(Default)]
 pub(crate) struct RequestDispatcher {
-    backup_queue: Mutex<Option<SyncSender<QueuedRequest>>>,
+    served: Mutex<Option<ServedReplica>>,
+}
+
+#[derive(Clone)]
+struct ServedReplica {
+    replica: Replica,
+    backup_queue: SyncSender<QueuedRequest>,
 }
 
 /// The thread that serves base backups and comparisons. It stops when this is dropped.
@@ -48,7 +58,7 @@ impl Drop for BackupThread {
         // ORDER: `stopping` is set before the queue is closed, because that wakes the thread.
         // Requests that are still queued get no answer.
         self.stopping.store(true, Ordering::Release);
-        drop(self.dispatcher.backup_queue.lock().take());
+        drop(self.dispatcher.served.lock().take());
 
         if let Some(thread) = self.thread.take() {
             // The thread may be delaying an answer to keep the rate.
@@ -74,10 +84,14 @@ impl RequestDispatcher {
             return reply.caller().hang_up();
         }
 
-        let sent = match &*self.backup_queue.lock() {
-            Some(queue) => queue.try_send((request, reply)),
-            None => Err(TrySendError::Full((request, reply))),
+        let Some(served) = self.served.lock().clone() else {
+            return reply.send(&TransferResponse::retry_later("the replica is not open"));
         };
+        if request == TransferRequest::Summary {
+            return reply.send(&TransferResponse::Summary(ReplicaSummary::of(&served.replica)));
+        }
+
+        let sent = served.backup_queue.try_send((request, reply));
         if let Err(TrySendError::Full((_, reply)) | TrySendError::Disconnected((_, reply))) = sent {
             reply.send(&TransferResponse::retry_later("too many requests are queued"));
         }
@@ -103,7 +117,9 @@ impl RequestDispatcher {
         let thread = crate::process::spawn_thread("backup", move || {
             serve(server, source, &repairs, &queue, &thread_stopping)
         })?;
-        *self.backup_queue.lock() = Some(sender);
+
+        *self.served.lock() =
+            Some(ServedReplica { replica: replica.clone(), backup_queue: sender });
         Ok(BackupThread { dispatcher: Arc::clone(self), stopping, thread: Some(thread) })
     }
 }

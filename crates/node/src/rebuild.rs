@@ -2,7 +2,8 @@
 //!
 //! The data directory stays locked throughout. An interrupted rebuild resumes when it is started
 //! again. It succeeds only when the replica can start. A source that refuses for now or cannot be
-//! reached is retried for a limited time, and the error then names the source.
+//! reached is retried for a limited time, and the error then names the source. An answer is awaited
+//! for as long as the source is the primary, because it may have to copy its whole state first.
 //! [`outrigger_replica::rebuild`] decides what is fetched.
 
 use std::path::Path;
@@ -15,7 +16,7 @@ use outrigger_net::rpc::{
 use outrigger_net::{Role, Tls};
 use outrigger_replica::{
     Identity, RebuildAction, RebuildError, RebuildMode, RebuildPlan, RebuildStep, RebuildTarget,
-    Staging, StagingDir, StateStore, StoreError, TransferRequest,
+    Staging, StagingDir, StateStore, StoreError, TransferRequest, TransferResponse,
 };
 use outrigger_wal::disk::{DirLock, FileId};
 use outrigger_wal::{InstanceId, Lsn, Micros};
@@ -28,6 +29,8 @@ use crate::repair_worker::{OfflineRepair, repair_offline};
 
 /// Time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two checks that a source which has not answered yet is still the primary.
+pub(crate) const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Requests that are sent before the current one is answered. Their answers, of 256 KiB each, must
 /// stay below the 4 MiB at which a source disconnects a client that does not read.
 const PREFETCHED_REQUESTS: usize = 7;
@@ -49,7 +52,8 @@ pub struct RebuildOptions {
     pub keep_old: bool,
     /// Whether the old data is kept there until the new replica is in sync.
     pub keep_until_in_sync: bool,
-    /// How long the source may refuse or be unreachable.
+    /// How long the source may refuse, be unreachable, or stay silent after it has lost its role as
+    /// primary.
     pub source_timeout: Duration,
     /// Called when a step begins, and every 500 ms.
     pub on_progress: OnProgress,
@@ -295,7 +299,7 @@ impl<'a> SourceClient<'a> {
         match self.try_ask(request, upcoming, meanwhile).await {
             Ok(answer) => Some(answer),
             Err(RpcError(reason)) => {
-                tracing::warn!(%reason, "the source cannot be reached; retrying");
+                tracing::warn!(%reason, "the source does not answer; retrying");
                 self.unavailable.get_or_insert_with(|| (Instant::now(), reason));
                 None
             }
@@ -331,8 +335,11 @@ impl<'a> SourceClient<'a> {
         }
 
         meanwhile();
-        // There is no time limit, because the source may have to copy its whole state first.
-        let answer = pending.wait().await?;
+        let answer = tokio::select! {
+            biased;
+            answer = pending.wait() => answer?,
+            error = source_deposed(&connection) => return Err(error),
+        };
 
         self.connection = Some(connection);
         self.prefetched = prefetched;
@@ -381,6 +388,24 @@ impl<'a> SourceClient<'a> {
             cause,
             "check that it is the primary; fetched data is kept",
         ))
+    }
+}
+
+/// Returns once the source is no longer the primary, or its connection has closed.
+///
+/// A source whose disk hangs keeps its connection open, and looks like one that copies a large
+/// state. Waiting is right in both cases until another replica has taken over and can be asked.
+async fn source_deposed(connection: &RpcConnection) -> RpcError {
+    loop {
+        tokio::time::sleep(ROLE_CHECK_INTERVAL).await;
+
+        match connection.call(&TransferRequest::Summary).await {
+            Ok(TransferResponse::Summary(summary)) if !summary.is_primary => {
+                return RpcError("the source is no longer the primary".to_owned());
+            }
+            Ok(_) => {}
+            Err(error) => return error,
+        }
     }
 }
 

@@ -19,7 +19,6 @@ use outrigger_replica::voters::Acceptor;
 use outrigger_replica::{RequestPort, StateStore};
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
-use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::founding::{EntryStep, entry_step, first_voter};
@@ -40,8 +39,6 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// How long a primary may refuse or be unreachable before the rebuild fails.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a rebuild that waits for its source checks who the primary is.
-const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which a node checks whether its old store has no reader left.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -350,14 +347,6 @@ impl<S: ReplicatedState> Shared<S> {
     fn fetch_state(&self, primary: Vec<String>, risk: RebuildRisk) -> Result<(), Error> {
         let (local, dir) = (&self.local, &self.local.config.data_dir);
         let _lock = DirLock::acquire(dir)?;
-        let progressed = Arc::new(Notify::new());
-        let on_progress = {
-            let progressed = Arc::clone(&progressed);
-            move |progress: &RebuildProgress<'_>| {
-                log_progress(progress);
-                progressed.notify_one();
-            }
-        };
         let options = rebuild::RebuildOptions {
             from: primary,
             mode: None,
@@ -369,48 +358,11 @@ impl<S: ReplicatedState> Shared<S> {
             keep_old: risk != RebuildRisk::None,
             keep_until_in_sync: false,
             source_timeout: SOURCE_TIMEOUT,
-            on_progress: Arc::new(on_progress),
+            on_progress: Arc::new(log_progress),
             open_store: store_opener::<S>(&self.options),
         };
-        let rebuilding = async {
-            tokio::select! {
-                rebuilt = rebuild::rebuild(dir, local.tls(), &options) => rebuilt,
-                error = self.source_replaced(&options.from, &progressed) => Err(error),
-            }
-        };
+        let rebuilding = rebuild::rebuild(dir, local.tls(), &options);
         build_runtime()?.block_on(self.unless_closed(rebuilding)).unwrap_or(Ok(()))
-    }
-
-    /// Returns once a rebuild stands still while another node than its source is the primary. A
-    /// source whose disk hangs keeps its connection open, and would be waited for without end.
-    async fn source_replaced(&self, source: &[String], progressed: &Notify) -> Error {
-        loop {
-            let survey = async {
-                sleep(SOURCE_CHECK_INTERVAL).await;
-                self.local.survey().await
-            };
-            let nodes = tokio::select! {
-                biased;
-                () = progressed.notified() => continue,
-                nodes = survey => nodes,
-            };
-
-            // A deposed primary may not know it yet, so the one with the newest vote counts.
-            let primary = nodes
-                .into_values()
-                .filter(|node| node.is_primary && node.group() == self.local.group())
-                .max_by_key(|node| node.accepted().map(|value| value.order()));
-            if let Some(primary) = primary
-                && !source.contains(&primary.address)
-            {
-                let reason = format!(
-                    "{} sends no state, and {} has become the primary",
-                    source.join(", "),
-                    primary.address
-                );
-                return Error::new(ErrorKind::Timeout, reason);
-            }
-        }
     }
 
     pub(super) fn is_closing(&self) -> bool {

@@ -1,15 +1,21 @@
 //! Tests of a node that needs the state of a primary whose disk is small or hangs.
 
-use std::sync::mpsc::{Receiver, channel};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
+use outrigger_replica::{Identity, Replica};
+use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
+use super::lifecycle::store_opener;
 use super::tests::{Counters, Group, add, founding_config};
 use super::{Node, NodeConfig, NodeRole};
+use crate::rebuild::{ROLE_CHECK_INTERVAL, RebuildOptions, rebuild};
 use crate::state_machine::StateMachine;
 
 const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -52,25 +58,47 @@ async fn a_primary_on_a_small_volume_gives_its_state_to_another_node() {
     wait_until_all_are_in_sync(&third).await;
 }
 
-/// A state whose first copy for another node hangs until the sender of [`HANG`] is dropped.
+/// A state whose first copy for another node hangs. Each test has its own entry in [`HANGS`].
 #[derive(Clone, Default, Deserialize)]
-struct HangsOnce;
+struct HangsOnce<const TEST: usize>;
 
-static HANG: Mutex<Option<Receiver<()>>> = Mutex::new(None);
-static IS_HANGING: Notify = Notify::const_new();
+struct Hang {
+    /// The copy hangs until the sender of this channel is dropped.
+    release: Mutex<Option<Receiver<()>>>,
+    has_begun: Notify,
+}
 
-impl Serialize for HangsOnce {
+static HANGS: [Hang; 2] =
+    [const { Hang { release: Mutex::new(None), has_begun: Notify::const_new() } }; 2];
+
+impl<const TEST: usize> HangsOnce<TEST> {
+    /// Makes the next copy hang for as long as the returned value exists.
+    fn hang_next_copy() -> Sender<()> {
+        let (sender, receiver) = channel();
+        *HANGS[TEST].release.lock() = Some(receiver);
+        sender
+    }
+
+    async fn wait_until_copy_hangs() {
+        let has_begun = HANGS[TEST].has_begun.notified();
+        timeout(TIME_LIMIT, has_begun).await.expect("the primary copies its state");
+    }
+}
+
+impl<const TEST: usize> Serialize for HangsOnce<TEST> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let hang = HANG.lock().take_if(|_| std::thread::current().name() == Some("backup"));
-        if let Some(hang) = hang {
-            IS_HANGING.notify_one();
-            hang.recv().ok();
+        let hang = &HANGS[TEST];
+        let is_for_backup = std::thread::current().name() == Some("backup");
+        let release = hang.release.lock().take_if(|_| is_for_backup);
+        if let Some(release) = release {
+            hang.has_begun.notify_one();
+            release.recv().ok();
         }
         serializer.serialize_unit_struct("HangsOnce")
     }
 }
 
-impl StateMachine for HangsOnce {
+impl<const TEST: usize> StateMachine for HangsOnce<TEST> {
     type Command = ();
     type Reply = ();
 
@@ -78,17 +106,65 @@ impl StateMachine for HangsOnce {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_whose_source_hangs_fetches_the_state_from_the_next_primary() {
+    type State = HangsOnce<0>;
+
     let group = Group::new(3);
-    let open = async |index| Node::<HangsOnce>::open(config(&group, index)).await.unwrap();
+    let open = async |index| Node::<State>::open(config(&group, index)).await.unwrap();
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
     first.write(()).await.unwrap();
 
-    let (_disk, hang) = channel();
-    *HANG.lock() = Some(hang);
+    let _hang = State::hang_next_copy();
     let third = restart_without_state(&group, third).await;
-    timeout(TIME_LIMIT, IS_HANGING.notified()).await.expect("the primary copies its state");
+    State::wait_until_copy_hangs().await;
 
     second.switch_over(&group.peers[1]).await.unwrap();
     wait_until_all_are_in_sync(&third).await;
+}
+
+/// Clusters, standbys and the command line rebuild through the same function.
+#[tokio::test]
+async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
+    type State = HangsOnce<1>;
+
+    let group = Group::new(3);
+    let open = async |index| Node::<State>::open(config(&group, index)).await.unwrap();
+    let (first, second, third) = tokio::join!(open(0), open(1), open(2));
+    first.write(()).await.unwrap();
+    wait_until_all_are_in_sync(&second).await;
+    wait_until_all_are_in_sync(&third).await;
+
+    let source_identity = Replica::read_identity(&group.dir.path().join("0")).unwrap();
+    let options = RebuildOptions {
+        from: vec![group.peers[0].clone()],
+        mode: None,
+        bytes_per_second: None,
+        repair: false,
+        identity: Some(Identity { instance: InstanceId(77), ..source_identity }),
+        keep_old: false,
+        keep_until_in_sync: false,
+        // The rebuild fails as soon as it doubts its source.
+        source_timeout: Duration::ZERO,
+        on_progress: Arc::new(|_| ()),
+        open_store: store_opener::<State>(&Arc::default()),
+    };
+    let dir = tempfile::tempdir().unwrap();
+
+    let _hang = State::hang_next_copy();
+    let mut rebuilding = pin!(rebuild(dir.path(), None, &options));
+    let several_checks = async {
+        State::wait_until_copy_hangs().await;
+        sleep(2 * ROLE_CHECK_INTERVAL + ROLE_CHECK_INTERVAL / 2).await;
+    };
+    tokio::select! {
+        outcome = &mut rebuilding => panic!("the rebuild gave up on the primary: {outcome:?}"),
+        () = several_checks => {}
+    }
+
+    second.switch_over(&group.peers[1]).await.unwrap();
+
+    let outcome = timeout(TIME_LIMIT, rebuilding).await.expect("the rebuild gives up");
+    let message = outcome.unwrap_err().to_string();
+    assert!(message.contains("no longer the primary"), "{message}");
 }

@@ -24,7 +24,7 @@ pub(crate) const MAX_CHUNK_BYTES: u64 = 4 << 20;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TransferRequest {
-    /// Returns the positions of its log and its store.
+    /// Returns its role, and the positions of its log and its store.
     Summary,
     /// Returns the corrupt ranges of its log that are not repaired yet.
     CorruptRanges,
@@ -80,7 +80,7 @@ pub enum TransferRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TransferResponse {
-    /// The positions of its log and its store.
+    /// Its role, and the positions of its log and its store.
     Summary(ReplicaSummary),
     /// The corrupt ranges of its log.
     CorruptRanges(Vec<UnrepairedRange>),
@@ -296,12 +296,14 @@ pub enum ReadDepth {
     FullBlocks,
 }
 
-/// Positions of the log and the store of a replica.
+/// The role of a replica, and the positions of its log and its store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaSummary {
     pub log: LogId,
     /// Size of a segment of the log, in bytes.
     pub segment_bytes: u64,
+    /// Whether it acts as the primary, and so can be the source of a base backup.
+    pub is_primary: bool,
     /// Start of the log.
     pub start: Lsn,
     pub durable: Lsn,

@@ -7,7 +7,7 @@ use outrigger_wal::disk::{DiskError, DiskExt, FileId, InlineDisk};
 use outrigger_wal::{InstanceId, Lsn};
 
 use super::ReplicaSummary;
-use crate::core::{BackupGrant, BackupRefused, PauseAt, RetainReason};
+use crate::core::{BackupGrant, BackupRefused, PauseAt, RetainReason, Role};
 use crate::runtime::{Replica, UnrepairedRange};
 use crate::store::StateStore;
 
@@ -72,16 +72,7 @@ impl ReplicaSource {
 
 impl LogSource for ReplicaSource {
     fn summary(&self) -> ReplicaSummary {
-        let status = self.replica.status();
-        let identity = self.replica.identity();
-        ReplicaSummary {
-            log: identity.log,
-            segment_bytes: identity.segment_bytes,
-            start: self.replica.log_start(),
-            durable: status.durable,
-            commit: status.commit,
-            applied: status.applied,
-        }
+        ReplicaSummary::of(&self.replica)
     }
 
     fn read_segment(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
@@ -116,5 +107,23 @@ impl TransferSource for ReplicaSource {
 
     fn count_sent(&mut self, replica: InstanceId, bytes: u64) {
         self.replica.count_sent(replica, bytes);
+    }
+}
+
+impl ReplicaSummary {
+    /// Returns the summary of a running replica, without waiting for a disk.
+    #[must_use]
+    pub fn of(replica: &Replica) -> Self {
+        let status = replica.status();
+        let identity = replica.identity();
+        Self {
+            log: identity.log,
+            segment_bytes: identity.segment_bytes,
+            is_primary: status.role == Role::Primary,
+            start: replica.log_start(),
+            durable: status.durable,
+            commit: status.commit,
+            applied: status.applied,
+        }
     }
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use outrigger_replica::{
-    LogSource, RepairError, RepairJob, ReplicaSummary, find_corrupt_ranges, read_blocks,
+    LogSource, RepairError, RepairJob, ReplicaSummary, Role, find_corrupt_ranges, read_blocks,
 };
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DiskError, FileId};
@@ -20,6 +20,7 @@ impl LogSource for PeerLog<'_> {
         ReplicaSummary {
             log: LOG,
             segment_bytes: SEGMENT_BYTES,
+            is_primary: core.is_some_and(|core| core.role() == Role::Primary),
             start: core.map_or(Lsn(u64::MAX), |core| core.log().start()),
             durable: core.map_or(Lsn::ZERO, |core| core.log().durable()),
             commit: core.map_or(Lsn::ZERO, |core| core.commit()),
