@@ -84,11 +84,15 @@ async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_repl
     wait_for_status(&second, |it| it.role == NodeRole::Learner).await;
     assert!(second.force_primary().await.is_err(), "it reaches the primary");
     assert_eq!(second.read(ReadLevel::Linearizable, |it| it.0["a"]).await.unwrap(), 1);
-    let seen = first.members().await.remove(1);
-    assert_eq!(
-        (seen.role, seen.is_in_sync, seen.lag_bytes),
-        (Some(NodeRole::Learner), false, Some(0))
-    );
+
+    // A node reports its applied LSN only after its readers can see the record.
+    let learner = eventually_async("the read replica reports no lag", async || {
+        let learner = first.members().await.remove(1);
+        (learner.lag_bytes == Some(0)).then_some(learner)
+    })
+    .await;
+    assert_eq!(learner.role, Some(NodeRole::Learner));
+    assert!(!learner.is_in_sync);
 
     first.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
     wait_for_status(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
