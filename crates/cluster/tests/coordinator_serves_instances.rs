@@ -236,6 +236,18 @@ fn a_connection_with_a_wrong_envelope_is_refused_with_the_reason() {
     assert_eq!(outcome_with(|envelope| envelope.coordinator_epoch = 2), (None, false, 0));
 }
 
+/// A restored replica may report before the first primary of its shard has begun an epoch.
+#[test]
+fn the_report_of_a_seeded_log_before_the_first_epoch_raises_no_alarm() {
+    let mut world = World::new(vec![create(ShardConfig { epoch: Epoch::NONE, ..pair() })]);
+    let link = world.connect(A);
+
+    let seeded = Epoch { number: 0, nonce: 0x5eed };
+    world.report(A, seeded, 4_096, None);
+
+    assert_eq!((world.refusal(link), world.is_closed(link), world.alarms()), (None, false, 0));
+}
+
 #[test]
 fn an_invalid_handshake_is_refused_with_the_reason() {
     let greet = |message: Message| {

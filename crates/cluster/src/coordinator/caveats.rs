@@ -10,6 +10,7 @@ use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use super::Coordinator;
 use super::event::Action;
+use super::handshake::are_rival_epochs;
 use super::replica_reports::ReportedProgress;
 use crate::admin::{Caveat, CaveatKind};
 use crate::catalog::CatalogState;
@@ -112,7 +113,7 @@ impl Coordinator {
 
         let known = envelope.epoch;
         let recorded = config.epoch;
-        let (kind, text) = if known.number == recorded.number && known != recorded {
+        let (kind, text) = if are_rival_epochs(known, recorded) {
             let text = format!(
                 "is in epoch {known}, but {recorded} is recorded: two epochs have one number, and \
                  each may have commits that the other lacks"

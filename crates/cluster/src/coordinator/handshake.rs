@@ -9,7 +9,7 @@ use outrigger_net::{
     Capabilities, Envelope, History, LocalIdentity, Message, RefusalReason, Role, check_hello,
 };
 use outrigger_replica::LinkId;
-use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
 use super::connections::Peer;
 use super::event::{Action, AlarmKind, Event};
@@ -241,7 +241,7 @@ fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<()
         return contradict(RefusalReason::StaleEpoch, text);
     }
 
-    if envelope.epoch.number == config.epoch.number && envelope.epoch != config.epoch {
+    if are_rival_epochs(envelope.epoch, config.epoch) {
         let text = format!(
             "{} is in epoch {}, but {} is recorded: two primaries share an epoch number",
             peer.instance, envelope.epoch, config.epoch
@@ -249,6 +249,14 @@ fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<()
         return contradict(RefusalReason::EpochConflict, text);
     }
     Ok(())
+}
+
+/// Returns whether two primaries have chosen the same epoch number.
+///
+/// No primary has epoch 0. The catalog records it without a nonce until the first primary of a
+/// shard begins, whereas a log that was seeded from an archive has the hash of its history there.
+pub(super) const fn are_rival_epochs(known: Epoch, recorded: Epoch) -> bool {
+    known.number > 0 && known.number == recorded.number && known.nonce != recorded.nonce
 }
 
 pub(super) const fn refuse<T>(reason: RefusalReason, text: String) -> Result<T, Refusal> {
