@@ -132,7 +132,7 @@ impl Coordinator {
                 min_in_sync: min_in_sync::floor(floor),
                 accepted_loss: None,
             };
-            let log = LogId(self.random.next());
+            let log = LogId(self.random.u128(..));
             changes.push(Change::CreateShard { shard: *shard, log, segment_bytes, config });
         }
 

@@ -260,7 +260,7 @@ impl Coordinator {
         let to = register
             .candidate(is_reachable)
             .ok_or_else(|| no_candidate(&self.catalog, shard, &config, is_reachable))?;
-        let nonce = self.random.next();
+        let nonce = self.random.u128(..);
         let new = register.promotion(to, nonce).map_err(|conflict| conflict.to_string())?;
 
         // The register checks this again when the change is applied.

@@ -225,7 +225,7 @@ impl Coordinator {
             return;
         }
 
-        let nonce = self.random.next();
+        let nonce = self.random.u128(..);
         let Some(register) = self.reports.register(shard, &self.catalog) else { return };
         let Some(config) = register.config() else { return };
 

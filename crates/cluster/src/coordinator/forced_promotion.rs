@@ -188,7 +188,7 @@ impl Coordinator {
         let what =
             describe_loss(of, end, config.epoch, stepped_down_at, reported.unwrap_or_default());
         let seen = config.version;
-        let nonce = self.random.next();
+        let nonce = self.random.u128(..);
         let new = register.accept_loss(to, nonce, end).map_err(|conflict| conflict.to_string())?;
         register
             .decide(seen, &new, Initiator::Operator, self.catalog.rules())

@@ -98,7 +98,6 @@ use standby::StandbyChanges;
 use step_down_requests::StepDownRequests;
 use verification::Verification;
 use votes::Votes;
-use xxhash_rust::xxh3::xxh3_128;
 
 use crate::catalog::{Catalog, Change};
 use crate::failover::detect::{self, DetectOptions};
@@ -170,7 +169,8 @@ pub struct Counters {
 pub struct Coordinator {
     options: CoordinatorOptions,
     catalog: ServedCatalog,
-    random: RandomBits,
+    /// The source of nonces and ids, which must be unique but need not be secret.
+    random: fastrand::Rng,
     now: Micros,
     counters: Counters,
     connections: Connections,
@@ -195,20 +195,20 @@ pub struct Coordinator {
 impl Coordinator {
     /// Creates a coordinator over this catalog.
     ///
-    /// `seed` must be 128 random bits, new at each start. Nonces and log identities are derived
-    /// from it.
+    /// `seed` must be random, and new at each start, because nonces and the ids of logs and voters
+    /// are derived from it.
     #[must_use]
     pub fn new(
         identity: CoordinatorIdentity,
         catalog: Arc<Catalog>,
-        seed: u128,
+        seed: u64,
         options: CoordinatorOptions,
         now: Micros,
     ) -> Self {
         Self {
             options,
             catalog: ServedCatalog::new(identity, catalog),
-            random: RandomBits::new(seed),
+            random: fastrand::Rng::with_seed(seed),
             now,
             counters: Counters::default(),
             connections: Connections::new(&options),
@@ -417,26 +417,5 @@ impl Coordinator {
         }
 
         out.push(Action::Event(Event::ServingStarted { epoch }));
-    }
-}
-
-/// Derives nonces and ids from a random seed. It hashes all 128 bits of the seed, more than a small
-/// generator can hold, because the results must be unique across restarts.
-#[derive(Debug)]
-struct RandomBits {
-    seed: u128,
-    counter: u64,
-}
-
-impl RandomBits {
-    const fn new(seed: u128) -> Self {
-        Self { seed, counter: 0 }
-    }
-
-    fn next(&mut self) -> u128 {
-        self.counter = self.counter.wrapping_add(1);
-        let mut input = self.seed.to_le_bytes().to_vec();
-        input.extend_from_slice(&self.counter.to_le_bytes());
-        xxh3_128(&input)
     }
 }

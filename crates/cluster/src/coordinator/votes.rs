@@ -93,7 +93,7 @@ impl Coordinator {
         let Some(value) = self.votes.recorded.clone() else { return };
 
         // S8: the agent may have lost a voter, whose promises are unknown. So the id is a new one.
-        let id = VoterId(u64::try_from(self.random.next() >> 64).unwrap_or_default());
+        let id = VoterId(self.random.u64(..));
         if let Ok(body) = Acceptor::join(cluster, id, value).and_then(|voter| voter.encode()) {
             let request = AgentRequest::CreateVoter { body };
             out.push(Action::AskAgent { host: host.to_owned(), request });

@@ -14,7 +14,7 @@ use outrigger_net::rpc::{RpcClient, RpcTarget};
 use outrigger_net::{Role as PeerRole, Tls};
 use outrigger_node::{
     Certificates, Error, LockedReplica, ProcessKind, ReplicaHost, ReplicaParts, check_exposure,
-    create_data_dir, finish_data_dir, random, replica_error,
+    create_data_dir, finish_data_dir, replica_error,
 };
 use outrigger_replica::{Comparison, Event, Replica, Role};
 use outrigger_wal::{InstanceId, Lsn};
@@ -32,7 +32,7 @@ use crate::daemon::heartbeat_responder::HeartbeatResponder;
 use crate::daemon::monitoring::{self, ReplicaReporter};
 use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
-use crate::daemon::{StartMode, own_directory};
+use crate::daemon::{StartMode, own_directory, random_u64};
 use crate::service::application::{Application, OnListening, OpenApplication};
 
 /// Limit of client writes that are not durable yet. Together with the limits on requests it keeps
@@ -182,7 +182,7 @@ fn open(
 
     let incarnation = match incarnation {
         Some(incarnation) => incarnation,
-        None => u64::try_from(random()? >> 64).unwrap_or_default(),
+        None => random_u64()?,
     };
 
     // ORDER: heartbeats are answered before the log is recovered, which may take long.

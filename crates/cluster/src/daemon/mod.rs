@@ -33,3 +33,8 @@ pub enum StartMode {
     /// Use the existing data directory.
     Existing,
 }
+
+/// Returns a number from the system's random source.
+fn random_u64() -> Result<u64, outrigger_node::Error> {
+    Ok((outrigger_node::random()? >> 64) as u64)
+}

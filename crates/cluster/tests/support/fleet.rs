@@ -826,7 +826,7 @@ impl Fleet {
         }
 
         self.hosts.clear();
-        self.world.restart(42 + u128::from(number));
+        self.world.restart(42 + number);
         self.taken = 0;
 
         let loss = forced.then_some(loss_in(number));

@@ -102,7 +102,7 @@ impl World {
     }
 
     /// Starts another process on the same catalog; it does not serve yet.
-    pub(crate) fn restart(&mut self, seed: u128) {
+    pub(crate) fn restart(&mut self, seed: u64) {
         let identity = CoordinatorIdentity {
             cluster: CLUSTER,
             instance: COORDINATOR,

@@ -56,7 +56,7 @@ type Waiting = VecDeque<RuntimeInput>;
 
 impl ClusterSim {
     pub(super) fn create_runtime(&mut self, node: usize) {
-        let seed = self.rng.u128();
+        let seed = self.rng.next_u64();
         let salt = self.rng.u128();
         let own = &self.nodes[node];
         let Some(catalog) = own.store.catalog().cloned() else { return };

@@ -44,7 +44,7 @@ use crate::daemon::heartbeat_prober::HeartbeatProber;
 use crate::daemon::monitoring::ReplicaReporter;
 use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
-use crate::daemon::{StartMode, own_directory};
+use crate::daemon::{StartMode, own_directory, random_u64};
 use crate::service::application::{ClientRouter, OnListening, StartRouter};
 use crate::service::client_port::ClientPort;
 use crate::service::partition_map_writer::PartitionMapWriter;
@@ -109,8 +109,9 @@ pub fn run_coordinator(
     };
 
     let mut queue = event_queue::EventQueue::new(receiver);
+    let seed = random_u64()?;
     let coordinator =
-        Coordinator::new(coordinator_identity, Arc::clone(&catalog), random()?, options, Micros(0))
+        Coordinator::new(coordinator_identity, Arc::clone(&catalog), seed, options, Micros(0))
             .with_voters(config.voters.clone());
 
     // With a single address, heartbeats are sent from it. Otherwise the system chooses one for each
