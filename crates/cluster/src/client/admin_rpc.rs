@@ -137,6 +137,8 @@ pub async fn ask_coordinator(
     let mut waiting = candidates.map(str::to_owned).enumerate();
     let mut dials = JoinSet::new();
 
+    // `outrigger_net::first_success` does not fit here, because a connection is no success yet. If
+    // a standby accepts it and then refuses the request, the other attempts must still be running.
     loop {
         if let Some((place, candidate)) = waiting.next() {
             let cluster = cluster.clone();
