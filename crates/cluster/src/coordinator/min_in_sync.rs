@@ -1,8 +1,8 @@
 //! The setting `min_in_sync`, which every data shard records in its configuration.
 
 use outrigger_net::{Copies, MinInSync, ShardConfig};
-use outrigger_replica::Initiator;
 
+use super::replica_changes::operator_swap;
 use crate::catalog::{CatalogState, Change};
 
 pub(super) const SETTING: &str = "min_in_sync";
@@ -29,13 +29,7 @@ pub(super) fn changes(state: &CatalogState, setting: u64) -> Result<Vec<Change>,
             return Err(format!("content {shard} has no mirror in sync; recover it first"));
         }
 
-        changes.push(Change::SwapConfig {
-            shard,
-            seen,
-            new,
-            proposer: Initiator::Operator,
-            reports: Vec::new(),
-        });
+        changes.push(operator_swap(shard, seen, new));
     }
 
     Ok(changes)

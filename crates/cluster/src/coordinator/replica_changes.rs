@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::{ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::Initiator;
 use outrigger_wal::{DurableMark, InstanceId, ShardId};
 
@@ -60,13 +60,7 @@ impl Coordinator {
             }
 
             configs.insert(shard, new.clone());
-            changes.push(Change::SwapConfig {
-                shard,
-                seen,
-                new,
-                proposer: Initiator::Operator,
-                reports: Vec::new(),
-            });
+            changes.push(operator_swap(shard, seen, new));
         }
 
         for (key, value) in &spec.settings {
@@ -135,6 +129,11 @@ pub(super) fn set_replicas(
 ) -> Change {
     let seen = config.version;
     let new = ShardConfig { version: seen.next(), replicas, ..config.clone() };
+    operator_swap(shard, seen, new)
+}
+
+/// Returns the change by which an administrator replaces the configuration of version `seen`.
+pub(super) const fn operator_swap(shard: ShardId, seen: ConfigVersion, new: ShardConfig) -> Change {
     Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports: Vec::new() }
 }
 
