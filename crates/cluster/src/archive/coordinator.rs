@@ -109,7 +109,17 @@ impl ClusterArchive {
             return;
         }
         let Some(epoch) = epoch else { return };
-        let Ok(settings) = rpc::decode::<ArchiveSettings>(&encoded) else { return };
+        let settings = match rpc::decode::<ArchiveSettings>(&encoded) {
+            Ok(settings) => settings,
+            Err(error) => {
+                outrigger_net::limited!(tracing::warn!(
+                    %error,
+                    "the archive's settings in the catalog cannot be read, so the coordinator \
+                     neither archives nor follows a source"
+                ));
+                return;
+            }
+        };
 
         let report = Mutex::new(ArchiveReport {
             settings: settings.clone(),
@@ -183,7 +193,17 @@ impl ClusterArchive {
 
     /// Returns the encoded [`ArchiveReport`], or nothing without settings.
     pub(crate) fn report(&self) -> Bytes {
-        self.term().and_then(|term| rpc::encode(&term.report()).ok()).unwrap_or_default()
+        let Some(term) = self.term() else { return Bytes::new() };
+        match rpc::encode(&term.report()) {
+            Ok(encoded) => encoded,
+            Err(error) => {
+                outrigger_net::limited!(tracing::warn!(
+                    %error,
+                    "the report on the archive cannot be encoded, so the cluster's state omits it"
+                ));
+                Bytes::new()
+            }
+        }
     }
 
     /// Serves the request of a command. Returns `None` if the cluster has no archive.
@@ -218,7 +238,7 @@ impl ClusterArchive {
                 "a content has no primary, or no snapshot in the archive; see `outrigger state -e`";
             let point = timeout(POINT_TIMEOUT, term.cut(name))
                 .await
-                .map_err(|_| ArchiveError::NotRestorable(cause.to_owned()))?;
+                .map_err(|_elapsed| ArchiveError::NotRestorable(cause.to_owned()))?;
 
             let cluster = term.cluster;
             let time = point.cut.began;
@@ -260,7 +280,8 @@ impl Term {
     async fn keep_verifying(self: &Arc<Self>) {
         let Self { verifier, cluster, settings, .. } = &**self;
         while settings.location.is_some() {
-            // The recording of the layout reports an archive that cannot be opened.
+            // If the archive cannot be opened, this only tries again, because `keep_recording`
+            // meets the same error and reports it.
             let term = Arc::clone(self);
             if self.report().restorable_until().is_some()
                 && let Ok(archive) = detached(move || term.reader()).await
@@ -314,6 +335,8 @@ impl Term {
 
             let error = change.as_ref().err();
             Failure::record(&mut self.report.lock().source_failure, "following the source", error);
+
+            // An error is in the report now, and the next survey brings another attempt.
             if let Ok(Some(change)) = change {
                 (self.submit)(change);
                 sleep(SURVEY_INTERVAL).await;

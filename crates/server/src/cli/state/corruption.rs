@@ -1,7 +1,7 @@
 //! Corrupt ranges in the logs of the instances. The coordinator does not know them, so each
 //! instance is asked.
 //!
-//! An instance that does not answer in time is left out.
+//! An instance that does not answer in time is left out, and the reason is logged.
 
 use std::time::Duration;
 
@@ -33,13 +33,20 @@ pub(super) async fn findings(client: &RpcClient, state: &ClusterState) -> Vec<Fi
 
         let place = replica.place();
         let client = client.clone();
-        asked.spawn(async move { (place, timeout(STATUS_TIMEOUT, ask(&client, &target)).await) });
+        asked.spawn(async move { (place, ask(&client, &target).await) });
     }
 
     let mut found = Vec::new();
     while let Some(answer) = asked.join_next().await {
-        let Ok((place, Ok(Ok(ranges)))) = answer else { continue };
-        found.extend(ranges.into_iter().map(|range| describe(&place, range)));
+        match answer {
+            Ok((place, Ok(ranges))) => {
+                found.extend(ranges.into_iter().map(|range| describe(&place, range)));
+            }
+            Ok((place, Err(error))) => {
+                tracing::debug!(%place, %error, "an instance did not list its corrupt ranges");
+            }
+            Err(error) => tracing::warn!(%error, "the request for corrupt ranges failed"),
+        }
     }
 
     found.sort_by(|a, b| a.place.cmp(&b.place));
@@ -54,7 +61,12 @@ fn describe(place: &str, range: UnrepairedRange) -> Finding {
 }
 
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {
-    match client.connect(target).await?.call(&TransferRequest::CorruptRanges).await? {
+    let call = async { client.connect(target).await?.call(&TransferRequest::CorruptRanges).await };
+    let Ok(response) = timeout(STATUS_TIMEOUT, call).await else {
+        return Err(RpcError(format!("no answer within {STATUS_TIMEOUT:?}")));
+    };
+
+    match response? {
         TransferResponse::CorruptRanges(ranges) => Ok(ranges),
         _ => Err(RpcError("the instance sent an unexpected answer".to_owned())),
     }
