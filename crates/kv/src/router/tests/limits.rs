@@ -112,18 +112,25 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
             })
             .collect();
 
-        let mut peak = (0, 0);
-        // Until every client has sent what the router accepts, and the blocked writes have arrived.
-        while !sending.iter().all(std::thread::ScopedJoinHandle::is_finished)
-            || peak.0 < options.total_bytes / 2
-        {
-            peak.0 = peak.0.max(router.pending_bytes.load(Ordering::SeqCst));
-            peak.1 = peak.1.max(router.unread_bytes());
-            // Other clients are served.
+        let mut peak_pending = 0;
+        let mut peak_unread = 0;
+        // Updates the peaks, checks that another client is served, and returns the pending peak.
+        let mut sample = || {
+            peak_pending = peak_pending.max(router.pending_bytes.load(Ordering::SeqCst));
+            peak_unread = peak_unread.max(router.unread_bytes());
+
             let get = cluster.request(&connection, &Request::Get { key: small.clone() });
             assert!(matches!(get, Answer::Value(Some(_)) | Answer::Busy), "{get:?}");
+            peak_pending
+        };
+
+        // This loop measures, so it must not sleep: it could miss a short peak.
+        while !sending.iter().all(std::thread::ScopedJoinHandle::is_finished) {
+            sample();
         }
-        peak
+        eventually("the blocked writes have arrived", || sample() >= options.total_bytes / 2);
+
+        (peak_pending, peak_unread)
     });
 
     let max_pending = options.total_bytes / 4 * 5;
@@ -136,9 +143,12 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
     // While the hostile clients are connected, another one is served if it retries when told to.
     // Afterwards the memory is released.
     let get = Request::Get { key: small };
-    let mut served = std::iter::repeat_with(|| cluster.request(&connection, &get));
-    let served = served.find(|answer| *answer != Answer::Busy);
-    assert_eq!(served, Some(Answer::Value(Some("small".into()))));
+    let served =
+        eventually("the router is no longer busy", || match cluster.request(&connection, &get) {
+            Answer::Busy => None,
+            answer => Some(answer),
+        });
+    assert_eq!(served, Answer::Value(Some("small".into())));
 
     drop(hostile);
     cluster.publish(cluster.routing_table());
