@@ -1,13 +1,13 @@
 //! Compaction thread of the store. It is woken after flushes, and joined when the store is dropped.
 //!
 //! Readers and writers never compact. A flush waits for compaction only when level 0 has grown to
-//! [`STALL_RUNS`] runs. A full disk postpones compaction; any other error ends it and fails the
-//! store.
+//! [`STALL_RUNS`] runs. A full disk postpones compaction; any other error, or a panic, ends it
+//! and fails the store.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use outrigger_replica::StoreError;
+use outrigger_replica::{StoreError, catch_panic};
 use parking_lot::{Condvar, Mutex};
 
 use super::Shared;
@@ -18,6 +18,9 @@ const STALL_RUNS: usize = 12;
 
 /// Approximate limit for what a merge writes, in bytes.
 const MERGE_BYTES: u64 = 512 << 20;
+
+/// Runs one compaction and returns whether another one may be due.
+type Compact = fn(&Shared) -> bool;
 
 #[derive(Default)]
 struct State {
@@ -39,6 +42,11 @@ pub(super) struct Compactor {
 
 impl Compactor {
     pub(super) fn start(shared: Arc<Shared>) -> Result<Self, StoreError> {
+        Self::start_with(shared, compact)
+    }
+
+    /// Starts a thread that calls `compact` for each compaction.
+    pub(super) fn start_with(shared: Arc<Shared>, compact: Compact) -> Result<Self, StoreError> {
         let signal = Arc::new(Signal::default());
         let thread_signal = Arc::clone(&signal);
         let path = shared.path.clone();
@@ -48,7 +56,7 @@ impl Compactor {
                 // Nothing waits for compaction until level 0 is far too large, so it yields to the
                 // threads that apply. If the system refuses the lower priority, no harm is done.
                 rustix::process::nice(10).ok();
-                run(&shared, &thread_signal);
+                run(&shared, &thread_signal, compact);
             })
             .map_err(|cause| StoreError::Io {
                 path,
@@ -94,7 +102,7 @@ impl Drop for Compactor {
     }
 }
 
-fn run(shared: &Shared, signal: &Signal) {
+fn run(shared: &Shared, signal: &Signal, compact: Compact) {
     loop {
         let mut state = signal.state.lock();
         while !state.due && !state.stop {
@@ -109,7 +117,20 @@ fn run(shared: &Shared, signal: &Signal) {
         state.running = true;
         drop(state);
 
-        let more = compact(shared);
+        // A thread that exited by a panic would leave `running` set, and a flush would wait for it
+        // for ever.
+        let more = match catch_panic(|| compact(shared)) {
+            Ok(more) => more,
+            Err(panic) => {
+                shared.set_failed(StoreError::Io {
+                    path: shared.path.clone(),
+                    operation: "compacting",
+                    cause: format!("the compaction thread panicked: {panic}"),
+                });
+                false
+            }
+        };
+
         let mut state = signal.state.lock();
         state.running = false;
         state.due |= more;
@@ -117,7 +138,6 @@ fn run(shared: &Shared, signal: &Signal) {
     }
 }
 
-/// Runs one compaction and returns whether another one may be due.
 fn compact(shared: &Shared) -> bool {
     if shared.check_not_failed().is_err() {
         return false;

@@ -462,10 +462,11 @@ impl std::fmt::Debug for LsmStore {
 
 #[cfg(test)]
 mod tests {
-    use crate::store::{Op, Write};
+    use outrigger_testkit::eventually;
     use outrigger_wal::format::RecordFlag;
 
     use super::*;
+    use crate::store::{Op, Write};
 
     fn store(dir: &Path, memtable_bytes: u64) -> LsmStore {
         LsmStore::open(dir, LsmOptions { memtable_bytes, ..LsmOptions::default() }).unwrap()
@@ -492,6 +493,28 @@ mod tests {
             store.apply(&rows(5)).unwrap();
             assert_eq!(store.count().unwrap(), 5, "{memtable_bytes}");
         }
+    }
+
+    #[test]
+    fn a_panic_in_a_compaction_fails_the_store_instead_of_blocking_its_flushes() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = store(dir.path(), 64 << 10);
+        let compactor = Compactor::start_with(Arc::clone(&store.shared), |_| panic!("a defect"));
+        let compactor = Arc::new(compactor.unwrap());
+        store.flusher = Flusher::start(Arc::clone(&store.shared), compactor).unwrap();
+
+        // Each checkpoint adds a run to level 0, so one of these flushes waits for compaction.
+        let writer = std::thread::spawn(move || -> Result<(), StoreError> {
+            for row in rows(40) {
+                store.apply(&[row])?;
+                store.checkpoint()?;
+            }
+            Ok(())
+        });
+
+        eventually("the writer has returned", || writer.is_finished());
+        let error = writer.join().unwrap().unwrap_err();
+        assert!(matches!(error, StoreError::Io { operation: "compacting", .. }), "{error}");
     }
 
     #[test]
