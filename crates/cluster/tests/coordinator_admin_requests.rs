@@ -1,5 +1,7 @@
 //! Tests of the coordinator's service for operators, clients and new instances.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::{Answer, LossPolicy, Request};
 use outrigger_cluster::{CATALOG, Input, placement};
 use outrigger_net::rpc::{Encoding, Service};
@@ -50,11 +52,11 @@ fn a_silent_primary_counts_as_disconnected() {
     let mut world = World::with_pair();
     world.connect(A);
     world.connect(B);
-    world.pass(2_900);
+    world.pass(Duration::from_millis(2_900));
     world.say(LinkId(0xB), Message::Keepalive);
     assert!(world.denied(&PROMOTE).contains("in touch"));
 
-    world.pass(200);
+    world.pass(Duration::from_millis(200));
     assert!(matches!(world.ask(&PROMOTE), Answer::Promoted { .. }));
 }
 

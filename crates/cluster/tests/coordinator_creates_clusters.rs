@@ -1,5 +1,7 @@
 //! Tests of creating a cluster, and of sending orders to agents until they confirm them.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{Action, AgentResponse, ClusterRunState, DesiredState, Event, Input};
@@ -39,7 +41,7 @@ fn the_coordinator_that_created_an_unmirrored_cluster_can_shut_it_down() {
     // serving.
     let mut fleet = Fleet::unmirrored(2, 2);
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(
         matches!(fleet.run_state(), ClusterRunState::ShutDown { .. }),
         "{:?}",
@@ -85,7 +87,7 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
     fleet.world.apply();
     fleet.restart(4, false);
     fleet.applies = true;
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     assert_eq!(fleet.run_state(), ClusterRunState::Creating);
 
     let mut other = cluster_spec(2, 2, true);
@@ -125,12 +127,12 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
     let mut fleet = Fleet::mirrored(2, 2);
     let orders_sent = |fleet: &Fleet| fleet.wants.iter().filter(|(host, _)| host == "sdw1").count();
     let before = orders_sent(&fleet);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(orders_sent(&fleet), before, "confirmed orders are not sent again");
 
     fleet.unconfirming.insert("sdw1".to_owned());
     fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 700 });
-    fleet.run(3_500);
+    fleet.run(Duration::from_millis(3_500));
     assert_eq!(orders_sent(&fleet), before + 4, "at once, and then every second");
 
     let number = fleet.wants.iter().rev().find(|(host, _)| host == "sdw1").unwrap().1;
@@ -139,7 +141,7 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
         host: "sdw1".to_owned(),
         response: AgentResponse::Accepted { number },
     });
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(orders_sent(&fleet), before + 4);
 
     fleet.world.step(Input::AgentConnection { host: "sdw1".to_owned(), connected: false });
@@ -165,7 +167,7 @@ fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
         host: "sdw1".to_owned(),
         response: AgentResponse::Accepted { number: older },
     });
-    fleet.run(1_200);
+    fleet.run(Duration::from_millis(1_200));
     let again = fleet.wants[count_before..].iter().filter(|(host, _)| host == "sdw1");
     assert_eq!(again.map(|(_, number)| *number).collect::<Vec<_>>(), [newer]);
 }
@@ -194,7 +196,7 @@ fn history_uses_warehousepg_wording_and_wall_clock_time() {
     assert!(find_row("added for contentid 0 on host sdw1").is_some());
 
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     for text in ["dbid 11 with contentid 0 to p, u, and", "dbid 10 with contentid 0 to m, d, and n"]
     {
         assert_eq!(fleet.history(text).min(1), 1, "{text}");
@@ -209,7 +211,7 @@ fn a_step_evaluates_only_the_affected_shard() {
     let pings = count_pings(&fleet);
     let beats = 20;
     for _ in 0..beats {
-        fleet.world.pass(10);
+        fleet.world.pass(Duration::from_millis(10));
     }
 
     let asked = count_pings(&fleet) - pings;

@@ -1,5 +1,7 @@
 //! Tests of failover by the coordinator: when it must act, and when it must not.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{Action, Change, Input};
@@ -46,7 +48,7 @@ fn a_primary_whose_process_exited_is_failed_over_at_once() {
 
     let link = fleet.fake(0, Mirror).link.unwrap();
     assert_eq!(fleet.world.pushed(link).last(), Some(&config.version.0));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(
         fleet.config(0).replica(instance_of(0, Primary)).unwrap().excluded,
         "it stays excluded"
@@ -60,10 +62,10 @@ fn a_silent_primary_is_failed_over_after_the_timeout_and_not_before() {
     fleet.fake(0, Primary).silent = true;
     fleet.fake(0, Mirror).stream_age = None;
     fleet.shrinks = false;
-    fleet.run(400);
+    fleet.run(Duration::from_millis(400));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
-    fleet.run(400);
+    fleet.run(Duration::from_millis(400));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     assert!(fleet.switchovers.is_empty());
 }
@@ -73,7 +75,7 @@ fn a_primary_reachable_by_its_mirror_is_switched_over_through_it() {
     let mut fleet = pair();
     fleet.fake(0, Primary).silent = true;
     fleet.fake(0, Mirror).stream_age = Some(0);
-    fleet.run(900);
+    fleet.run(Duration::from_millis(900));
     assert_eq!(fleet.switchovers.first(), Some(&(instance_of(0, Mirror), instance_of(0, Mirror))));
     assert_eq!(
         fleet.primary(0),
@@ -89,12 +91,12 @@ fn a_primary_that_does_not_step_down_is_failed_over_after_twice_the_timeout() {
     fleet.shrinks = false;
     fleet.fake(0, Primary).silent = true;
     fleet.fake(0, Mirror).stream_age = Some(0);
-    fleet.run(900);
+    fleet.run(Duration::from_millis(900));
     assert!(!fleet.switchovers.is_empty());
     assert_eq!(fleet.primary(0), instance_of(0, Primary), "the coordinator waits for its answer");
     assert!(fleet.note(0).contains("switching over"), "{}", fleet.note(0));
 
-    fleet.run(400);
+    fleet.run(Duration::from_millis(400));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -106,7 +108,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
     fleet.steps_down = false;
     fleet.shrinks = false;
     fleet.fake(0, Primary).silent = true;
-    fleet.run(700);
+    fleet.run(Duration::from_millis(700));
     fleet.applies = false;
     fleet.step_down(instance_of(0, Mirror));
     fleet.fake(0, Primary).silent = false;
@@ -127,7 +129,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
 
     let log = fleet.world.log.records.clone();
     outrigger_replica::StateStore::apply(&*fleet.world.catalog, &log).unwrap();
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
 }
@@ -140,10 +142,10 @@ fn recover_request(mode: RecoverMode) -> Request {
 fn with_readmitted_mirror() -> Fleet {
     let mut fleet = pair();
     fleet.kill(dbid_of(0, Mirror));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.grows = false;
     fleet.done(&recover_request(RecoverMode::Auto));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet
 }
 
@@ -151,13 +153,13 @@ fn with_readmitted_mirror() -> Fleet {
 fn with_double_fault() -> Fleet {
     let mut fleet = pair();
     fleet.kill(dbid_of(0, Mirror));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 
     fleet.fake(0, Primary).durable = 90_000;
-    fleet.run(1_500);
+    fleet.run(Duration::from_millis(1_500));
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     fleet
 }
 
@@ -169,7 +171,7 @@ fn a_double_fault_promotes_nobody_and_is_reported_once_with_both_lsns() {
     assert!(note.contains("0/15F90") && note.contains("0/1000"), "{note}");
     assert!(note.contains("dbid 10 in sync") && note.contains("dbid 11 not in sync"), "{note}");
 
-    fleet.run(10_000);
+    fleet.run(Duration::from_secs(10));
     assert_eq!(fleet.history("double fault of contentid 0"), 1);
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
 }
@@ -179,7 +181,7 @@ fn a_double_fault_keeps_its_lsns_over_a_restart_of_the_coordinator() {
     let mut fleet = with_double_fault();
     let text = fleet.note(0);
     fleet.restart(4, false);
-    fleet.run(6_000);
+    fleet.run(Duration::from_secs(6));
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
     assert!(!fleet.note(0).contains("unknown"), "{} was {text}", fleet.note(0));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
@@ -189,7 +191,7 @@ fn a_double_fault_keeps_its_lsns_over_a_restart_of_the_coordinator() {
 fn a_double_fault_heals_when_the_primary_returns() {
     let mut fleet = with_double_fault();
     let answer = fleet.done(&recover_request(RecoverMode::Full));
-    fleet.run(4_000);
+    fleet.run(Duration::from_secs(4));
     assert_eq!(fleet.note(0), "ok", "{answer}");
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert!(
@@ -208,13 +210,13 @@ fn a_double_fault_heals_when_an_in_sync_mirror_returns() {
     fleet.shrinks = false;
     fleet.kill(dbid_of(0, Mirror));
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
 
     // An administrator restarts the mirror; the primary's host stays lost.
     fleet.lose_host("sdw1");
     fleet.done(&recover_request(RecoverMode::Auto));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -228,7 +230,7 @@ fn a_mirror_whose_report_runs_ahead_of_its_heartbeats_is_promoted_without_a_doub
     for round in 0..20_u64 {
         fleet.fake(0, Primary).durable = 100_000 * (round + 1);
         fleet.fake(0, Mirror).durable = 100_000 * (round + 1);
-        fleet.run(1_000);
+        fleet.run(Duration::from_secs(1));
     }
 
     fleet.fake(0, Mirror).durable += 5_000;
@@ -244,12 +246,12 @@ fn a_mirror_whose_report_runs_ahead_of_its_heartbeats_is_promoted_without_a_doub
 fn a_mirror_that_lost_durable_records_is_not_promoted() {
     let mut fleet = pair();
     fleet.fake(0, Mirror).durable = 500_000;
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.shrinks = false;
     fleet.fake(0, Mirror).durable = 300_000;
-    fleet.run(500);
+    fleet.run(Duration::from_millis(500));
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
 }
@@ -275,7 +277,7 @@ fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
 
     let before = count_appends(&fleet);
     fleet.applies = true;
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
     assert!(count_appends(&fleet) <= before + 2, "one history row, and nothing else");
@@ -307,13 +309,13 @@ fn a_failover_that_failed_to_append_is_retried_after_a_delay() {
         fleet.world.step(Input::AppendFailed { ticket, text: "the disk is full".to_owned() });
         assert!(fleet.world.waiting.is_empty(), "not at once");
 
-        fleet.run(100);
+        fleet.run(Duration::from_millis(100));
         assert!(fleet.world.waiting.is_empty());
-        fleet.run(150);
+        fleet.run(Duration::from_millis(150));
     }
 
     fleet.applies = true;
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -331,7 +333,7 @@ fn a_coordinator_that_takes_over_finishes_a_failover() {
 
         fleet.restart(4, false);
         fleet.applies = true;
-        fleet.run(4_000);
+        fleet.run(Duration::from_secs(4));
         assert_eq!(fleet.primary(0), instance_of(0, Mirror), "{}", fleet.note(0));
         assert_eq!(fleet.config(0).epoch.number, 2, "once");
     }
@@ -352,7 +354,7 @@ fn a_deposed_coordinator_does_nothing_more() {
 
     fleet.status("sdw1");
     for _ in 0..50 {
-        fleet.world.pass(100);
+        fleet.world.pass(Duration::from_millis(100));
     }
 
     let did: Vec<_> =
@@ -366,7 +368,7 @@ fn instances_stopped_on_purpose_are_not_failed_over() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.shrinks = false;
     fleet.done(&Request::Submit(Task::Stop));
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, Primary))));
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
     assert_eq!(fleet.history("double fault"), 0);
@@ -379,10 +381,10 @@ fn a_changed_timeout_applies_immediately() {
     fleet.done(&Request::Set { key: "fts_probe_timeout".to_owned(), value: 5_000 });
     fleet.fake(0, Mirror).stream_age = None;
     fleet.fake(0, Primary).silent = true;
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -401,20 +403,20 @@ fn after_a_forced_activation_nothing_fails_over_before_each_replica_has_reported
         } else {
             // The coordinator's replica is primary before the coordinator learns the voters' value.
             fleet.begin_epoch(4, own_config_in(3));
-            fleet.run(500);
+            fleet.run(Duration::from_millis(500));
             assert!(!fleet.is_unverified());
             assert_eq!(fleet.primary(0), instance_of(0, Primary));
             fleet.world.step(Input::CatalogConfig { config: forced_in(4) });
         }
 
-        fleet.run(1_000);
+        fleet.run(Duration::from_secs(1));
         assert!(fleet.is_unverified());
         fleet.kill(dbid_of(0, Primary));
         fleet.fake(0, Mirror).silent = false;
         fleet.fake(0, Mirror).fails = None;
-        fleet.run(200);
+        fleet.run(Duration::from_millis(200));
         fleet.applies = true;
-        fleet.run(3_000);
+        fleet.run(Duration::from_secs(3));
 
         // The mirror has reported now, so the shard fails over.
         assert_eq!(fleet.primary(0), instance_of(0, Mirror), "before: {before_serving}");
@@ -429,7 +431,7 @@ fn an_instance_that_knows_a_newer_catalog_stops_unproved_failovers() {
     fleet.shrinks = false;
     fleet.fake(0, Mirror).forgets = true;
     fleet.restart(4, false);
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert!(!fleet.is_unverified());
 
     let link = LinkId(999);
@@ -437,15 +439,15 @@ fn an_instance_that_knows_a_newer_catalog_stops_unproved_failovers() {
     let version = ConfigVersion(99);
     let ahead = Envelope { shard: ShardId(1), version, ..fleet.world.envelope(link) };
     fleet.world.frame(link, ahead, hello(Role::Instance, instance));
-    fleet.run(500);
+    fleet.run(Duration::from_millis(500));
     assert!(fleet.is_unverified());
 
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Primary), "no failover");
 
     fleet.fake(0, Mirror).forgets = false;
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -454,18 +456,18 @@ fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.shrinks = false;
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
 
     // Shard 0: B is primary and A is dead. The new coordinator never hears A.
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     fleet.restart(4, true);
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert!(fleet.is_unverified());
     assert!(fleet.note(0).starts_with("unverified: dbid"), "{}", fleet.note(0));
     assert_eq!(fleet.note(1), "ok");
 
     fleet.kill(dbid_of(1, Primary));
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     assert_eq!(fleet.primary(1), instance_of(1, Mirror), "the other shard is verified");
 
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::None });
@@ -473,7 +475,7 @@ fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
 
     // The next coordinator, which started without force, remembers it.
     fleet.restart(5, false);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(fleet.is_unverified());
 }
 
@@ -486,9 +488,9 @@ fn reports_from_before_the_force_do_not_verify_the_catalog_of_a_living_coordinat
     // The coordinator hears from the voters before its replica has left the old epoch.
     let forced = ShardConfig { accepted_loss: Some(loss_in(4)), ..own_config_in(4) };
     fleet.world.step(Input::CatalogConfig { config: forced.clone() });
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     fleet.begin_epoch(4, forced);
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert!(fleet.is_unverified());
 }
 
@@ -500,15 +502,15 @@ fn a_report_counts_only_once_the_coordinator_epoch_is_durable() {
     fleet.shrinks = false;
     fleet.fake(0, Mirror).forgets = true;
     fleet.restart(4, true);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(fleet.is_unverified());
 
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Primary), "no failover");
 
     fleet.fake(0, Mirror).forgets = false;
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -519,11 +521,11 @@ fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration()
     let mut fleet = pair();
     fleet.grows = false;
     fleet.kill(dbid_of(0, Mirror));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
 
     fleet.restart(4, true);
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     let before = fleet.config(0);
     fleet.done(&Request::Submit(Task::Recover(RecoverMode::Auto)));
     assert_eq!(
@@ -532,7 +534,7 @@ fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration()
         "a new version would hide that a replica knows of a newer one"
     );
 
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(!fleet.is_unverified(), "it was started, and has reported");
     assert!(!fleet.config(0).is_excluded(instance_of(0, Mirror)), "it is readmitted now");
 }
@@ -544,7 +546,7 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
     fleet.shrinks = false;
     fleet.fake(0, Mirror).silent = true;
     fleet.restart(4, true);
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert!(fleet.is_unverified());
 
     let promote = |loss| Request::Promote { shard: SHARD, loss };
@@ -561,7 +563,7 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
     assert!(settled.epoch.number > before.epoch.number && settled.accepted_loss.is_some());
     assert_eq!(settled.in_sync_set().collect::<Vec<_>>(), [instance_of(0, Primary)]);
 
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(!fleet.is_unverified(), "every shard is verified");
     assert!(fleet.history("data loss is accepted") > 0);
 }
@@ -570,7 +572,7 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
 fn a_repeated_notice_of_a_forced_activation_counts_once() {
     let mut fleet = pair();
     fleet.restart(4, true);
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert!(!fleet.is_unverified(), "both have reported");
 
     // The voters' value keeps the forced activation: through a repetition, a change in the same
@@ -579,18 +581,18 @@ fn a_repeated_notice_of_a_forced_activation_counts_once() {
     fleet.world.step(Input::CatalogConfig {
         config: ShardConfig { version: ConfigVersion(41), ..forced_in(4) },
     });
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     fleet.begin_epoch(
         5,
         ShardConfig { accepted_loss: forced_in(4).accepted_loss, ..own_config_in(5) },
     );
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(!fleet.is_unverified());
     assert_eq!(fleet.history("activated by force"), 1);
 
     // A second forced activation counts again.
     fleet.restart(6, true);
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert!(!fleet.is_unverified());
     assert_eq!(fleet.history("activated by force"), 2);
 }
@@ -606,7 +608,7 @@ fn a_forced_activation_is_known_to_the_next_coordinator_after_an_early_crash() {
     fleet.fake(0, Mirror).silent = true;
     fleet.applies = false;
     fleet.restart(4, true);
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert!(!fleet.is_unverified(), "the catalog has no record of it");
 
     fleet.applies = true;
@@ -614,15 +616,15 @@ fn a_forced_activation_is_known_to_the_next_coordinator_after_an_early_crash() {
         5,
         ShardConfig { accepted_loss: forced_in(4).accepted_loss, ..own_config_in(5) },
     );
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(fleet.is_unverified());
     assert_eq!(fleet.primary(0), instance_of(0, Primary), "nothing fails over");
 
     fleet.fake(0, Mirror).silent = false;
     fleet.fake(0, Mirror).fails = None;
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror), "{}", fleet.note(0));
     assert!(!fleet.is_unverified());
 }
@@ -632,12 +634,12 @@ fn a_coordinator_without_its_own_configuration_fails_over_nothing() {
     let mut fleet = pair();
     fleet.begin_epoch(4, own_config_in(3));
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
 
     let before = fleet.config(0);
     assert_eq!(before.primary, instance_of(0, Primary));
     fleet.world.step(Input::CatalogConfig { config: own_config_in(4) });
-    fleet.run(200);
+    fleet.run(Duration::from_millis(200));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -702,7 +704,7 @@ fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reporte
 fn accepting_a_loss_needs_a_fenced_primary_and_is_recorded() {
     let mut fleet = with_readmitted_mirror();
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
 
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
     assert!(text.contains("--old-primary-is-fenced"), "{text}");
@@ -724,19 +726,19 @@ fn accepting_a_loss_needs_a_fenced_primary_and_is_recorded() {
 fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover() {
     let mut fleet = with_readmitted_mirror();
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.ask(&Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced });
     fleet.grows = true;
 
     for task in [Task::Recover(RecoverMode::Full), Task::Rebalance] {
         fleet.submit(task);
-        fleet.run(10_000);
+        fleet.run(Duration::from_secs(10));
     }
 
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
     fleet.fake(0, Primary).quiet = true;
     fleet.submit(Task::Switchover(SHARD));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
 
     let config @ ShardConfig { version: seen, primary, .. } = fleet.config(0);
     assert_eq!(config.accepted_loss.unwrap().instance, primary);
@@ -750,7 +752,7 @@ fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover
 
     fleet.grows = false;
     fleet.append(Change::SwapConfig { shard: SHARD, seen, new, proposer, reports: Vec::new() });
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.config(0).version, exclusion.next());
     assert!(!fleet.config(0).is_excluded(instance_of(0, Primary)));
 }
@@ -762,7 +764,7 @@ fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
         // Its heartbeats report a disk that does not accept writes, but its connection works.
         fleet.fake(0, Primary).disk_hangs = true;
         fleet.steps_down = steps_down;
-        fleet.run(1_000);
+        fleet.run(Duration::from_secs(1));
 
         let answer = fleet.ask(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
         assert_eq!(
@@ -789,17 +791,17 @@ fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
 fn a_late_step_down_accepts_no_loss() {
     let mut fleet = pair();
     fleet.kill(dbid_of(0, Mirror));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.fake(0, Primary).disk_hangs = true;
     fleet.grows = false;
     fleet.done(&recover_request(RecoverMode::Auto));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.steps_down = false;
 
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
     assert!(text.contains("has not answered"), "{text}");
     fleet.step_down(instance_of(0, Primary));
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
     assert_eq!(fleet.history("data loss is accepted"), 0);
 }
@@ -808,7 +810,7 @@ fn a_late_step_down_accepts_no_loss() {
 fn a_shard_without_agents_is_failed_over_only_by_an_administrator() {
     let mut world = support::World::new(vec![create(support::pair())]);
     world.connect(support::B);
-    world.pass(10_000);
+    world.pass(Duration::from_secs(10));
     assert_eq!(world.config().primary, support::A);
 }
 
@@ -817,7 +819,7 @@ fn instances_that_are_slow_to_start_for_the_first_time_are_no_double_fault_in_th
     let mut fleet = Fleet::without_cluster();
     fleet.ask(&Request::CreateCluster(cluster_spec(1, 2, true)));
     for _ in 0..100 {
-        fleet.world.pass(50);
+        fleet.world.pass(Duration::from_millis(50));
         for fake in fleet.fakes.values_mut() {
             fake.silent = true;
         }
@@ -837,7 +839,7 @@ fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reporte
     fleet.fake(0, Primary).silent = true;
     fleet.fake(0, Mirror).silent = true;
     fleet.restart(4, true);
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
 
     let link = LinkId(9_000);
     let config = fleet.config(0);
@@ -857,6 +859,6 @@ fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reporte
     assert_eq!(fleet.world.pushed(link), [0]);
     assert_eq!(fleet.world.swapped(link, 1).unwrap().1.version, ConfigVersion(0));
     fleet.fake(0, Primary).silent = false;
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     assert_eq!(fleet.world.pushed(link), [0, config.version.0]);
 }

@@ -1,6 +1,7 @@
 //! Votes follow the hosts, are given and taken, and leave with a removed host.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::admin::Request;
@@ -47,7 +48,7 @@ impl Cluster {
     /// Lets the votes settle, and returns their hosts.
     fn voters(&mut self) -> String {
         for _ in 0..140 {
-            self.fleet.run(50);
+            self.fleet.run(Duration::from_millis(50));
             let mut proposed = None;
             while let Some(action) = self.fleet.world.out.get(self.seen).cloned() {
                 self.seen += 1;
@@ -116,7 +117,7 @@ fn the_votes_are_confirmed_only_when_nothing_is_left_to_move() {
     cluster.fleet.done(&Request::CheckVotes);
     cluster.files.remove("sdw1");
     cluster.fleet.restore_host("sdw1");
-    cluster.fleet.run(100);
+    cluster.fleet.run(Duration::from_millis(100));
     assert_eq!(cluster.fleet.denied(&Request::CheckVotes), "the agent of sdw1 cannot vote yet");
     cluster.voters();
     cluster.fleet.done(&Request::CheckVotes);

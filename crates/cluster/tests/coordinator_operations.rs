@@ -1,5 +1,7 @@
 //! Operations outlive their command and their coordinator, and can be cancelled.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::{
     ClusterSpec, LossPolicy, OperationId, Outcome, RecoverMode, Replacement, ReplicaPlan, Request,
     Task,
@@ -40,7 +42,7 @@ fn with_a_crash_after_each_record(task: &Task, check: impl Fn(&mut Fleet)) {
         let is_finished = |fleet: &Fleet| fleet.history("operation 1") > 1;
         let mut applied = 0;
         while !is_recorded(&fleet) || (applied < crash_at && !is_finished(&fleet)) {
-            fleet.run(50);
+            fleet.run(Duration::from_millis(50));
             if !fleet.world.waiting.is_empty() {
                 if is_recorded(&fleet) {
                     applied += 1;
@@ -94,7 +96,7 @@ fn an_expansion_is_completed_whenever_the_coordinator_is_lost() {
 #[test]
 fn a_stop_is_completed_whenever_the_coordinator_is_lost() {
     with_a_crash_after_each_record(&Task::Stop, |fleet| {
-        fleet.run(500);
+        fleet.run(Duration::from_millis(500));
         assert!(fleet.fakes.keys().all(|dbid| !fleet.running(*dbid)));
     });
 }
@@ -127,7 +129,7 @@ fn a_cancelled_move_keeps_the_old_mirror_and_removes_the_incomplete_one() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.grows = false;
     let id = fleet.submit(mirror_move());
-    fleet.run(60_000);
+    fleet.run(Duration::from_secs(60));
     assert_eq!(replicas(&fleet).len(), 3);
 
     fleet.done(&Request::Cancel(id));
@@ -200,7 +202,7 @@ fn a_move_keeps_the_old_mirror_if_the_new_one_was_promoted_with_a_loss() {
     fleet.settle();
     fleet.lose_host("sdw1");
     fleet.lose_host("sdw2");
-    fleet.run(30_000);
+    fleet.run(Duration::from_secs(30));
     fleet.ask(&Request::Promote { shard: ShardId(0), loss: LossPolicy::AcceptedAndFenced });
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Failed));
     assert_eq!(fleet.row(dbid_of(0, Mirror)).desired_state, DesiredState::Up);
@@ -211,10 +213,10 @@ fn a_replica_that_had_every_commit_is_not_rebuilt_by_a_recovery_that_still_waits
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.lose_host("sdw1");
     fleet.lose_host("sdw2");
-    fleet.run(30_000);
+    fleet.run(Duration::from_secs(30));
     fleet.submit(Task::Recover(RecoverMode::Full));
     fleet.restore_host("sdw1");
-    fleet.run(30_000);
+    fleet.run(Duration::from_secs(30));
     assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
     assert_eq!(fleet.row(dbid_of(0, Mirror)).desired_state, DesiredState::Up);
 }
@@ -236,7 +238,7 @@ fn neither_a_start_nor_a_switchover_comes_true_when_a_host_returns_much_later() 
     fleet.lose_host("sdw1");
     fleet.settle();
     fleet.submit(Task::StartHost("sdw1".to_owned()));
-    fleet.run(601_000);
+    fleet.run(Duration::from_secs(601));
     fleet.restore_host("sdw1");
     fleet.settle();
     assert_eq!((fleet.note(0), fleet.primary(0)), ("ok".to_owned(), instance_of(0, Mirror)));
@@ -258,7 +260,7 @@ fn a_running_rebuild_is_restarted_only_for_another_rate() {
     let mut recover = |mode, max_rate_bytes| {
         let recovered = vec![(instance_of(0, Mirror), mode)];
         fleet.submit(ReplicaPlan { recovered, max_rate_bytes, ..ReplicaPlan::default() }.into());
-        fleet.run(200);
+        fleet.run(Duration::from_millis(200));
         fleet.fake(0, Mirror).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 9 };
         fleet.status(&fleet.host_of(dbid));
         fleet.row(dbid)
@@ -280,7 +282,7 @@ fn the_stop_of_a_host_names_the_agent_that_it_waits_for() {
     fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
 
     let id = fleet.submit(Task::StopHost(host.clone()));
-    fleet.run(1000);
+    fleet.run(Duration::from_secs(1));
     let waits = fleet.operation(id).waits;
     assert!(waits[0].is_blocked && waits[0].text.contains("the agent of"), "{waits:?}");
 
@@ -302,11 +304,11 @@ fn a_replica_that_is_to_be_rebuilt_does_not_rejoin_with_its_old_data() {
     // The agent stays connected, but is slow to carry out its orders.
     fleet.hosts.insert(host.clone(), false);
     let id = fleet.submit(Task::Recover(RecoverMode::Full));
-    fleet.run(1000);
+    fleet.run(Duration::from_secs(1));
     assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 
     fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
-    fleet.run(1000);
+    fleet.run(Duration::from_secs(1));
     assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)), "without its agent");
 
     fleet.restore_host(&host);
@@ -336,7 +338,7 @@ fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_momen
     fleet.begin(&Request::Submit(ReplicaPlan { recovered, hung, ..ReplicaPlan::default() }.into()));
 
     for _ in 0..10 {
-        fleet.run(500);
+        fleet.run(Duration::from_millis(500));
         fleet.world.apply_waiting();
     }
 

@@ -1,5 +1,7 @@
 //! Instances that run while a disk or a channel fails, and recoveries that race with their past.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{Action, DiskVerdict, FlappingReplica};
@@ -23,17 +25,17 @@ fn the_primary_is_told_that_the_disk_of_its_mirror_hangs() {
     assert!(!fleet.world.sent(link).contains(&verdict));
 
     fleet.fake(0, Mirror).disk_hangs = true;
-    fleet.run(200);
+    fleet.run(Duration::from_millis(200));
     assert!(fleet.world.sent(link).contains(&verdict));
 }
 
 /// Lets the time pass while the mirror answers only over its connection.
-fn run_without_datagrams(fleet: &mut Fleet, millis: u64) {
+fn run_without_datagrams(fleet: &mut Fleet, span: Duration) {
     let mirror = fleet.fake(0, Mirror).clone();
     fleet.fake(0, Mirror).silent = true;
-    for _ in 0..millis / 50 {
+    for _ in 0..span.as_millis() / 50 {
         let known = fleet.world.out.len();
-        fleet.run(50);
+        fleet.run(Duration::from_millis(50));
         let actions = fleet.world.out[known..].to_vec();
         for action in actions {
             if let Action::Send { link, message: Message::Request { op, .. }, .. } = action
@@ -52,7 +54,7 @@ fn run_without_datagrams(fleet: &mut Fleet, millis: u64) {
 fn a_mirror_that_answers_only_on_tcp_is_named_and_takes_over() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.shrinks = false;
-    run_without_datagrams(&mut fleet, 3_000);
+    run_without_datagrams(&mut fleet, Duration::from_secs(3));
 
     let mirror =
         fleet.state().instances.into_iter().find(|instance| instance.dbid == dbid_of(0, Mirror));
@@ -60,7 +62,7 @@ fn a_mirror_that_answers_only_on_tcp_is_named_and_takes_over() {
     assert!(silent.contains("UDP") && silent.contains("TCP"), "{silent}");
 
     fleet.kill(dbid_of(0, Primary));
-    run_without_datagrams(&mut fleet, 1_000);
+    run_without_datagrams(&mut fleet, Duration::from_secs(1));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -84,7 +86,7 @@ fn a_primary_that_sends_and_hears_nothing_cannot_remove_the_mirror_that_replaces
     remove_mirror(&mut fleet);
     fleet.fake(0, Primary).silent = true;
     fleet.fake(0, Mirror).stream_age = None;
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -94,7 +96,7 @@ fn a_primary_that_hears_only_datagrams_is_replaced_while_its_connection_is_open(
     fleet.fake(0, Primary).quiet = true;
     fleet.fake(0, Mirror).stream_age = Some(700_000);
     remove_mirror(&mut fleet);
-    fleet.run(1_400);
+    fleet.run(Duration::from_millis(1_400));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -111,14 +113,14 @@ fn a_primary_that_answers_only_datagrams_is_replaced_once_its_mirror_has_no_stre
     // The coordinator closes its silent connection, and no new one comes about.
     fleet.fake(0, Primary).quiet = true;
     fleet.fake(0, Primary).connects = false;
-    fleet.run(10_000);
+    fleet.run(Duration::from_secs(10));
     assert_eq!(fleet.primary(0), instance_of(0, Primary), "it still commits");
 
     fleet.fake(0, Mirror).stream_age = None;
-    fleet.run(800);
+    fleet.run(Duration::from_millis(800));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
-    fleet.run(600);
+    fleet.run(Duration::from_millis(600));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
@@ -127,15 +129,15 @@ fn recover_begins_a_new_count_for_a_flapping_mirror() {
     let mut fleet = Fleet::mirrored(1, 2);
     let replica = instance_of(0, Mirror);
     fleet.kill(dbid_of(0, Mirror));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.grows = false;
     fleet.done(&RECOVER);
 
     for attempts in [11, 22] {
-        fleet.run(20_000);
+        fleet.run(Duration::from_secs(20));
         assert!(!fleet.config(0).is_excluded(replica));
         fleet.fake(0, Primary).flapping = Some(FlappingReplica { replica, attempts });
-        fleet.run(1_000);
+        fleet.run(Duration::from_secs(1));
         assert!(fleet.config(0).is_excluded(replica));
         fleet.done(&RECOVER);
     }
@@ -150,11 +152,11 @@ fn assert_recovers_before_its_removal(fleet: &mut Fleet) {
     // Only now does the primary give up on the mirror, which is still starting.
     fleet.shrinks = true;
     fleet.fake(0, Mirror).silent = true;
-    fleet.run(200);
+    fleet.run(Duration::from_millis(200));
     assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 
     fleet.fake(0, Mirror).silent = false;
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 }
 
@@ -163,7 +165,7 @@ fn recover_right_after_the_stop_of_a_host_brings_its_mirror_back() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.shrinks = false;
     fleet.done(&Request::Submit(Task::StopHost(fleet.host_of(dbid_of(0, Mirror)))));
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     assert_recovers_before_its_removal(&mut fleet);
 }
 
@@ -174,9 +176,9 @@ fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
         let mirror = dbid_of(0, Mirror);
         let host = fleet.host_of(mirror);
         fleet.kill(mirror);
-        fleet.run(pause_millis);
+        fleet.run(Duration::from_millis(pause_millis));
         fleet.done(&RECOVER);
-        fleet.run(2_000);
+        fleet.run(Duration::from_secs(2));
         assert!(fleet.config(0).is_in_sync(instance_of(0, Mirror)));
 
         if loses_host {
@@ -185,7 +187,7 @@ fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
             fleet.kill(mirror)
         }
 
-        fleet.run(2_000);
+        fleet.run(Duration::from_secs(2));
         assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)), "{pause_millis} {loses_host}");
     }
 }
@@ -205,9 +207,9 @@ fn a_mirror_that_is_stopped_soon_after_its_recovery_stays_stopped() {
     fleet.shrinks = false;
     fleet.kill(dbid);
     fleet.done(&RECOVER);
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.shrinks = true;
     fleet.done(&Request::Submit(Task::StopHost(fleet.host_of(dbid))));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(!fleet.running(dbid));
 }

@@ -1,6 +1,8 @@
 //! Tests of recovering excluded replicas, and of adding and removing replicas, including the
 //! standby.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{CATALOG, Dbid, DesiredState, ExitCause, Input, ProcessState, Rebuild};
@@ -23,7 +25,7 @@ fn recover_request(mode: RecoverMode) -> Request {
 fn with_excluded_mirror() -> Fleet {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.kill(dbid_of(0, Mirror));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
     fleet
 }
@@ -40,7 +42,7 @@ fn orders_of(fleet: &Fleet, dbid: Dbid) -> Vec<DesiredState> {
 #[test]
 fn an_excluded_replica_stays_out_until_it_is_recovered() {
     let mut fleet = with_excluded_mirror();
-    fleet.run(60_000);
+    fleet.run(Duration::from_secs(60));
     assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
     assert_eq!(fleet.fake(0, Mirror).starts, 1);
 
@@ -49,7 +51,7 @@ fn an_excluded_replica_stays_out_until_it_is_recovered() {
     let text = fleet.done(&recover_request(RecoverMode::Auto));
     assert!(text == "recover dbid 11", "{text}");
 
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert_eq!((fleet.note(0), fleet.fake(0, Mirror).starts), ("ok".to_owned(), 2));
     let after = others.map(|dbid| fleet.row(dbid).run);
     assert_eq!(before, after, "no other instance is restarted");
@@ -62,7 +64,7 @@ fn the_remaining_retention_time_follows_the_slot_budget_and_the_disk() {
     let left = |fleet: &mut Fleet| {
         for _ in 0..20 {
             fleet.fake(0, Primary).durable += 10 << 20;
-            fleet.run(1_000);
+            fleet.run(Duration::from_secs(1));
         }
 
         let shard = fleet.state().shards.into_iter().find(|state| state.shard == ShardId(0));
@@ -88,13 +90,13 @@ fn the_remaining_retention_time_follows_the_slot_budget_and_the_disk() {
 fn a_running_excluded_replica_is_readmitted_without_a_restart() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.fake(0, Mirror).silent = true;
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.fake(0, Mirror).silent = false;
     assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
 
     let text = fleet.done(&recover_request(RecoverMode::Auto));
     assert!(text == "recover dbid 11", "{text}");
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert_eq!((fleet.note(0), fleet.fake(0, Mirror).starts), ("ok".to_owned(), 1));
 }
 
@@ -106,14 +108,14 @@ fn recovery_includes_in_sync_replicas_on_disconnected_hosts() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.lose_host("sdw1");
     fleet.lose_host("sdw2");
-    fleet.run(30_000);
+    fleet.run(Duration::from_secs(30));
     assert!(fleet.note(0).starts_with("double fault"), "{}", fleet.note(0));
 
     let text = fleet.done(&recover_request(RecoverMode::Auto));
     assert!(text == "recover dbid 10, 11", "{text}");
     fleet.restore_host("sdw1");
     fleet.restore_host("sdw2");
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.note(0), "ok");
     assert!(fleet.running(dbid_of(0, Primary)) && fleet.running(dbid_of(0, Mirror)));
 }
@@ -122,7 +124,7 @@ fn recovery_includes_in_sync_replicas_on_disconnected_hosts() {
 fn recovery_is_refused_while_the_cluster_is_down() {
     let mut fleet = with_excluded_mirror();
     fleet.ask(&Request::Submit(Task::Stop));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     let before = fleet.row(dbid_of(0, Mirror)).run;
     let text = fleet.denied(&recover_request(RecoverMode::Auto));
     assert!(text.contains("`outrigger start` brings it up"), "{text}");
@@ -150,15 +152,15 @@ fn a_replica_that_came_in_sync_meanwhile_is_not_rebuilt() {
     let mut fleet = with_excluded_mirror();
     fleet.grows = false;
     fleet.done(&recover_request(RecoverMode::Auto));
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet.applies = false;
     fleet.grows = true;
-    fleet.run(50);
+    fleet.run(Duration::from_millis(50));
     assert!(!fleet.world.waiting.is_empty(), "it is about to come in sync");
 
     fleet.begin(&recover_request(RecoverMode::Full));
     fleet.applies = true;
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert_eq!(fleet.note(0), "ok");
     assert!(!orders_of(&fleet, dbid_of(0, Mirror)).contains(&FULL));
 }
@@ -169,7 +171,7 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
     fleet.fake(0, Mirror).fails =
         Some((ExitCause::Failed, "exit code 2: the log has a gap".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
-    fleet.run(120_000);
+    fleet.run(Duration::from_secs(120));
 
     let dbid = dbid_of(0, Mirror);
     let asked = orders_of(&fleet, dbid);
@@ -185,12 +187,12 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
     // Neither the rejoin policy nor a new coordinator restarts it.
     fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
     fleet.restart(4, false);
-    fleet.run(120_000);
+    fleet.run(Duration::from_secs(120));
     assert_eq!(fleet.fake(0, Mirror).starts, starts);
 
     fleet.fake(0, Mirror).fails = None;
     fleet.done(&recover_request(RecoverMode::Full));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.note(0), "ok");
 }
 
@@ -200,12 +202,12 @@ fn a_rebuild_waits_for_its_primary_and_keeps_its_mode() {
         let mut fleet = with_excluded_mirror();
         let dbid = dbid_of(0, Mirror);
         fleet.fake(0, Primary).silent = true;
-        fleet.run(5_000);
+        fleet.run(Duration::from_secs(5));
 
         let reason = "sdw1:6000: no greeting within 3 s".to_owned();
         fleet.fake(0, Mirror).fails = Some((ExitCause::SourceUnavailable, reason.clone()));
         fleet.done(&recover_request(mode));
-        fleet.run(45_000);
+        fleet.run(Duration::from_secs(45));
         assert_eq!(fleet.fake(0, Mirror).starts, 2, "no base backup was available");
 
         let state = fleet.state();
@@ -218,7 +220,7 @@ fn a_rebuild_waits_for_its_primary_and_keeps_its_mode() {
 
         fleet.fake(0, Mirror).fails = None;
         fleet.fake(0, Primary).silent = false;
-        fleet.run(5_000);
+        fleet.run(Duration::from_secs(5));
         assert_eq!(fleet.note(0), "ok");
 
         let mut rebuilds = orders_of(&fleet, dbid);
@@ -233,12 +235,12 @@ fn a_rebuild_without_a_base_backup_is_retried_forever() {
     fleet.fake(0, Mirror).fails =
         Some((ExitCause::SourceUnavailable, "sdw1:6000: no greeting within 3 s".to_owned()));
     fleet.done(&recover_request(RecoverMode::Differential));
-    fleet.run(120_000);
+    fleet.run(Duration::from_secs(120));
     assert!(!fleet.config(0).is_excluded(instance_of(0, Mirror)));
     assert!(!orders_of(&fleet, dbid_of(0, Mirror)).contains(&FULL));
 
     fleet.fake(0, Mirror).fails = None;
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.note(0), "ok");
 }
 
@@ -248,9 +250,9 @@ fn a_rebuild_with_an_unknown_result_is_repeated_in_the_same_mode() {
     let mut fleet = with_excluded_mirror();
     fleet.fake(0, Mirror).fails = Some((ExitCause::Unobserved, "ended".to_owned()));
     fleet.done(&recover_request(RecoverMode::Differential));
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet.fake(0, Mirror).fails = None;
-    fleet.run(10_000);
+    fleet.run(Duration::from_secs(10));
     assert_eq!(fleet.note(0), "ok");
     assert!(!orders_of(&fleet, dbid_of(0, Mirror)).contains(&FULL));
 }
@@ -260,11 +262,11 @@ fn restarts_of_a_repeatedly_killed_replica_back_off() {
     let mut fleet = with_excluded_mirror();
     fleet.fake(0, Mirror).fails = Some((ExitCause::Interrupted, "signal 9".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
-    fleet.run(10_000);
+    fleet.run(Duration::from_secs(10));
 
     let soon = fleet.fake(0, Mirror).starts;
     assert!((4..=8).contains(&soon), "{soon}");
-    fleet.run(600_000);
+    fleet.run(Duration::from_secs(600));
 
     let late = fleet.fake(0, Mirror).starts - soon;
     assert!((8..=20).contains(&late), "{late}: once a minute");
@@ -274,7 +276,7 @@ fn restarts_of_a_repeatedly_killed_replica_back_off() {
     );
 
     fleet.fake(0, Mirror).fails = None;
-    fleet.run(70_000);
+    fleet.run(Duration::from_secs(70));
     assert_eq!(fleet.note(0), "ok");
 }
 
@@ -283,15 +285,15 @@ fn a_replica_that_is_excluded_again_is_not_restarted() {
     let mut fleet = with_excluded_mirror();
     fleet.fake(0, Mirror).fails = Some((ExitCause::Interrupted, "signal 9".to_owned()));
     fleet.done(&recover_request(RecoverMode::Auto));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
 
     let config = fleet.config(0);
     let new = next(&config, |new| new.replicas[1].excluded = true);
     fleet.change(0, &config, new);
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
 
     let starts = fleet.fake(0, Mirror).starts;
-    fleet.run(120_000);
+    fleet.run(Duration::from_secs(120));
     assert_eq!(fleet.fake(0, Mirror).starts, starts);
 }
 
@@ -301,10 +303,10 @@ fn the_rejoin_policy_readmits_replicas_at_once_or_after_a_delay() {
         let mut fleet = Fleet::mirrored(1, 2);
         fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: millis });
         fleet.kill(dbid_of(0, Mirror));
-        fleet.run(5_000);
+        fleet.run(Duration::from_secs(5));
         assert_eq!(fleet.note(0) == "ok", early, "{millis}: {}", fleet.note(0));
 
-        fleet.run(millis);
+        fleet.run(Duration::from_millis(millis));
         assert_eq!(fleet.note(0), "ok");
         assert_eq!(fleet.fake(0, Mirror).starts, 2, "started once");
         assert!(fleet.row(dbid_of(0, Mirror)).run <= 3);
@@ -354,7 +356,7 @@ proptest! {
             let all = [RecoverMode::Auto, RecoverMode::Differential, RecoverMode::Full];
             let mode = all[usize::from(mode)];
             fleet.ask(&recover_request(mode));
-            fleet.run(3_000);
+            fleet.run(Duration::from_secs(3));
         }
 
         // The in-sync set does not change, so these replicas are in sync all the time.
@@ -379,7 +381,7 @@ fn third_replica() -> (Dbid, outrigger_cluster::Instance) {
 fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.add(&[third_replica()]);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.config(0).in_sync_set().count(), 3);
 
     let mut fourth = third_replica();
@@ -396,7 +398,7 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
     fleet.orders.clear();
     fleet.shrinks = false;
     fleet.done(&removal(instance_of(0, Mirror)));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(
         orders_of(&fleet, dbid),
         [DesiredState::Down],
@@ -404,7 +406,7 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
     );
 
     fleet.shrinks = true;
-    fleet.run(4_000);
+    fleet.run(Duration::from_secs(4));
     assert_eq!(orders_of(&fleet, dbid), [DesiredState::Down, DesiredState::Removed]);
     assert_eq!(fleet.config(0).replicas.len(), 2);
     assert!(
@@ -421,20 +423,20 @@ fn the_replacement_of_a_lost_primary_takes_over_its_role() {
     // lost instance, whose row stays until its host is back.
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.lose_host("sdw1");
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 
     let (dbid, mut third) = third_replica();
     third.preferred_role = Primary;
     let third = (dbid, third);
     fleet.add(std::slice::from_ref(&third));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     fleet.done(&removal(instance_of(0, Primary)));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.row(dbid_of(0, Primary)).desired_state, DesiredState::Removed);
 
     fleet.done(&Request::Submit(Task::Rebalance));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), third.1.instance);
 }
 
@@ -442,12 +444,12 @@ fn the_replacement_of_a_lost_primary_takes_over_its_role() {
 fn a_replica_that_waits_for_its_removal_is_not_recovered() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.add(&[third_replica()]);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     fleet.lose_host("sdw2");
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.done(&removal(instance_of(0, Mirror)));
     fleet.done(&recover_request(RecoverMode::Auto));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert_eq!(fleet.config(0).replicas.len(), 2);
     assert_eq!(
         fleet.row(dbid_of(0, Mirror)).desired_state,
@@ -456,7 +458,7 @@ fn a_replica_that_waits_for_its_removal_is_not_recovered() {
     );
 
     fleet.restore_host("sdw2");
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(fleet.state().instances.iter().all(|instance| instance.dbid != dbid_of(0, Mirror)));
 }
 
@@ -495,7 +497,7 @@ fn mirrors_are_added_to_an_unmirrored_cluster() {
         })
         .collect();
     fleet.done(&addition(Vec::new(), rows));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!((0..4).all(|shard| fleet.note(shard) == "ok"));
     assert!((0..4).all(|shard| fleet.config(shard).in_sync_set().count() == 2));
 }
@@ -519,7 +521,7 @@ fn record_own_config(fleet: &mut Fleet) {
 fn a_standby_is_added_through_the_voters_and_removed_again() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&add_standby_request("smdw"));
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
 
     let (seen, new) = fleet.swaps.last().cloned().unwrap();
     assert_eq!((seen.0, new.version.0), (1, 2));
@@ -527,12 +529,12 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     assert_eq!((replica.in_sync, &replica.addresses[..]), (false, &["smdw:5432".to_owned()][..]));
 
     let asked = fleet.swaps.len();
-    fleet.run(1_200);
+    fleet.run(Duration::from_millis(1_200));
     assert_eq!(fleet.swaps.len(), asked + 2, "proposed again until it is recorded");
 
     record_own_config(&mut fleet);
     let asked = fleet.swaps.len();
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert_eq!(fleet.swaps.len(), asked);
     assert_eq!(orders_of(&fleet, Dbid(2)), [DesiredState::New]);
 
@@ -542,24 +544,24 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     // It comes in sync, and only has to run from now on.
     let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].in_sync = true);
     fleet.world.step(Input::CatalogConfig { config: own.clone() });
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert_eq!(fleet.row(Dbid(2)).desired_state, DesiredState::Up);
     assert_eq!(fleet.fakes[&Dbid(2)].starts, 1);
 
     // Its removal: stop it, take it out of the in-sync set and the configuration, then remove its
     // data and its row.
     fleet.done(&removal(STANDBY));
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Down));
     assert_eq!(fleet.swaps.len(), asked, "no proposal before it has left the in-sync set");
 
     let own = next(&own, |new| new.replicas[1].in_sync = false);
     fleet.world.step(Input::CatalogConfig { config: own });
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     assert!(fleet.swaps.last().unwrap().1.replica(STANDBY).is_none());
 
     record_own_config(&mut fleet);
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Removed));
     assert!(fleet.state().instances.iter().all(|instance| instance.dbid != Dbid(2)));
 }
@@ -568,18 +570,18 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
 fn with_lost_standby() -> Fleet {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.done(&add_standby_request("smdw"));
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     record_own_config(&mut fleet);
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
 
     let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].in_sync = true);
     fleet.world.step(Input::CatalogConfig { config: own.clone() });
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet.lose_host("smdw");
 
     let own = next(&own, |new| new.replicas[1].in_sync = false);
     fleet.world.step(Input::CatalogConfig { config: own });
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet
 }
 
@@ -599,17 +601,17 @@ fn a_new_standby_is_created_while_the_host_of_the_old_one_is_lost() {
 
     // The configuration still names the old standby.
     assert!(fleet.denied(&other()).contains("there is a standby already, on host smdw"));
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     record_own_config(&mut fleet);
     fleet.done(&other());
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert!(fleet.swaps.last().unwrap().1.replica(InstanceId(0xC2)).is_some());
 
     record_own_config(&mut fleet);
 
     // The lost host is back, and removes its data.
     fleet.restore_host("smdw");
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(fleet.state().instances.iter().all(|instance| instance.dbid != Dbid(2)));
 }
 
@@ -620,7 +622,7 @@ fn a_manually_started_standby_is_removed_when_its_host_returns() {
     // forever.
     let mut fleet = with_lost_standby();
     fleet.done(&removal(STANDBY));
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     record_own_config(&mut fleet);
 
     let run = fleet.row(Dbid(2)).run;
@@ -628,7 +630,7 @@ fn a_manually_started_standby_is_removed_when_its_host_returns() {
     fake.run = run + 3;
     fake.done = run + 3;
     fleet.restore_host("smdw");
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Removed));
     assert!(fleet.state().instances.iter().all(|instance| instance.dbid != Dbid(2)));
 }
@@ -661,7 +663,7 @@ fn a_new_coordinator_continues_adding_a_standby() {
     fleet.done(&add_standby_request("smdw"));
     fleet.swaps.clear();
     fleet.restart(4, false);
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert!(fleet.swaps.last().unwrap().1.replica(STANDBY).is_some());
 
     let floor = DurableMark::NONE;

@@ -1,6 +1,8 @@
 //! Tests of the coordinator's service for instances: configurations, compare-and-swap, durability
 //! reports and refusals.
 
+use std::time::Duration;
+
 use outrigger_cluster::{Action, Event, Input};
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{Envelope, Message, RefusalReason, Role, SessionId, ShardConfig};
@@ -348,14 +350,14 @@ fn silent_connections_are_closed_and_idle_ones_get_keepalives() {
     let a = world.connect(A);
     let b = world.connect(B);
     for _ in 0..4 {
-        let due = world.coordinator.deadline().unwrap().since(world.now);
-        world.now = world.now.plus(due);
+        let due = world.coordinator.deadline().unwrap().span_since(world.now);
+        world.now = world.now.plus_span(due);
         world.step(Input::Tick);
         world.say(a, Message::Keepalive);
     }
 
     assert!(world.sent(a).contains(&Message::Keepalive));
-    world.pass(2_000);
+    world.pass(Duration::from_secs(2));
     assert!(world.is_closed(b) && !world.is_closed(a));
 
     let gone = Action::Event(Event::InstanceDisconnected { shard: SHARD, instance: B });

@@ -1,5 +1,7 @@
 //! Tests of stopping, starting and rebalancing a cluster, as a whole or host by host.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::{LossPolicy, Request, ShardCondition, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{Action, ClusterRunState, Dbid, DesiredState, Input, ProcessState};
@@ -17,7 +19,7 @@ fn stop_host(host: &str) -> Request {
 /// Submits a start, and returns what it waits for.
 fn waiting_start(fleet: &mut Fleet) -> String {
     let id = fleet.submit(Task::Start);
-    fleet.run(500);
+    fleet.run(Duration::from_millis(500));
     fleet.operation(id).waits.remove(0).text
 }
 
@@ -31,7 +33,7 @@ fn stop_order(fleet: &Fleet) -> Vec<Dbid> {
 fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
     let mut fleet = Fleet::unmirrored(4, 4);
     fleet.kill(dbid_of(2, Primary));
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
 
     let ClusterRunState::ShutDown { reason } = fleet.run_state() else {
         panic!("{:?}", fleet.run_state())
@@ -44,7 +46,7 @@ fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
     );
     assert_eq!(fleet.history("the cluster is down"), 1);
 
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert_eq!(fleet.history("the cluster is down"), 1, "once");
 }
 
@@ -52,15 +54,15 @@ fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
 fn without_mirrors_a_short_silence_shuts_nothing_down() {
     let mut fleet = Fleet::unmirrored(2, 2);
     fleet.fake(0, Primary).silent = true;
-    fleet.run(800);
+    fleet.run(Duration::from_millis(800));
     assert_eq!(fleet.run_state(), ClusterRunState::Running);
 
     fleet.fake(0, Primary).silent = false;
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.run_state(), ClusterRunState::Running);
 
     fleet.fake(0, Primary).silent = true;
-    fleet.run(1_500);
+    fleet.run(Duration::from_millis(1_500));
     assert!(matches!(fleet.run_state(), ClusterRunState::ShutDown { .. }));
 }
 
@@ -80,7 +82,7 @@ fn a_shutdown_that_failed_to_append_is_retried() {
     assert!(fleet.world.waiting.is_empty(), "not at once");
 
     fleet.applies = true;
-    fleet.run(500);
+    fleet.run(Duration::from_millis(500));
     assert!(matches!(fleet.run_state(), ClusterRunState::ShutDown { .. }));
 }
 
@@ -88,7 +90,7 @@ fn a_shutdown_that_failed_to_append_is_retried() {
 fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
     let mut fleet = Fleet::unmirrored(2, 2);
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet.bad = vec![(dbid_of(0, Primary), "the data directory is missing".to_owned())];
 
     let text = fleet.failures_of(Task::Start);
@@ -112,7 +114,7 @@ fn a_start_of_a_running_cluster_starts_the_instances_that_are_missing() {
     let mut fleet = Fleet::mirrored(2, 2);
     let mirror = dbid_of(0, Mirror);
     fleet.kill(mirror);
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(!fleet.running(mirror));
 
     fleet.submit(Task::Start);
@@ -126,7 +128,7 @@ fn a_start_waits_while_instances_are_still_stopping() {
     // stopping reported in its heartbeats that it was down, which shut the cluster down again.
     let mut fleet = Fleet::unmirrored(2, 2);
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(!fleet.run_state().is_running());
 
     fleet.fake(1, Primary).process = ProcessState::Running { pid: 7 };
@@ -135,7 +137,7 @@ fn a_start_waits_while_instances_are_still_stopping() {
 
     fleet.fake(1, Primary).process = ProcessState::Stopped;
     fleet.status("sdw2");
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(fleet.run_state().is_running());
 }
 
@@ -143,7 +145,7 @@ fn a_start_waits_while_instances_are_still_stopping() {
 fn a_start_asks_an_agent_again_that_disconnects_before_it_answers() {
     let mut fleet = Fleet::unmirrored(2, 2);
     fleet.done(&STOP);
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet.unresponsive.insert("sdw2".to_owned());
     assert!(waiting_start(&mut fleet).contains("sdw2 has not answered"));
 
@@ -158,7 +160,7 @@ fn a_start_asks_an_agent_again_that_disconnects_before_it_answers() {
 fn a_stop_stops_primaries_then_mirrors_then_the_coordinator() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&STOP);
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
 
     let downs = stop_order(&fleet);
     assert_eq!(downs.len(), 5, "{downs:?}");
@@ -174,10 +176,10 @@ fn a_stop_waits_for_a_lost_host_for_a_limited_time() {
     let mut fleet = Fleet::mirrored(2, 3);
     disconnect_agent(&mut fleet, "sdw1");
     fleet.done(&STOP);
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     assert!(fleet.running(dbid_of(1, Mirror)), "the lost host may still have a primary");
 
-    fleet.run(10_000);
+    fleet.run(Duration::from_secs(10));
     assert!(!fleet.running(dbid_of(1, Mirror)));
     assert!(stop_order(&fleet).contains(&Dbid(1)), "the coordinator stops, too");
 }
@@ -194,11 +196,11 @@ fn a_stop_reaches_a_host_that_reconnects() {
     let mut fleet = Fleet::mirrored(2, 3);
     disconnect_agent(&mut fleet, "sdw1");
     fleet.done(&STOP);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(!stop_order(&fleet).contains(&Dbid(1)));
 
     fleet.restore_host("sdw1");
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     let left: Vec<_> = fleet.fakes.keys().filter(|dbid| fleet.running(**dbid)).collect();
     assert!(left.is_empty(), "{left:?}");
     assert_eq!(stop_order(&fleet).last(), Some(&Dbid(1)), "the coordinator last");
@@ -210,11 +212,11 @@ fn a_new_coordinator_stops_no_cluster_before_it_knows_all_processes() {
     fleet.unreachable.insert("sdw1".to_owned());
     fleet.restart(4, false);
     fleet.done(&STOP);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(!stop_order(&fleet).contains(&Dbid(1)), "sdw1 has not been heard yet");
 
     fleet.restore_host("sdw1");
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     let left: Vec<_> = fleet.fakes.keys().filter(|dbid| fleet.running(**dbid)).collect();
     assert!(left.is_empty(), "{left:?}");
     assert_eq!(stop_order(&fleet).last(), Some(&Dbid(1)), "the coordinator last");
@@ -224,10 +226,10 @@ fn a_new_coordinator_stops_no_cluster_before_it_knows_all_processes() {
 fn a_coordinator_started_in_a_stopped_cluster_keeps_running() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&STOP);
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.restart(4, false);
     fleet.orders.clear();
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(!stop_order(&fleet).contains(&Dbid(1)), "{:?}", fleet.orders);
 
     fleet.done(&Request::Submit(Task::Start));
@@ -240,7 +242,7 @@ fn a_coordinator_started_in_a_stopped_cluster_keeps_running() {
 fn a_host_is_stopped_after_its_primaries_were_switched_over() {
     let mut fleet = Fleet::mirrored(4, 4);
     fleet.done(&stop_host("sdw1"));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.switchovers, [(instance_of(0, Primary), instance_of(0, Mirror))]);
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     assert!(!fleet.running(dbid_of(0, Primary)) && !fleet.running(dbid_of(3, Mirror)));
@@ -252,7 +254,7 @@ fn a_host_is_stopped_after_its_primaries_were_switched_over() {
 
     // It stays down until an administrator recovers it.
     fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(!fleet.running(dbid_of(0, Primary)));
 }
 
@@ -263,7 +265,7 @@ fn a_host_that_is_still_needed_is_not_stopped() {
     assert!(fleet.denied(&stop_host("cdw")).contains("no standby is in sync"));
 
     fleet.kill(dbid_of(0, Mirror));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     let text = fleet.denied(&stop_host("sdw1"));
     assert!(text.contains("content 0 would have no in-sync replica"), "{text}");
     assert!(fleet.running(dbid_of(0, Primary)) && fleet.running(dbid_of(3, Mirror)));
@@ -274,7 +276,7 @@ fn a_host_whose_primary_does_not_switch_over_is_not_stopped() {
     let mut fleet = Fleet::mirrored(4, 4);
     fleet.steps_down = false;
     let id = fleet.submit(Task::StopHost("sdw1".to_owned()));
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     assert!(fleet.denied(&stop_host("sdw2")).contains("(stop host sdw1) is still running"));
     assert!(
         fleet
@@ -292,7 +294,7 @@ fn a_host_stop_goes_on_without_its_command() {
     let mut fleet = Fleet::mirrored(4, 4);
     fleet.begin(&stop_host("sdw1"));
     fleet.world.step(Input::Closed(OPERATOR));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(!fleet.running(dbid_of(0, Primary)));
 }
 
@@ -317,7 +319,7 @@ fn a_failover_that_the_catalog_does_not_commit_stays_visible() {
     fleet.kill(dbid_of(0, Primary));
 
     for _ in 0..30 {
-        fleet.run(100);
+        fleet.run(Duration::from_millis(100));
         let shard = fleet.state().shards.into_iter().find(|row| row.shard == ShardId(0)).unwrap();
         assert_eq!(shard.condition, ShardCondition::Changing, "{}", shard.note);
     }
@@ -332,9 +334,9 @@ fn unbalanced() -> Fleet {
         fleet.kill(dbid_of(shard, Primary));
     }
 
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.done(&Request::Submit(Task::Recover(outrigger_cluster::admin::RecoverMode::Auto)));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!((0..4).all(|shard| fleet.note(shard) == "ok"));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     fleet
@@ -347,12 +349,12 @@ fn a_rebalance_switches_one_pair_at_a_time() {
     fleet.fakes.get_mut(&dbid_of(0, Mirror)).unwrap().quiet = true;
     assert_eq!(fleet.submit(Task::Rebalance), fleet.submit(Task::Rebalance));
 
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.switchovers.len(), 1, "{:?}", fleet.switchovers);
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
 
     fleet.fakes.get_mut(&dbid_of(0, Mirror)).unwrap().quiet = false;
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.switchovers.len(), 2, "{:?}", fleet.switchovers);
     assert!((0..4).all(|shard| fleet.primary(shard) == instance_of(shard, Primary)));
     assert!(fleet.done(&Request::Submit(Task::Rebalance)).contains("nothing has to be done"));
@@ -362,7 +364,7 @@ fn a_rebalance_switches_one_pair_at_a_time() {
 fn a_rebalance_skips_a_pair_that_is_not_in_sync_with_the_reason() {
     let mut fleet = unbalanced();
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     let text = fleet.failures_of(Task::Rebalance);
     assert!(text.contains("0 could not switch over: the replicas are not in sync"), "{text}");
     assert_eq!(fleet.primary(1), instance_of(1, Primary));
@@ -375,13 +377,13 @@ fn a_rebalance_waits_for_the_first_heartbeat_of_a_returned_replica() {
     let mut fleet = unbalanced();
     fleet.shrinks = false;
     fleet.fakes.get_mut(&dbid_of(0, Primary)).unwrap().silent = true;
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet.submit(Task::Rebalance);
-    fleet.run(500);
+    fleet.run(Duration::from_millis(500));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 
     fleet.fakes.get_mut(&dbid_of(0, Primary)).unwrap().silent = false;
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!((0..4).all(|shard| fleet.primary(shard) == instance_of(shard, Primary)));
 }
 
@@ -390,9 +392,9 @@ fn a_rebalance_skips_a_pair_that_stays_incomplete_and_continues() {
     let mut fleet = unbalanced();
     fleet.shrinks = false;
     fleet.fakes.get_mut(&dbid_of(0, Primary)).unwrap().silent = true;
-    fleet.run(1_000);
+    fleet.run(Duration::from_secs(1));
     fleet.done(&Request::Submit(Task::Rebalance));
-    fleet.run(25_000);
+    fleet.run(Duration::from_secs(25));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     assert_eq!(fleet.primary(1), instance_of(1, Primary));
     assert_eq!(fleet.history("0 could not switch over: not both replicas are up"), 1);
@@ -403,7 +405,7 @@ fn an_unresponsive_primary_delays_a_rebalance_only_for_a_while() {
     let mut fleet = unbalanced();
     fleet.refusing.insert(instance_of(0, Mirror));
     fleet.done(&Request::Submit(Task::Rebalance));
-    fleet.run(30_000);
+    fleet.run(Duration::from_secs(30));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     assert_eq!(fleet.primary(1), instance_of(1, Primary));
     assert_eq!(fleet.history("the primary has not stepped down"), 1);
@@ -415,7 +417,7 @@ fn a_rebalance_stops_while_a_switched_pair_is_not_in_sync() {
     let mut fleet = unbalanced();
     fleet.fakes.get_mut(&dbid_of(0, Mirror)).unwrap().quiet = true;
     fleet.done(&Request::Submit(Task::Rebalance));
-    fleet.run(45_000);
+    fleet.run(Duration::from_secs(45));
     assert_eq!(fleet.primary(1), instance_of(1, Mirror));
     assert_eq!(fleet.history("is not in sync again"), 1);
 }
@@ -425,7 +427,7 @@ fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_ti
     let mut fleet = unbalanced();
     fleet.fake(0, Mirror).quiet = true;
     fleet.submit(Task::Rebalance);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
 
     let mut alone = fleet.config(0);
     for replica in &mut alone.replicas {
@@ -440,7 +442,7 @@ fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_ti
         replica.excluded = !replica.in_sync;
     }
     fleet.change(0, &seen, excluding);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(fleet.config(0).version > seen.version.next());
     assert!(!fleet.config(0).is_excluded(instance_of(0, Mirror)));
 }
@@ -449,13 +451,13 @@ fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_ti
 fn a_stopped_cluster_is_neither_probed_nor_failed_over() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&STOP);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
 
     let pings = |fleet: &Fleet| {
         fleet.world.out.iter().filter(|out| matches!(out, Action::Ping { .. })).count()
     };
     let before = pings(&fleet);
-    fleet.run(5_000);
+    fleet.run(Duration::from_secs(5));
     assert_eq!(pings(&fleet), before);
 
     let promote = Request::Promote { shard: ShardId(0), loss: LossPolicy::None };

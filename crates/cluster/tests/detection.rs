@@ -1,6 +1,8 @@
 //! Tests of the failure detector: heartbeats, refused connections, lost connections and reports of
 //! agents.
 
+use std::time::Duration;
+
 use outrigger_cluster::{
     DetectOptions, Detector, DetectorAction, DetectorInput, FailureReason, Health, Heartbeat,
     InstancePhase, ReplicaProgress,
@@ -30,7 +32,7 @@ fn detected_after(world: &World, instance: InstanceId, began: u64) -> u64 {
 fn a_responding_instance_is_up_and_probed_each_interval() {
     let mut world = World::of(2);
     world.asked.clear();
-    world.run(10_000);
+    world.run(Duration::from_secs(10));
     assert_eq!((world.changes.len(), world.asked[&A].len()), (0, 100));
 }
 
@@ -51,7 +53,7 @@ fn a_lost_connection_and_one_refusal_prove_a_death() {
     world.tell(DetectorInput::Disconnected { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
 
-    world.run(2);
+    world.run(Duration::from_millis(2));
     assert_eq!(reason(world.health(A)), FailureReason::Refused);
     assert!(detected_after(&world, A, began) < 1);
 }
@@ -61,7 +63,7 @@ fn two_refusals_prove_a_death_and_the_second_probe_follows_at_once() {
     let mut world = World::of(2);
     let began = world.now;
     world.set(0, Answers::Refuses);
-    world.run(200);
+    world.run(Duration::from_millis(200));
     assert_eq!(reason(world.health(A)), FailureReason::Refused);
     assert!(detected_after(&world, A, began) <= 101);
 }
@@ -72,12 +74,12 @@ fn one_refusal_only_raises_suspicion() {
     world.tell(DetectorInput::ConnectionRefused { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
 
-    world.run(10);
+    world.run(Duration::from_millis(10));
     assert_eq!(world.health(A), Health::Up);
 
     // A second refusal long afterwards counts as a first one.
     world.tell(DetectorInput::ConnectionRefused { instance: A });
-    world.run(10);
+    world.run(Duration::from_millis(10));
     assert_eq!(world.health(A), Health::Up);
     assert!(world.dead().is_empty());
 }
@@ -105,7 +107,7 @@ fn a_process_that_has_connected_is_not_dead_for_the_exit_of_the_one_before() {
     let mut world = World::of(2);
     world.set(0, Answers::Refuses);
     world.tell(DetectorInput::Exited { instance: A, incarnation: None });
-    world.run(200);
+    world.run(Duration::from_millis(200));
     world.up(0, 2);
     world.tell(DetectorInput::Connected { instance: A });
     assert!(!world.health(A).is_dead(), "{:?}", world.health(A));
@@ -115,12 +117,12 @@ fn a_process_that_has_connected_is_not_dead_for_the_exit_of_the_one_before() {
 fn a_silent_instance_is_asked_as_soon_as_it_connects() {
     let mut world = World::of(2);
     world.set(0, Answers::Silent);
-    world.run(1_020);
+    world.run(Duration::from_millis(1_020));
     world.up(0, 2);
     world.tell(DetectorInput::Connected { instance: A });
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
 
-    world.run(1);
+    world.run(Duration::from_millis(1));
     assert_eq!(world.health(A), Health::Up);
 }
 
@@ -130,7 +132,7 @@ fn a_lost_connection_alone_proves_nothing() {
     world.tell(DetectorInput::Disconnected { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
     // It is probed at once, and responds.
-    world.run(1);
+    world.run(Duration::from_millis(1));
     assert_eq!(world.health(A), Health::Up);
 }
 
@@ -138,7 +140,7 @@ fn a_lost_connection_alone_proves_nothing() {
 fn an_answer_from_before_the_connection_was_lost_clears_no_suspicion() {
     let mut world = World::of(1);
     world.set(0, Answers::Silent);
-    world.run(100);
+    world.run(Duration::from_millis(100));
 
     let last = *world.asked[&A].last().unwrap();
     world.tell(DetectorInput::Disconnected { instance: A });
@@ -159,7 +161,7 @@ fn silence_means_suspect_at_half_the_timeout_and_dead_at_the_timeout() {
     let mut world = World::of(2);
     world.set(0, Answers::Silent);
     let heard = world.known(A).unwrap().last_heard.unwrap();
-    world.run(1_000);
+    world.run(Duration::from_secs(1));
 
     let changes: Vec<_> =
         world.changes.iter().map(|(time, _, health)| (time - heard.0, *health)).collect();
@@ -168,7 +170,7 @@ fn silence_means_suspect_at_half_the_timeout_and_dead_at_the_timeout() {
 
     // It is probed all the time, and responds again.
     world.up(0, 1);
-    world.run(101);
+    world.run(Duration::from_millis(101));
     assert_eq!(world.health(A), Health::Up);
 }
 
@@ -177,9 +179,9 @@ fn a_few_lost_datagrams_declare_nobody_dead() {
     let mut world = World::of(2);
     for _ in 0..50 {
         world.set(0, Answers::Silent);
-        world.run(300);
+        world.run(Duration::from_millis(300));
         world.up(0, 1);
-        world.run(100);
+        world.run(Duration::from_millis(100));
     }
     assert!(world.dead().is_empty(), "{:?}", world.changes);
 }
@@ -192,7 +194,7 @@ fn a_slow_instance_does_not_delay_others() {
 
     let began = world.now;
     world.asked.clear();
-    world.run(1_000);
+    world.run(Duration::from_secs(1));
     assert!(detected_after(&world, InstanceId(5), began) <= 101);
     assert!(detected_after(&world, InstanceId(3), began) <= 500);
 
@@ -205,8 +207,8 @@ fn a_slow_instance_does_not_delay_others() {
 fn a_suspended_coordinator_declares_nobody_dead() {
     // The coordinator was suspended for 30 s, and could not receive anything.
     let mut world = World::of(8);
-    world.sleep_through(30_000);
-    world.run(1_000);
+    world.sleep_through(Duration::from_secs(30));
+    world.run(Duration::from_secs(1));
     assert!(world.dead().is_empty(), "{:?}", world.changes);
     assert_eq!(world.detector.counters().own_stalls, 1);
 }
@@ -215,8 +217,8 @@ fn a_suspended_coordinator_declares_nobody_dead() {
 fn a_repeatedly_suspended_coordinator_declares_nobody_dead() {
     let mut world = World::of(8);
     for _ in 0..100 {
-        world.sleep_through(350);
-        world.run(1);
+        world.sleep_through(Duration::from_millis(350));
+        world.run(Duration::from_millis(1));
     }
     assert!(world.dead().is_empty(), "{:?}", world.changes);
 }
@@ -226,10 +228,10 @@ fn deaths_while_the_coordinator_was_suspended_are_detected_afterwards() {
     let mut world = World::of(8);
     world.set(0, Answers::Silent);
     world.set(1, Answers::Refuses);
-    world.sleep_through(30_000);
+    world.sleep_through(Duration::from_secs(30));
 
     let began = world.now;
-    world.run(1_000);
+    world.run(Duration::from_secs(1));
     assert_eq!(world.dead(), [A, B].into());
     assert!(detected_after(&world, B, began) <= 2);
     assert!(detected_after(&world, A, began) <= 501);
@@ -246,7 +248,7 @@ fn late_and_duplicate_heartbeats_have_no_effect() {
     world.set(0, Answers::Silent);
 
     for _ in 0..5 {
-        world.run(100);
+        world.run(Duration::from_millis(100));
         world.tell(DetectorInput::Heartbeat {
             from: A,
             heartbeat: Heartbeat { counter: old, ..beat(A, 1) },
@@ -261,12 +263,12 @@ fn late_and_duplicate_heartbeats_have_no_effect() {
 fn delayed_heartbeats_keep_nobody_alive() {
     let mut world = World::of(1);
     world.slow.insert(A, 2_000_000);
-    world.run(1_500);
+    world.run(Duration::from_millis(1_500));
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
 
     // The instance dies; its earlier responses arrive late, one by one.
     world.set(0, Answers::Silent);
-    world.run(3_000);
+    world.run(Duration::from_secs(3));
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
     assert_eq!(world.changes.len(), 2, "{:?}", world.changes);
 }
@@ -275,12 +277,12 @@ fn delayed_heartbeats_keep_nobody_alive() {
 fn a_heartbeat_counts_from_its_request_and_not_its_arrival() {
     let mut world = World::of(1);
     world.slow.insert(A, 300_000);
-    world.run(2_000);
+    world.run(Duration::from_secs(2));
     assert!(world.dead().is_empty());
 
     world.set(0, Answers::Silent);
     let began = world.now;
-    world.run(1_000);
+    world.run(Duration::from_secs(1));
     assert!(detected_after(&world, A, began) <= 500);
 }
 
@@ -288,10 +290,10 @@ fn a_heartbeat_counts_from_its_request_and_not_its_arrival() {
 fn heartbeats_within_the_timeout_count() {
     let mut world = World::of(1);
     world.slow.insert(A, 200_000);
-    world.run(5_000);
+    world.run(Duration::from_secs(5));
     assert!(world.dead().is_empty());
     world.slow.insert(A, 0);
-    world.run(100);
+    world.run(Duration::from_millis(100));
     assert_eq!(world.health(A), Health::Up);
 }
 
@@ -299,12 +301,12 @@ fn heartbeats_within_the_timeout_count() {
 fn an_unsolicited_heartbeat_is_refused_and_counted() {
     let mut world = World::of(1);
     world.set(0, Answers::Silent);
-    world.run(400);
+    world.run(Duration::from_millis(400));
     world.tell(DetectorInput::Heartbeat {
         from: A,
         heartbeat: Heartbeat { counter: 1 << 40, ..beat(A, 1) },
     });
-    world.run(200);
+    world.run(Duration::from_millis(200));
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
     assert_eq!((world.detector.counters().mismatches, &world.strangers[..]), (1, &[A][..]));
 }
@@ -321,7 +323,7 @@ fn a_heartbeat_of_another_cluster_shard_or_instance_is_refused_and_counted() {
     for beat in wrong {
         let mut world = World::of(1);
         world.set(0, Answers::With(beat));
-        world.run(1_000);
+        world.run(Duration::from_secs(1));
         assert_eq!(reason(world.health(A)), FailureReason::Silent);
         assert_eq!(world.detector.counters().mismatches, 10);
         // The alarm is raised only once.
@@ -333,15 +335,15 @@ fn a_heartbeat_of_another_cluster_shard_or_instance_is_refused_and_counted() {
 fn a_second_process_with_the_same_instance_id_is_detected() {
     let mut world = World::of(1);
     world.up(0, 2);
-    world.run(100);
+    world.run(Duration::from_millis(100));
     assert_eq!(world.detector.counters().restarts, 1);
 
     // The replaced process responds to newer probes.
     world.up(0, 1);
-    world.run(100);
+    world.run(Duration::from_millis(100));
     assert_eq!((world.strangers.clone(), world.health(A)), (vec![A], Health::Up));
 
-    world.run(1_000);
+    world.run(Duration::from_secs(1));
     assert_eq!(reason(world.health(A)), FailureReason::Silent);
 }
 
@@ -349,7 +351,7 @@ fn a_second_process_with_the_same_instance_id_is_detected() {
 fn a_late_heartbeat_of_an_exited_process_is_ignored() {
     let mut world = World::of(1);
     world.set(0, Answers::Silent);
-    world.run(100);
+    world.run(Duration::from_millis(100));
 
     let last = *world.asked[&A].last().unwrap();
     world.tell(DetectorInput::Exited { instance: A, incarnation: Some(1) });
@@ -362,7 +364,7 @@ fn a_late_heartbeat_of_an_exited_process_is_ignored() {
 
     // The new process is recognized.
     world.up(0, 2);
-    world.run(100);
+    world.run(Duration::from_millis(100));
     assert_eq!(world.health(A), Health::Up);
 }
 
@@ -370,7 +372,7 @@ fn a_late_heartbeat_of_an_exited_process_is_ignored() {
 fn an_exit_report_of_an_earlier_process_is_ignored() {
     let mut world = World::of(1);
     world.up(0, 2);
-    world.run(100);
+    world.run(Duration::from_millis(100));
     world.tell(DetectorInput::Exited { instance: A, incarnation: Some(1) });
     assert_eq!(world.health(A), Health::Up);
 }
@@ -380,7 +382,7 @@ fn an_exit_without_an_incarnation_counts_until_the_next_heartbeat() {
     let mut world = World::of(1);
     world.tell(DetectorInput::Exited { instance: A, incarnation: None });
     assert_eq!(reason(world.health(A)), FailureReason::Exited);
-    world.run(101);
+    world.run(Duration::from_millis(101));
     assert_eq!(world.health(A), Health::Up);
 }
 
@@ -388,7 +390,7 @@ fn an_exit_without_an_incarnation_counts_until_the_next_heartbeat() {
 fn a_restart_between_two_probes_is_detected() {
     let mut world = World::of(1);
     world.set(0, Answers::With(recovering(A, 2, Some(4096))));
-    world.run(100);
+    world.run(Duration::from_millis(100));
     let at = Some(Lsn(4096));
     assert_eq!(world.health(A), Health::Recovering { at, advancing: true });
     assert_eq!(world.detector.counters().restarts, 1);
@@ -399,13 +401,13 @@ fn recovery_that_advances_is_not_dead_however_long_it_takes() {
     let mut world = World::of(1);
     for block in 1..100_u64 {
         world.set(0, Answers::With(recovering(A, 2, Some(block * 4096))));
-        world.run(900);
+        world.run(Duration::from_millis(900));
         let at = Some(Lsn(block * 4096));
         assert_eq!(world.health(A), Health::Recovering { at, advancing: true });
     }
 
     world.up(0, 2);
-    world.run(100);
+    world.run(Duration::from_millis(100));
     assert_eq!(world.health(A), Health::Up);
     assert!(world.dead().is_empty());
 }
@@ -415,13 +417,13 @@ fn stalled_recovery_is_dead() {
     let mut world = World::of(1);
     world.set(0, Answers::With(recovering(A, 2, Some(4096))));
     let began = world.now;
-    world.run(3_000);
+    world.run(Duration::from_secs(3));
     assert_eq!(reason(world.health(A)), FailureReason::Stalled);
     assert!((2_000..=2_101).contains(&detected_after(&world, A, began)));
 
     // It makes progress after all.
     world.set(0, Answers::With(recovering(A, 2, Some(8192))));
-    world.run(100);
+    world.run(Duration::from_millis(100));
     let at = Some(Lsn(8192));
     assert_eq!(world.health(A), Health::Recovering { at, advancing: true });
 }
@@ -430,9 +432,9 @@ fn stalled_recovery_is_dead() {
 fn recovery_without_progress_reports_times_out_like_a_stalled_one() {
     let mut world = World::of(1);
     world.set(0, Answers::With(recovering(A, 2, None)));
-    world.run(1_900);
+    world.run(Duration::from_millis(1_900));
     assert!(!world.health(A).is_dead());
-    world.run(300);
+    world.run(Duration::from_millis(300));
     assert_eq!(reason(world.health(A)), FailureReason::Stalled);
 }
 
@@ -443,7 +445,7 @@ fn recovery_that_restarts_repeatedly_counts_as_stalled() {
     for incarnation in 2..40 {
         for block in 1..4_u64 {
             world.set(0, Answers::With(recovering(A, incarnation, Some(block * 4096))));
-            world.run(50);
+            world.run(Duration::from_millis(50));
         }
     }
     assert_eq!(reason(world.health(A)), FailureReason::Stalled);
@@ -454,7 +456,7 @@ fn recovery_that_briefly_reports_zero_is_not_dead() {
     let mut world = World::of(1);
     for lsn in [8192, 0, 0, 16_384, 0, 20_480] {
         world.set(0, Answers::With(recovering(A, 2, Some(lsn))));
-        world.run(300);
+        world.run(Duration::from_millis(300));
     }
     assert!(world.dead().is_empty());
     assert_eq!(world.known(A).unwrap().recovered_to, Some(Lsn(20_480)));
@@ -466,7 +468,7 @@ fn a_hanging_disk_fails_the_instance() {
     for (age, dead) in [(1_999_999, false), (2_000_000, true), (u64::MAX - 1, true)] {
         let slow = Heartbeat { probe_age_micros: Some(age), ..beat(A, 1) };
         world.set(0, Answers::With(slow));
-        world.run(100);
+        world.run(Duration::from_millis(100));
         assert_eq!(world.health(A).is_dead(), dead, "{age}");
     }
 
@@ -474,12 +476,12 @@ fn a_hanging_disk_fails_the_instance() {
 
     // The disk accepts writes again.
     world.up(0, 1);
-    world.run(100);
+    world.run(Duration::from_millis(100));
     assert_eq!(world.health(A), Health::Up);
 
     let stuck = Heartbeat { oldest_write_micros: Some(2_500_000), ..beat(A, 1) };
     world.set(0, Answers::With(stuck));
-    world.run(100);
+    world.run(Duration::from_millis(100));
     assert_eq!(reason(world.health(A)), FailureReason::Disk);
 }
 
@@ -488,7 +490,7 @@ fn run_with_progress(world: &mut World, answers: u64, turns: impl Fn(u64) -> u64
     let mut dead = Vec::new();
     for round in 0..answers {
         world.set(0, Answers::With(Heartbeat { liveness_counter: turns(round), ..beat(A, 1) }));
-        world.run(100);
+        world.run(Duration::from_millis(100));
         dead.push(world.health(A).is_dead());
     }
     dead
@@ -513,7 +515,7 @@ fn missing_progress_counters_and_restarts_make_nobody_stuck() {
     assert!(run_with_progress(&mut world, 60, |_| 0).iter().all(|dead| !dead));
     for incarnation in 2..8 {
         world.set(0, Answers::With(Heartbeat { liveness_counter: 7, ..beat(A, incarnation) }));
-        world.run(2_000);
+        world.run(Duration::from_secs(2));
         assert_eq!(world.health(A), Health::Up);
     }
 }
@@ -521,12 +523,12 @@ fn missing_progress_counters_and_restarts_make_nobody_stuck() {
 #[test]
 fn a_resumed_process_is_not_stuck() {
     let mut options = DetectOptions::default();
-    options.fts_probe_timeout_millis = 60_000;
+    options.fts_probe_timeout = Duration::from_secs(60);
     let mut world = World::with(1, options);
     assert!(run_with_progress(&mut world, 5, |round| 5 + round).iter().all(|dead| !dead));
 
     world.set(0, Answers::Silent);
-    world.run(20_000);
+    world.run(Duration::from_secs(20));
 
     // The thread that responds resumes first.
     assert!(run_with_progress(&mut world, 10, |_| 9).iter().all(|dead| !dead));
@@ -538,7 +540,7 @@ fn an_unknown_probe_age_declares_nobody_dead() {
     let mut world = World::of(1);
     let quiet = Heartbeat { probe_age_micros: None, oldest_write_micros: None, ..beat(A, 1) };
     world.set(0, Answers::With(quiet));
-    world.run(10_000);
+    world.run(Duration::from_secs(10));
     assert_eq!(world.health(A), Health::Up);
 }
 
@@ -546,7 +548,7 @@ fn an_unknown_probe_age_declares_nobody_dead() {
 fn an_instance_that_reports_its_failure_is_believed() {
     let mut world = World::of(1);
     world.set(0, Answers::With(Heartbeat { phase: InstancePhase::Down, ..beat(A, 1) }));
-    world.run(100);
+    world.run(Duration::from_millis(100));
     assert_eq!(reason(world.health(A)), FailureReason::Failed);
 }
 
@@ -559,17 +561,17 @@ fn a_new_instance_has_time_to_start() {
     world.set(3, Answers::Silent);
     world.watch(late);
     world.watch(never);
-    world.run(1_900);
+    world.run(Duration::from_millis(1_900));
     assert!(world.dead().is_empty());
 
     world.up(2, 1);
-    world.run(200);
+    world.run(Duration::from_millis(200));
     assert_eq!(world.health(late), Health::Up);
     assert_eq!(reason(world.health(never)), FailureReason::Silent);
 
     // From now on it is treated like any other instance.
     world.set(2, Answers::Refuses);
-    world.run(102);
+    world.run(Duration::from_millis(102));
     assert_eq!(reason(world.health(late)), FailureReason::Refused);
 }
 
@@ -596,7 +598,7 @@ fn an_unwatched_instance_is_neither_probed_nor_judged() {
     world.tell(DetectorInput::Unwatch { instance: A });
     world.set(0, Answers::Silent);
     world.asked.clear();
-    world.run(5_000);
+    world.run(Duration::from_secs(5));
     assert!(!world.asked.contains_key(&A) && world.dead().is_empty());
     assert_eq!(world.known(A), None);
 }
@@ -637,7 +639,7 @@ fn a_mirror_reports_when_it_last_heard_its_primary() {
     let mut world = World::of(1);
     let heard = Heartbeat { stream_age_micros: Some(40_000), ..beat(A, 1) };
     world.set(0, Answers::With(heard));
-    world.run(100);
+    world.run(Duration::from_millis(100));
     let known = world.known(A).unwrap();
     assert_eq!(known.primary_last_heard.unwrap().0 + 40_000, known.last_heard.unwrap().0);
 }
@@ -687,7 +689,7 @@ proptest! {
             let mut out = Vec::new();
             let event = match step {
                 Step::Pass(micros) => {
-                    now = now.plus(micros);
+                    now = now.plus_span(Duration::from_micros(micros));
                     DetectorInput::Tick
                 }
                 Step::Event(kind, instance, counter, incarnation) => {
@@ -706,7 +708,7 @@ proptest! {
                 let known = detector.observation(instance).unwrap();
                 prop_assert_eq!(known.health, health);
                 if let Health::Dead { reason: FailureReason::Silent, since } = health {
-                    prop_assert!(now.since(since) >= 500_000, "{:?} at {:?}", health, now);
+                    prop_assert!(now.span_since(since) >= Duration::from_millis(500), "{:?} at {:?}", health, now);
                 }
                 if let Health::Dead { since, .. } | Health::Suspect { since } = health {
                     prop_assert!(since <= now);
@@ -716,8 +718,8 @@ proptest! {
     }
 }
 
-fn idle_of(world: &World, instance: InstanceId, from: Micros) -> u64 {
-    world.detector.idle_micros(instance, from) / 1_000
+fn idle_millis(world: &World, instance: InstanceId, from: Micros) -> u128 {
+    world.detector.idle_for(instance, from).as_millis()
 }
 
 #[test]
@@ -726,14 +728,14 @@ fn an_instance_is_idle_until_it_makes_progress() {
     let mut heartbeat = beat(A, 1);
     heartbeat.phase = InstancePhase::Promoting;
     world.set(0, Answers::With(heartbeat));
-    world.run(5_000);
+    world.run(Duration::from_secs(5));
 
-    let idle = idle_of(&world, A, Micros(0));
+    let idle = idle_millis(&world, A, Micros(0));
     assert!((4_700..=5_000).contains(&idle), "{idle}");
 
     // Time before `from` does not count.
     let from = Micros(world.detector.awake().0 - 1_000_000);
-    assert!((800..=1_000).contains(&idle_of(&world, A, from)));
+    assert!((800..=1_000).contains(&idle_millis(&world, A, from)));
 
     // A restart, another phase and a further block all count as progress.
     for change in 0..4_u64 {
@@ -751,8 +753,8 @@ fn an_instance_is_idle_until_it_makes_progress() {
         }
 
         world.set(0, Answers::With(heartbeat));
-        world.run(1_000);
-        let idle = idle_of(&world, A, Micros(0));
+        world.run(Duration::from_secs(1));
+        let idle = idle_millis(&world, A, Micros(0));
         assert!((700..=1_000).contains(&idle), "{change}: {idle}");
     }
 
@@ -760,12 +762,12 @@ fn an_instance_is_idle_until_it_makes_progress() {
     // instance.
     heartbeat.phase = InstancePhase::Primary;
     world.set(0, Answers::With(heartbeat));
-    world.run(20_000);
-    assert_eq!(idle_of(&world, A, Micros(0)), 0);
+    world.run(Duration::from_secs(20));
+    assert_eq!(idle_millis(&world, A, Micros(0)), 0);
 
     world.set(0, Answers::With(recovering(A, 2, Some(1))));
-    world.run(20_000);
-    assert_eq!(idle_of(&world, A, Micros(0)), 0);
+    world.run(Duration::from_secs(20));
+    assert_eq!(idle_millis(&world, A, Micros(0)), 0);
 }
 
 #[test]
@@ -774,8 +776,8 @@ fn silence_does_not_count_as_idle_time() {
     let mut heartbeat = beat(A, 1);
     heartbeat.phase = InstancePhase::Promoting;
     world.set(0, Answers::With(heartbeat));
-    world.run(1_000);
+    world.run(Duration::from_secs(1));
     world.set(0, Answers::Silent);
-    world.run(30_000);
-    assert!(idle_of(&world, A, Micros(0)) <= 1_000);
+    world.run(Duration::from_secs(30));
+    assert!(idle_millis(&world, A, Micros(0)) <= 1_000);
 }

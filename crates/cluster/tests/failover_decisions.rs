@@ -1,5 +1,7 @@
 //! Tests of the failover decision: one for each row of the table in `docs/design/failover.md`.
 
+use std::time::Duration;
+
 use outrigger_cluster::{
     CatalogTrust, Decision, DetectOptions, DetectorInput, FailureReason, Health, Heartbeat,
     Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer, decide_failover,
@@ -41,8 +43,8 @@ fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
         durable: Some(Lsn(8192)),
         attempts: 0,
         below_floor: false,
-        idle_micros: 0,
-        isolated_micros: 0,
+        idle_for: Duration::ZERO,
+        isolated_for: Duration::ZERO,
     }
 }
 
@@ -116,27 +118,28 @@ fn the_mirror_of_an_exited_primary_is_promoted() {
 
 #[test]
 fn the_mirror_of_a_primary_that_answers_and_never_serves_is_promoted() {
-    let case = |idle_micros| {
+    let case = |idle_for| {
         let mut case = Case::of(UP, UP);
-        case.replicas[0].idle_micros = idle_micros;
+        case.replicas[0].idle_for = idle_for;
         case
     };
-    assert_eq!(case(9_999_999).decide(), Decision::Nothing);
-    assert_eq!(case(10_000_000).decide(), PROMOTE_B);
-    assert_eq!(case(u64::MAX).decide(), PROMOTE_B);
+    assert_eq!(case(Duration::from_micros(9_999_999)).decide(), Decision::Nothing);
+    assert_eq!(case(Duration::from_secs(10)).decide(), PROMOTE_B);
+    assert_eq!(case(Duration::MAX).decide(), PROMOTE_B);
 
     // S9: a switchover through the mirror is only for a primary that the coordinator cannot reach.
-    let hears = case(10_000_000).mirror(|mirror| mirror.primary_last_heard = Some(ago(1)));
+    let hears =
+        case(Duration::from_secs(10)).mirror(|mirror| mirror.primary_last_heard = Some(ago(1)));
     assert_eq!(hears.decide(), PROMOTE_B);
 
     // S3, S6 and S8 still apply.
     let mut lacks = Case::out_of_sync(UP, UP);
-    lacks.replicas[0].idle_micros = 10_000_000;
+    lacks.replicas[0].idle_for = Duration::from_secs(10);
     assert!(matches!(lacks.decide(), Decision::DoubleFault { .. }));
 
-    let below = case(10_000_000).mirror(|mirror| mirror.below_floor = true);
+    let below = case(Duration::from_secs(10)).mirror(|mirror| mirror.below_floor = true);
     assert!(matches!(below.decide(), Decision::DoubleFault { .. }));
-    let mut unproved = case(10_000_000);
+    let mut unproved = case(Duration::from_secs(10));
     unproved.proof = CatalogTrust::Unverified;
     assert!(matches!(unproved.decide(), Decision::Unverified { .. }));
 }
@@ -144,7 +147,7 @@ fn the_mirror_of_a_primary_that_answers_and_never_serves_is_promoted() {
 #[test]
 fn without_mirrors_a_primary_that_does_not_serve_yet_takes_nothing_down() {
     let mut case = Case::of(UP, UP);
-    case.replicas[0].idle_micros = u64::MAX;
+    case.replicas[0].idle_for = Duration::MAX;
     case.mirrors = Mirrors::Absent;
     case.config.replicas.truncate(1);
     case.replicas.truncate(1);
@@ -153,7 +156,7 @@ fn without_mirrors_a_primary_that_does_not_serve_yet_takes_nothing_down() {
 
 #[test]
 fn an_idle_mirror_is_healthy() {
-    let idle = Case::of(UP, UP).mirror(|mirror| mirror.idle_micros = u64::MAX);
+    let idle = Case::of(UP, UP).mirror(|mirror| mirror.idle_for = Duration::MAX);
     assert_eq!(idle.decide(), Decision::Nothing);
 }
 
@@ -467,7 +470,7 @@ fn shard(n: u128) -> ShardConfig {
 fn until_decided(world: &mut World, config: &ShardConfig, millis: u64) -> (u64, Decision) {
     let before = decided(world, config);
     for passed in 1..=millis {
-        world.run(1);
+        world.run(Duration::from_millis(1));
         let now = decided(world, config);
         if now != before {
             return (passed, now);
@@ -524,7 +527,7 @@ fn an_isolated_coordinator_promotes_nobody_then_or_afterwards() {
     world.set(1, Answers::Silent);
 
     for _ in 0..3_000 {
-        world.run(1);
+        world.run(Duration::from_millis(1));
         let decision = decided(&world, &config);
         assert!(!matches!(decision, Decision::Promote { .. }), "{decision:?}");
     }
@@ -535,7 +538,7 @@ fn an_isolated_coordinator_promotes_nobody_then_or_afterwards() {
     world.up(1, 1);
 
     for _ in 0..1_000 {
-        world.run(1);
+        world.run(Duration::from_millis(1));
         let decision = decided(&world, &config);
         assert!(!matches!(decision, Decision::Promote { .. }), "{decision:?}");
     }
@@ -553,7 +556,7 @@ fn five_pairs_are_decided_independently() {
     world.set(6, Answers::With(recovering(InstanceId(6), 2, Some(4096)))); // shard 3: the primary restarts
     world.set(8, Answers::Refuses); // shard 4: both are lost
     world.set(9, Answers::Refuses);
-    world.run(102);
+    world.run(Duration::from_millis(102));
 
     let wanted = [
         Decision::Nothing,
@@ -607,8 +610,8 @@ prop_compose! {
             durable: durable.map(Lsn),
             attempts,
             below_floor,
-            idle_micros,
-            isolated_micros,
+            idle_for: Duration::from_micros(idle_micros),
+            isolated_for: Duration::from_micros(isolated_micros),
         }
     }
 }
@@ -651,8 +654,8 @@ proptest! {
             Some(PrimaryChange::Switchover { answer: SwitchoverAnswer::SteppedDown, .. })
         );
         // An instance that answers but never serves counts as dead.
-        let idle = configured && all[0].health == UP && all[0].idle_micros >= 10_000_000;
-        let isolated = all[0].health == UP && all[0].isolated_micros >= 1_000_000;
+        let idle = configured && all[0].health == UP && all[0].idle_for >= Duration::from_secs(10);
+        let isolated = all[0].health == UP && all[0].isolated_for >= Duration::from_secs(1);
         let stands = if idle || isolated { dead(FailureReason::NotServing) } else { all[0].health };
         let primary = watched[0].then_some(stands);
         match decide_failover(&shard_view, &DetectOptions::default()) {

@@ -4,6 +4,8 @@
 //! never returned. The durable floors were in the coordinator's memory only, so the mirror was
 //! promoted.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::{CaveatKind, RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{Dbid, DesiredState, ExitCause, placement};
@@ -51,7 +53,7 @@ fn after_power_failure(mirror_lsn: u64) -> Fleet {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.fake(0, Primary).durable = WRITTEN;
     fleet.fake(0, Mirror).durable = WRITTEN;
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     fleet.fake(0, Primary).silent = true;
     fleet.fake(0, Mirror).durable = mirror_lsn;
     fleet.restart(4, false);

@@ -4,8 +4,9 @@
 //! runs again a second later, and the journal still knows the signal.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use outrigger_wal::{InstanceId, ShardId};
+use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use super::{
     ClusterState, Incident, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
@@ -17,9 +18,9 @@ use crate::placement::CATALOG;
 use crate::placement::Role;
 
 /// How long an event waits for its cause. A failover is often faster than the agent's report.
-const CAUSE_MICROS: u64 = 300_000;
+const CAUSE_WAIT: Duration = Duration::from_millis(300);
 /// How long after the death of a primary its replacement counts as a failover.
-const DEATH_MICROS: u64 = 2_000_000;
+const DEATH_WINDOW: Duration = Duration::from_secs(2);
 
 /// An event for the logs and the history.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,7 +41,7 @@ pub struct Journal {
     causes: BTreeMap<Dbid, Cause>,
     pending: Vec<PendingEvent>,
     /// When primaries were declared dead, if that was recently.
-    deaths: BTreeMap<InstanceId, u64>,
+    deaths: BTreeMap<InstanceId, Micros>,
 }
 
 /// Where a cause comes from. A later variant says more.
@@ -60,7 +61,7 @@ type Cause = (Source, String);
 
 #[derive(Debug)]
 struct PendingEvent {
-    due_micros: u64,
+    due_at: Micros,
     shard: ShardId,
     kind: EventKind,
     /// The notice; its text is the name of the instance so far.
@@ -78,8 +79,8 @@ enum EventKind {
 }
 
 impl Journal {
-    /// Takes the present state, at a time in microseconds UTC. Returns the events that are due.
-    pub fn observe(&mut self, state: ClusterState, utc_micros: u64) -> Vec<Notice> {
+    /// Takes the present state, at a time since the Unix epoch. Returns the events that are due.
+    pub fn observe(&mut self, state: ClusterState, utc: Micros) -> Vec<Notice> {
         let previous = self.previous.take();
         let now = Index::new(&state);
         let subjects = subjects(&state, &now);
@@ -87,19 +88,19 @@ impl Journal {
         let mut known = std::mem::take(&mut self.incidents);
         for subject in subjects {
             let incident = known.remove(&subject).unwrap_or_else(|| Incident {
-                since_seconds: utc_micros / 1_000_000,
+                since_seconds: utc.span_since(Micros(0)).as_secs(),
                 is_inherited: previous.is_none(),
                 cause: String::new(),
             });
             self.incidents.insert(subject, incident);
         }
 
-        self.deaths.retain(|_, died_at| utc_micros.saturating_sub(*died_at) < DEATH_MICROS);
+        self.deaths.retain(|_, died_at| utc.span_since(*died_at) < DEATH_WINDOW);
         let before = previous.as_ref().map(Index::new);
         self.find_causes(&state, &now, before.as_ref());
         if let Some(before) = &before {
             for shard in &state.shards {
-                self.find_events(shard, before, &now, utc_micros.saturating_add(CAUSE_MICROS));
+                self.find_events(shard, before, &now, utc.plus_span(CAUSE_WAIT));
             }
         }
 
@@ -114,7 +115,7 @@ impl Journal {
         }
 
         self.previous = Some(state);
-        let due = self.pending.partition_point(|event| event.due_micros <= utc_micros);
+        let due = self.pending.partition_point(|event| event.due_at <= utc);
         let due: Vec<_> = self.pending.drain(..due).collect();
         due.into_iter().filter_map(|event| self.finish(event)).collect()
     }
@@ -131,11 +132,11 @@ impl Journal {
     }
 
     /// Records that an instance was declared dead. It may answer again before a state shows that.
-    pub fn record_death(&mut self, instance: InstanceId, utc_micros: u64) {
+    pub fn record_death(&mut self, instance: InstanceId, utc: Micros) {
         // A mirror may be restarted, serve as primary and step down, all within a second.
         let mut shards = self.previous.iter().flat_map(|state| &state.shards);
         if shards.any(|shard| shard.primary == instance) {
-            self.deaths.insert(instance, utc_micros);
+            self.deaths.insert(instance, utc);
         }
     }
 
@@ -181,7 +182,7 @@ impl Journal {
         shard: &ShardState,
         before: &Index<'_>,
         now: &Index<'_>,
-        due_micros: u64,
+        due_at: Micros,
     ) {
         let Some(old) = before.shards.get(&shard.shard) else { return };
         let mut add = |id: InstanceId, kind| {
@@ -205,7 +206,7 @@ impl Journal {
             }
 
             let cause = symptom.map(|text| (Source::PastSymptom, text.to_owned()));
-            self.pending.push(PendingEvent { due_micros, shard: shard.shard, kind, notice, cause });
+            self.pending.push(PendingEvent { due_at, shard: shard.shard, kind, notice, cause });
         };
 
         if old.primary != shard.primary

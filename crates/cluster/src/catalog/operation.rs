@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::time::Duration;
 
 use outrigger_wal::InstanceId;
 use serde::{Deserialize, Serialize};
@@ -170,7 +171,12 @@ impl Operation {
     /// Returns whether it would disturb the cluster long after its administrator has left.
     pub(crate) fn is_stale(&self, utc_micros: u64) -> bool {
         self.kind == OperationKind::Maintenance
-            && utc_micros.saturating_sub(self.progressed_at) >= STALE_MINUTES * 60_000_000
+            && self.stalled_for(utc_micros) >= Duration::from_secs(STALE_MINUTES * 60)
+    }
+
+    /// Returns the time since the operation last recorded progress.
+    pub(crate) const fn stalled_for(&self, utc_micros: u64) -> Duration {
+        Duration::from_micros(utc_micros.saturating_sub(self.progressed_at))
     }
 
     pub(crate) fn finished(self, outcome: Outcome) -> Self {

@@ -91,16 +91,8 @@ pub enum AutoRejoin {
     After(Duration),
 }
 
-impl AutoRejoin {
-    /// Returns the time in milliseconds, or `None` if replicas wait for an administrator.
-    #[must_use]
-    pub fn millis(self) -> Option<u64> {
-        match self {
-            Self::Manual => None,
-            Self::After(time) => Some(millis(time)),
-        }
-    }
-}
+/// The number under which a catalog stores [`AutoRejoin::Manual`]. Other numbers are milliseconds.
+const MANUAL_REJOIN: u64 = u64::MAX;
 
 impl SettingValue for AutoRejoin {
     const UNIT: &'static str = "`manual`, `immediate` or `after 30s`";
@@ -125,11 +117,14 @@ impl SettingValue for AutoRejoin {
     }
 
     fn to_number(&self) -> u64 {
-        self.millis().unwrap_or(u64::MAX)
+        match *self {
+            Self::Manual => MANUAL_REJOIN,
+            Self::After(delay) => millis(delay),
+        }
     }
 
     fn from_number(number: u64) -> Option<Self> {
-        Some(if number == u64::MAX { Self::Manual } else { Self::After(ms(number)) })
+        Some(if number == MANUAL_REJOIN { Self::Manual } else { Self::After(ms(number)) })
     }
 }
 

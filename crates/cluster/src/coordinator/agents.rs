@@ -9,6 +9,7 @@
 //! [`super::instance_specs`] derives the specifications from the catalog.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_replica::{Denial, DenialReason};
@@ -23,10 +24,10 @@ use crate::catalog::tables::{Dbid, Instance};
 use crate::failover::detect;
 
 /// The pause before unaccepted specifications are sent again.
-const RETRY_MICROS: u64 = 1_000_000;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a shutdown waits for an agent to connect and report its instances.
-const RECONNECT_MICROS: u64 = 10_000_000;
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The specifications for each host.
 pub(super) type HostSpecs = Vec<(String, Vec<(Dbid, InstanceSpec)>)>;
@@ -249,7 +250,7 @@ impl Agents {
             Some(agent) => agent.connection_changed,
             None => self.epoch_start,
         };
-        Some(since.plus(RECONNECT_MICROS))
+        Some(since.plus_span(RECONNECT_TIMEOUT))
     }
 
     /// Returns whether any instance other than the coordinators is known to have a process.
@@ -320,7 +321,7 @@ impl Agents {
         for (host, agent) in self.hosts.iter_mut().filter(|(_, agent)| agent.connected) {
             let Some(sent) = &mut agent.sent else { continue };
             let was_just_sent =
-                sent.sent_at.is_some_and(|sent_at| now.since(sent_at) < RETRY_MICROS);
+                sent.sent_at.is_some_and(|sent_at| now.span_since(sent_at) < RETRY_PAUSE);
             if sent.confirmed || was_just_sent {
                 continue;
             }
@@ -342,7 +343,7 @@ impl Agents {
         let connected = self.hosts.values().filter(|agent| agent.connected);
         let sent = connected.filter_map(|agent| agent.sent.as_ref());
         sent.filter(|sent| !sent.confirmed)
-            .filter_map(|sent| Some(sent.sent_at?.plus(RETRY_MICROS)))
+            .filter_map(|sent| Some(sent.sent_at?.plus_span(RETRY_PAUSE)))
             .chain(self.specs_expire)
             .min()
     }

@@ -1,6 +1,8 @@
 //! Catalog changes from the request to the answer. No request is answered before the catalog has
 //! decided it.
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
 use outrigger_wal::ShardId;
 
@@ -12,7 +14,7 @@ use crate::catalog::tables::{Dbid, truncate_text};
 use crate::catalog::{Change, Ticket};
 
 /// The pause before a change of primary is proposed again after the catalog accepted no change.
-pub(super) const RETRY_MICROS: u64 = 200_000;
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Coordinator {
     /// Appends a change to the catalog's log. Returns false if it cannot be written, or if too many
@@ -97,10 +99,10 @@ impl Coordinator {
             // The requester repeats a compare-and-swap itself.
             Some(PendingRecord::Swap { .. } | PendingRecord::Reports) | None => {}
             Some(PendingRecord::FailOver { shard }) => {
-                self.primary_changes.back_off(shard, self.now.plus(RETRY_MICROS));
+                self.primary_changes.back_off(shard, self.now.plus_span(RETRY_PAUSE));
             }
             Some(PendingRecord::ShutDown) => {
-                self.primary_changes.back_off_all(self.now.plus(RETRY_MICROS));
+                self.primary_changes.back_off_all(self.now.plus_span(RETRY_PAUSE));
             }
             Some(PendingRecord::MarkUnverified | PendingRecord::MarkVerified) => {
                 self.verification.back_off(self.now)

@@ -245,13 +245,13 @@ impl Coordinator {
             .into());
         }
 
-        let served_micros = self.catalog.served_micros(self.now);
-        if served_micros < self.options.silence_millis.saturating_mul(1000) {
+        let served = self.catalog.served_for(self.now);
+        if served < self.options.silence {
             return Err(format!(
                 "the coordinator has served for only {} ms, and a running primary may take {} ms \
                  to connect; ask again then",
-                served_micros / 1000,
-                self.options.silence_millis
+                served.as_millis(),
+                self.options.silence.as_millis()
             )
             .into());
         }

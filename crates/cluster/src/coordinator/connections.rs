@@ -4,6 +4,7 @@
 //! an instance gets keepalives, and a silent one is to be closed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, Message, Role, SessionId, ShardConfig};
 use outrigger_replica::LinkId;
@@ -46,8 +47,8 @@ pub(super) struct Connections {
     open: BTreeMap<LinkId, Connection>,
     /// The replicas of the catalog that are connected to the coordinator's own replica.
     catalog_replicas: BTreeSet<InstanceId>,
-    silence_micros: u64,
-    quiet_micros: u64,
+    silence: Duration,
+    quiet: Duration,
 }
 
 impl Connection {
@@ -62,8 +63,8 @@ impl Connections {
         Self {
             open: BTreeMap::new(),
             catalog_replicas: BTreeSet::new(),
-            silence_micros: options.silence_millis.saturating_mul(1000),
-            quiet_micros: options.quiet_millis.saturating_mul(1000),
+            silence: options.silence,
+            quiet: options.quiet,
         }
     }
 
@@ -119,7 +120,7 @@ impl Connections {
         }
         self.open.values().any(|connection| {
             connection.is_to(shard, instance)
-                && now.since(connection.last_received) < self.silence_micros
+                && now < connection.last_received.plus_span(self.silence)
         })
     }
 
@@ -195,9 +196,9 @@ impl Connections {
         let mut silent = Vec::new();
         let mut idle = Vec::new();
         for (id, connection) in self.instances() {
-            if now.since(connection.last_received) >= self.silence_micros {
+            if now >= connection.last_received.plus_span(self.silence) {
                 silent.push(id);
-            } else if now.since(connection.last_sent) >= self.quiet_micros {
+            } else if now >= connection.last_sent.plus_span(self.quiet) {
                 idle.push(id);
             }
         }
@@ -207,8 +208,8 @@ impl Connections {
     /// Returns when the next connection is silent or idle for too long.
     pub(super) fn deadline(&self) -> Option<Micros> {
         let due = self.instances().map(|(_, connection)| {
-            let silent = connection.last_received.plus(self.silence_micros);
-            silent.min(connection.last_sent.plus(self.quiet_micros))
+            let silent = connection.last_received.plus_span(self.silence);
+            silent.min(connection.last_sent.plus_span(self.quiet))
         });
         due.min()
     }

@@ -4,6 +4,7 @@
 //! adds what follows only from the heartbeats and the catalog together.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use outrigger_net::ShardConfig;
 use outrigger_replica::Register;
@@ -177,7 +178,7 @@ impl Detection {
         let last_heard = self.observation(instance).and_then(|observation| observation.last_heard);
         let limit = self.options().interval().saturating_mul(3) / 2;
         self.link_only.contains_key(&instance)
-            || last_heard.is_none_or(|heard_at| now.since(heard_at) > limit)
+            || last_heard.is_none_or(|heard_at| now.span_since(heard_at) > limit)
     }
 
     pub(super) fn heard_over_link(&mut self, instance: InstanceId) {
@@ -219,11 +220,11 @@ impl Detection {
         register: &Register,
     ) -> Vec<ReplicaView> {
         let mut replicas = ReplicaView::of_shard(&self.detector, config);
-        let idle_micros = self.idle_micros(shard, config);
+        let idle_for = self.idle_for(shard, config);
         let flapping = self.flapping_mirror(config);
         for replica in &mut replicas {
             if replica.instance == config.primary {
-                replica.idle_micros = idle_micros;
+                replica.idle_for = idle_for;
             }
             if let Some(flapping) = flapping
                 && flapping.replica == replica.instance
@@ -247,7 +248,7 @@ impl Detection {
 
     /// Returns how long the recorded primary has answered without starting to serve. The time
     /// before it became primary does not count, nor does that in which it waits for the floor.
-    fn idle_micros(&mut self, shard: ShardId, config: &ShardConfig) -> u64 {
+    fn idle_for(&mut self, shard: ShardId, config: &ShardConfig) -> Duration {
         let now = self.detector.awake();
         let is_excused = self.waits_for_floor(config);
         let (known_epoch, since) = self.epochs.entry(shard).or_insert((config.epoch, now));
@@ -256,17 +257,17 @@ impl Detection {
             *since = now;
         }
 
-        self.detector.idle_micros(config.primary, *since)
+        self.detector.idle_for(config.primary, *since)
     }
 
     /// Records whether the primary of a shard is isolated, and returns for how long it has been.
-    pub(super) fn isolated_micros(&mut self, shard: ShardId, is_isolated: bool) -> u64 {
+    pub(super) fn isolated_for(&mut self, shard: ShardId, is_isolated: bool) -> Duration {
         let now = self.detector.awake();
         if !is_isolated {
             self.isolated_since.remove(&shard);
-            return 0;
+            return Duration::ZERO;
         }
-        now.since(*self.isolated_since.entry(shard).or_insert(now))
+        now.span_since(*self.isolated_since.entry(shard).or_insert(now))
     }
 
     /// Returns whether an instance is the recorded primary and answers, but does not start to
@@ -278,7 +279,7 @@ impl Detection {
         config: &ShardConfig,
     ) -> bool {
         let limit = self.options().serve_within();
-        config.primary == instance && self.idle_micros(shard, config) >= limit
+        config.primary == instance && self.idle_for(shard, config) >= limit
     }
 
     /// Begins a new count of the attempts of a mirror to connect.

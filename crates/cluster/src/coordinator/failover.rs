@@ -8,13 +8,15 @@
 //! Instances without agents have no rows in the catalog. Their shards are watched through
 //! connections only, and an administrator fails them over.
 
+use std::time::Duration;
+
 use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::{Message, ShardConfig};
 use outrigger_node::settings::millis;
 use outrigger_replica::{Conflict, Initiator};
 use outrigger_wal::{InstanceId, ShardId};
 
-use super::catalog_writes::RETRY_MICROS;
+use super::catalog_writes::RETRY_PAUSE;
 use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
 use super::verification::VerificationRecord;
@@ -90,10 +92,9 @@ impl Coordinator {
         let Some(config) = register.config() else { return Decision::Nothing };
 
         let mut replicas = self.detection.replica_views(shard, config, &register);
-        let isolated_micros =
-            self.detection.isolated_micros(shard, self.is_isolated(shard, config));
+        let isolated_for = self.detection.isolated_for(shard, self.is_isolated(shard, config));
         for primary in replicas.iter_mut().filter(|replica| replica.instance == config.primary) {
-            primary.isolated_micros = isolated_micros;
+            primary.isolated_for = isolated_for;
         }
 
         let catalog_trust =
@@ -116,7 +117,7 @@ impl Coordinator {
         let grace = self.detection.options().mirror_grace();
         let lacks_stream = |mirror| {
             let Some(heartbeat) = heartbeat_of(mirror) else { return false };
-            heartbeat.stream_age_micros.is_none_or(|age| age >= grace)
+            heartbeat.stream_age_micros.is_none_or(|age| Duration::from_micros(age) >= grace)
         };
 
         let is_cut_off = !self.is_reachable(shard, config.primary) || self.awaits_answer(shard);
@@ -253,7 +254,7 @@ impl Coordinator {
             }
             out.push(Action::Event(Event::FailoverStarted { shard, to }));
         } else {
-            self.primary_changes.back_off(shard, self.now.plus(RETRY_MICROS));
+            self.primary_changes.back_off(shard, self.now.plus_span(RETRY_PAUSE));
         }
     }
 
@@ -265,10 +266,10 @@ impl Coordinator {
                 self.primary_changes.complete(shard);
                 return;
             }
-            Err(CatalogError::Conflict(Conflict::VersionMoved { .. })) => 0,
+            Err(CatalogError::Conflict(Conflict::VersionMoved { .. })) => Duration::ZERO,
             Err(_) => self.detection.options().timeout(),
         };
-        self.primary_changes.back_off(shard, self.now.plus(pause));
+        self.primary_changes.back_off(shard, self.now.plus_span(pause));
     }
 
     /// S9: asks the primary, directly or through its mirror, to switch over to `to`.
@@ -315,7 +316,7 @@ impl Coordinator {
 
         let change = Change::SetRunState(ClusterRunState::ShutDown { reason });
         if !self.append(change, PendingRecord::ShutDown, out) {
-            self.primary_changes.back_off(shard, self.now.plus(RETRY_MICROS));
+            self.primary_changes.back_off(shard, self.now.plus_span(RETRY_PAUSE));
         }
     }
 }

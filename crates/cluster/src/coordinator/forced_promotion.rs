@@ -240,12 +240,12 @@ impl Coordinator {
         let link = link.filter(|_| self.is_reachable(shard, primary));
         let Some(link) = link else { return Err(self.not_stepped_down(primary).into()) };
 
-        let timeout_millis = millis(self.catalog.settings().switchover_timeout);
-        let deadline = self.now.plus(timeout_millis.saturating_mul(2000));
+        let timeout = self.catalog.settings().switchover_timeout;
+        let deadline = self.now.plus_span(timeout.saturating_mul(2));
         let request =
             StepDownRequest { requester, primary, epoch, deadline, stepped_down_at: None };
         self.step_downs.insert(shard, request);
-        self.send(link, Message::StepDown { to, timeout_millis }, out);
+        self.send(link, Message::StepDown { to, timeout_millis: millis(timeout) }, out);
         Ok(())
     }
 

@@ -81,6 +81,7 @@ mod vote_placement;
 mod votes;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use agents::Agents;
 use caveats::Caveats;
@@ -105,15 +106,15 @@ use crate::failover::detect::{self, DetectOptions};
 pub use crate::placement::CATALOG;
 pub use event::{Action, AlarmKind, Event, Input};
 
-/// Options of a coordinator. Times are in milliseconds.
+/// Options of a coordinator.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct CoordinatorOptions {
     /// How long an instance may be silent before its connection is closed. Instances send something
-    /// every second. Default 3,000.
-    pub silence_millis: u64,
-    /// The interval of keepalives on an idle connection to an instance. Default 500.
-    pub quiet_millis: u64,
+    /// every second. Default 3 s.
+    pub silence: Duration,
+    /// The interval of keepalives on an idle connection to an instance. Default 500 ms.
+    pub quiet: Duration,
     /// The number of replicas of a shard. Further ones may not register. Default 2.
     pub replicas: usize,
     /// The limit of changes that wait to be applied. Default 1,024.
@@ -129,8 +130,8 @@ pub struct CoordinatorOptions {
 impl Default for CoordinatorOptions {
     fn default() -> Self {
         Self {
-            silence_millis: 3_000,
-            quiet_millis: 500,
+            silence: Duration::from_secs(3),
+            quiet: Duration::from_millis(500),
             replicas: 2,
             max_pending: 1_024,
             utc_micros: 0,
@@ -330,8 +331,7 @@ impl Coordinator {
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
         let now = self.now;
-        let rejoin_micros =
-            self.catalog.settings().auto_rejoin.millis().unwrap_or(u64::MAX).saturating_mul(1000);
+
         let deadlines = [
             self.connections.deadline(),
             self.reports.deadline(),
@@ -342,7 +342,7 @@ impl Coordinator {
             self.votes.deadline(now),
             self.step_downs.deadline(),
             self.operations.deadline(),
-            self.recovery.deadline(rejoin_micros, now),
+            self.recovery.deadline(self.catalog.settings().auto_rejoin, now),
             self.standby.deadline(now),
         ];
         deadlines.into_iter().flatten().min()

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::ConfigVersion;
-use outrigger_node::settings::millis;
 use outrigger_wal::{Epoch, Micros, ShardId};
 
 use super::served_catalog::{Revision, ServedCatalog};
 use crate::failover::{Decision, Mirrors, PrimaryChange, SwitchoverAnswer};
 
 /// An unanswered switchover expires after this multiple of its time limit.
-const SWITCHOVER_TIMEOUT_FACTOR: u64 = 3;
+const SWITCHOVER_TIMEOUT_FACTOR: u32 = 3;
 
 /// The decisions, and what was started because of them.
 #[derive(Debug)]
@@ -108,10 +107,11 @@ impl PrimaryChanges {
     pub(super) fn expire(&mut self, shard: ShardId, catalog: &ServedCatalog, now: Micros) {
         let Some((started_in, change)) = self.pending.get(&shard) else { return };
 
-        let limit = millis(catalog.settings().switchover_timeout).saturating_mul(1000);
-        let limit = limit.saturating_mul(SWITCHOVER_TIMEOUT_FACTOR);
-        let is_late =
-            matches!(change, PrimaryChange::Switchover { since, .. } if now.since(*since) >= limit);
+        let limit = catalog.settings().switchover_timeout.saturating_mul(SWITCHOVER_TIMEOUT_FACTOR);
+        let is_late = match change {
+            PrimaryChange::Switchover { since, .. } => now.span_since(*since) >= limit,
+            PrimaryChange::Promotion { .. } => false,
+        };
         let is_outdated = catalog.config(shard).is_none_or(|config| config.epoch != *started_in);
 
         if is_late || is_outdated {

@@ -18,13 +18,13 @@ use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use crate::agent::ExitCause;
 use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
+use crate::config::settings::AutoRejoin;
 
 /// The pause before a replica is started again. It doubles with every failure, up to
-/// [`MAX_PAUSE_MICROS`].
-const RETRY_MICROS: u64 = 500_000;
-const MAX_PAUSE_MICROS: u64 = 60_000_000;
-const RESTART_BACKOFF: Backoff =
-    Backoff::new(Duration::from_micros(RETRY_MICROS), Duration::from_micros(MAX_PAUSE_MICROS));
+/// [`MAX_PAUSE`].
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+const RESTART_BACKOFF: Backoff = Backoff::new(RETRY_PAUSE, MAX_PAUSE);
 /// After this many failed full rebuilds a replica stays excluded until an administrator readmits
 /// it.
 pub(super) const MAX_FULL_REBUILDS: u32 = 3;
@@ -85,21 +85,21 @@ impl RecoverySchedule {
             if !is_source_up || now < attempts.retry_at {
                 return None;
             }
-            attempts.retry_at = now.plus(RETRY_MICROS);
+            attempts.retry_at = now.plus_span(RETRY_PAUSE);
             return Some(NextStep::Retry(wanted));
         }
 
         let by_error = cause == ExitCause::Failed;
         if attempts.failures == 0 || attempts.run < run {
             // A new failure: the next attempt follows after a pause that grows.
-            let pause = RESTART_BACKOFF.delay_micros(attempts.failures);
+            let pause = Duration::from_micros(RESTART_BACKOFF.delay_micros(attempts.failures));
             let full = wanted == DesiredState::Rebuild(Rebuild::Full) && by_error;
             let first = attempts.failures == 0;
             *attempts = Attempts {
                 run,
                 failures: attempts.failures.saturating_add(1),
                 full_failures: attempts.full_failures.saturating_add(u32::from(full)),
-                retry_at: if first { now } else { now.plus(pause) },
+                retry_at: if first { now } else { now.plus_span(pause) },
             };
         }
 
@@ -108,15 +108,15 @@ impl RecoverySchedule {
         }
 
         // If the catalog does not accept the change, it is proposed again.
-        attempts.retry_at = now.plus(RETRY_MICROS);
+        attempts.retry_at = now.plus_span(RETRY_PAUSE);
         Some(escalate(wanted, by_error, attempts.full_failures))
     }
 
-    /// Returns the shards with replicas that were excluded for `limit_micros`.
+    /// Returns the shards with replicas that were excluded for `delay`.
     pub(super) fn due_for_rejoin(
         &mut self,
         excluded: Vec<(InstanceId, ShardId)>,
-        limit_micros: u64,
+        delay: Duration,
         now: Micros,
     ) -> BTreeSet<ShardId> {
         let known = std::mem::take(&mut self.excluded_since);
@@ -125,14 +125,20 @@ impl RecoverySchedule {
             let since = known.get(&instance).copied().unwrap_or(now);
             self.excluded_since.insert(instance, since);
             let last_readmission = self.readmitted_at.get(&shard);
-            let is_too_soon = last_readmission.is_some_and(|time| now.since(*time) < RETRY_MICROS);
-            if now.since(since) >= limit_micros && !is_too_soon {
+            let is_too_soon =
+                last_readmission.is_some_and(|time| now.span_since(*time) < RETRY_PAUSE);
+            if now >= since.plus_span(delay) && !is_too_soon {
                 due.insert(shard);
             }
         }
 
         self.readmitted_at.extend(due.iter().map(|shard| (*shard, now)));
         due
+    }
+
+    /// Forgets since when replicas are excluded, because none of them rejoins by itself.
+    pub(super) fn forget_exclusions(&mut self) {
+        self.excluded_since.clear();
     }
 
     /// Readmits the replicas of this shard once it is verified.
@@ -153,7 +159,7 @@ impl RecoverySchedule {
 
     /// Returns whether the deletion of removed replicas may be proposed now. Then a pause follows.
     pub(super) fn start_deletion(&mut self, now: Micros) -> bool {
-        if self.deleted_at.is_some_and(|time| now.since(time) < RETRY_MICROS) {
+        if self.deleted_at.is_some_and(|time| now.span_since(time) < RETRY_PAUSE) {
             return false;
         }
 
@@ -161,12 +167,15 @@ impl RecoverySchedule {
         true
     }
 
-    /// Returns when the recovery must continue, if replicas rejoin after `limit_micros`.
-    pub(super) fn deadline(&self, limit_micros: u64, now: Micros) -> Option<Micros> {
-        let rejoins = self.excluded_since.values().map(|time| time.plus(limit_micros));
-        let rejoins = rejoins.map(|time| if time > now { time } else { now.plus(RETRY_MICROS) });
+    /// Returns when the recovery must continue.
+    pub(super) fn deadline(&self, auto_rejoin: AutoRejoin, now: Micros) -> Option<Micros> {
+        let rejoins = self.excluded_since.values().filter_map(|since| {
+            let AutoRejoin::After(delay) = auto_rejoin else { return None };
+            let due = since.plus_span(delay);
+            Some(if due > now { due } else { now.plus_span(RETRY_PAUSE) })
+        });
         let attempts = self.attempts.values().map(|attempts| attempts.retry_at);
-        let deletion = self.deleted_at.map(|time| time.plus(RETRY_MICROS));
+        let deletion = self.deleted_at.map(|time| time.plus_span(RETRY_PAUSE));
         rejoins.chain(attempts.chain(deletion).filter(|time| *time > now)).min()
     }
 }
@@ -209,12 +218,12 @@ mod tests {
             }
 
             tried.push(wanted);
-            now = now.plus(MAX_PAUSE_MICROS);
+            now = now.plus_span(MAX_PAUSE);
 
             // The pause after a failure starts when the failure is first seen.
             let next = schedule.next_step(Dbid(2), wanted, run + 1, ExitCause::Failed, true, now);
             assert_eq!(next, None);
-            now = now.plus(MAX_PAUSE_MICROS);
+            now = now.plus_span(MAX_PAUSE);
         }
 
         assert_eq!(tried, [DIFFERENTIAL, FULL, FULL, FULL]);
@@ -225,11 +234,14 @@ mod tests {
         let mut schedule = RecoverySchedule::default();
         let mut next = |is_source_up, now| {
             let cause = ExitCause::SourceUnavailable;
-            schedule.next_step(Dbid(2), DIFFERENTIAL, 1, cause, is_source_up, Micros(now))
+            schedule.next_step(Dbid(2), DIFFERENTIAL, 1, cause, is_source_up, now)
         };
-        assert_eq!(next(false, 0), None);
-        assert_eq!(next(true, 1), Some(NextStep::Retry(DIFFERENTIAL)));
-        assert_eq!(next(true, 2), None);
-        assert_eq!(next(true, 1 + RETRY_MICROS), Some(NextStep::Retry(DIFFERENTIAL)));
+        assert_eq!(next(false, Micros(0)), None);
+        assert_eq!(next(true, Micros(1)), Some(NextStep::Retry(DIFFERENTIAL)));
+        assert_eq!(next(true, Micros(2)), None);
+        assert_eq!(
+            next(true, Micros(1).plus_span(RETRY_PAUSE)),
+            Some(NextStep::Retry(DIFFERENTIAL))
+        );
     }
 }

@@ -22,6 +22,7 @@ use crate::admin::{CaveatKind, RecoverMode};
 use crate::agent::{ExitCause, InstanceStatus, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
+use crate::config::settings::AutoRejoin;
 
 /// Which replicas of a shard are readmitted, and how they are rebuilt if they need it.
 #[derive(Clone, Copy, Default)]
@@ -115,10 +116,16 @@ impl Coordinator {
         }
 
         let mut changes = self.escalations(out);
-        let limit = self.catalog.settings().auto_rejoin.millis().unwrap_or(u64::MAX);
-        let excluded = self.catalog.read(|state| rejoining_replicas(state, limit));
-        let by_policy =
-            self.recovery.due_for_rejoin(excluded, limit.saturating_mul(1000), self.now);
+        let by_policy = match self.catalog.settings().auto_rejoin {
+            AutoRejoin::After(delay) => {
+                let excluded = self.catalog.read(rejoining_replicas);
+                self.recovery.due_for_rejoin(excluded, delay, self.now)
+            }
+            AutoRejoin::Manual => {
+                self.recovery.forget_exclusions();
+                BTreeSet::new()
+            }
+        };
         let late = self.recovery.take_verified(|shard| {
             self.verification.is_verified(shard, &self.catalog, &self.reports)
         });
@@ -192,12 +199,8 @@ fn is_order_under_way(row: &Instance, status: &InstanceStatus, max_rate_bytes: u
     }
 }
 
-/// Returns the excluded replicas that rejoin after `limit_millis`.
-fn rejoining_replicas(state: &CatalogState, limit_millis: u64) -> Vec<(InstanceId, ShardId)> {
-    if limit_millis == u64::MAX {
-        return Vec::new();
-    }
-
+/// Returns the excluded replicas that should run, and so may rejoin by themselves.
+fn rejoining_replicas(state: &CatalogState) -> Vec<(InstanceId, ShardId)> {
     let mut excluded = Vec::new();
     for (shard, entry) in &state.shards {
         let Some(config) = entry.register.config() else { continue };

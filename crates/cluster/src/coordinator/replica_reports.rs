@@ -4,6 +4,7 @@
 //! (S6), but decisions consider the others too.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use outrigger_net::ShardConfig;
 use outrigger_replica::{DurableReport, Growth, Register};
@@ -16,7 +17,7 @@ use crate::catalog::record::MAX_REPORTS;
 
 /// How long a report may be known to this coordinator alone. A disk that is rolled back to an
 /// earlier state while all hosts are down is noticed if it lacks more than this.
-const RECORD_INTERVAL_MICROS: u64 = 1_000_000;
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reported progress of a replica.
 #[derive(Clone, Copy, Debug, Default)]
@@ -86,7 +87,7 @@ impl ReplicaReports {
 
         let kept = self.unrecorded.entry((shard, instance)).or_insert(report);
         *kept = kept.merge(report);
-        self.record_at.get_or_insert(now.plus(RECORD_INTERVAL_MICROS));
+        self.record_at.get_or_insert(now.plus_span(RECORD_INTERVAL));
         true
     }
 

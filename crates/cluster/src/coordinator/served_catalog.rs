@@ -1,6 +1,7 @@
 //! The catalog as this coordinator serves it: what every other part of the coordinator reads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, Envelope, SessionId, ShardConfig};
 use outrigger_replica::{Rules, StateStore};
@@ -81,8 +82,8 @@ impl ServedCatalog {
     }
 
     /// Returns how long the coordinator has served.
-    pub(super) fn served_micros(&self, now: Micros) -> u64 {
-        self.serving.map_or(0, |(_, since)| now.since(since))
+    pub(super) fn served_for(&self, now: Micros) -> Duration {
+        self.serving.map_or(Duration::ZERO, |(_, since)| now.span_since(since))
     }
 
     pub(super) fn read<T>(&self, reader: impl FnOnce(&CatalogState) -> T) -> T {

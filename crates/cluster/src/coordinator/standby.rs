@@ -10,6 +10,8 @@
 //!
 //! [`outrigger_replica::voters`] has the decisions, and the activation of a standby.
 
+use std::time::Duration;
+
 use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_wal::Micros;
 
@@ -23,7 +25,7 @@ use crate::catalog::tables::{Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
 
 /// The pause before an unrecorded change is requested again.
-const RETRY_MICROS: u64 = 500_000;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The pending change of the catalog's configuration.
 #[derive(Debug, Default)]
@@ -54,7 +56,7 @@ impl StandbyChanges {
         agents: &Agents,
         out: &mut Vec<Action>,
     ) -> Option<Change> {
-        if self.requested_at.is_some_and(|time| now.since(time) < RETRY_MICROS) {
+        if self.requested_at.is_some_and(|time| now.span_since(time) < RETRY_PAUSE) {
             return None;
         }
 
@@ -75,7 +77,7 @@ impl StandbyChanges {
 
     /// Returns when the change must be requested again.
     pub(super) fn deadline(&self, now: Micros) -> Option<Micros> {
-        self.requested_at.map(|time| time.plus(RETRY_MICROS)).filter(|time| *time > now)
+        self.requested_at.map(|time| time.plus_span(RETRY_PAUSE)).filter(|time| *time > now)
     }
 }
 

@@ -7,6 +7,8 @@
 //! administrator has accepted the loss of what the others have (S10). The catalog is verified when
 //! all shards are.
 
+use std::time::Duration;
+
 use outrigger_replica::Rule;
 use outrigger_wal::{Micros, ShardId};
 
@@ -18,7 +20,7 @@ use crate::catalog::{CatalogState, Change};
 use crate::config::settings;
 
 /// The pause before a record is proposed again after the catalog accepted no change.
-const RETRY_MICROS: u64 = 200_000;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The progress of the verification.
 #[derive(Debug)]
@@ -120,7 +122,7 @@ impl Verification {
 
     /// Delays the next record, because the last one could not be appended.
     pub(super) fn back_off(&mut self, now: Micros) {
-        self.record_at = Some(now.plus(RETRY_MICROS));
+        self.record_at = Some(now.plus_span(RETRY_PAUSE));
     }
 
     pub(super) fn is_verified(

@@ -4,6 +4,7 @@
 //! [`super::vote_placement`] decides about the list.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
@@ -18,11 +19,11 @@ use crate::catalog::tables::Dbid;
 use crate::catalog::{CatalogState, Change};
 
 /// The time between two checks, unless an agent has news.
-const CHECK_MICROS: u64 = 500_000;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two questions to an agent that has a voter.
-const POLL_MICROS: u64 = 5_000_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a voter may be absent before its vote moves.
-const ABSENCE_MICROS: u64 = 1_000_000;
+const MAX_ABSENCE: Duration = Duration::from_secs(1);
 /// Prefix of the settings that say whether a host's vote was given (1) or taken (2).
 const SETTING_PREFIX: &str = "vote.";
 
@@ -132,9 +133,9 @@ impl Coordinator {
             absent.map(|vote| (vote.id, since(vote.id))).collect()
         });
 
-        self.votes.next_check = now.plus(CHECK_MICROS);
+        self.votes.next_check = now.plus_span(CHECK_INTERVAL);
         if polls_all {
-            self.votes.next_poll = now.plus(POLL_MICROS);
+            self.votes.next_poll = now.plus_span(POLL_INTERVAL);
         }
     }
 
@@ -215,7 +216,7 @@ impl Coordinator {
 
         let absent_since = self.votes.absent_since.get(&id);
         let is_overdue = status != VoteStatus::Voting
-            && absent_since.is_some_and(|since| self.now.since(*since) >= ABSENCE_MICROS);
+            && absent_since.is_some_and(|since| self.now.span_since(*since) >= MAX_ABSENCE);
         Vote { id, addresses, place, status, is_overdue }
     }
 }

@@ -18,6 +18,7 @@ pub(crate) mod heartbeat;
 mod view;
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use outrigger_wal::{InstanceId, Micros};
 
@@ -38,11 +39,11 @@ pub fn decide_failover(view: &ShardView<'_>, options: &DetectOptions) -> Decisio
 
     match primary.health {
         Health::Up if is_idle(view, primary, options) => {
-            let since = Micros(view.now.0.saturating_sub(primary.idle_micros));
+            let since = earlier_by(view.now, primary.idle_for);
             replace_primary(view, FailureReason::NotServing, since, options)
         }
-        Health::Up if primary.isolated_micros >= options.timeout().saturating_mul(2) => {
-            let since = Micros(view.now.0.saturating_sub(primary.isolated_micros));
+        Health::Up if primary.isolated_for >= options.timeout().saturating_mul(2) => {
+            let since = earlier_by(view.now, primary.isolated_for);
             replace_primary(view, FailureReason::NotServing, since, options)
         }
         Health::Up => check_mirrors(view, options),
@@ -55,7 +56,7 @@ pub fn decide_failover(view: &ShardView<'_>, options: &DetectOptions) -> Decisio
 /// Returns whether the primary answers, but does not start to serve. If the shard has no other
 /// replica, declaring it dead would not help.
 fn is_idle(view: &ShardView<'_>, primary: &ReplicaView, options: &DetectOptions) -> bool {
-    primary.idle_micros >= options.serve_within() && view.mirrors == Mirrors::Configured
+    primary.idle_for >= options.serve_within() && view.mirrors == Mirrors::Configured
 }
 
 /// After the primary has stepped down, the mirror of the switchover is promoted if it is still
@@ -77,7 +78,7 @@ fn replace_primary(
     options: &DetectOptions,
 ) -> Decision {
     let primary = view.config.primary;
-    let silence = view.now.since(since);
+    let silence = view.now.span_since(since);
     let is_recent = silence < options.timeout().saturating_mul(2);
     if view.mirrors == Mirrors::Absent {
         // A cluster shutdown is more expensive than a short wait.
@@ -99,7 +100,7 @@ fn replace_primary(
 
     // Silence may mean that this coordinator is cut off. Only a mirror that answers all the while
     // shows that the primary is the one that is gone.
-    let is_steady = best.health.is_up() && view.now.since(best.health_since) > margin;
+    let is_steady = best.health.is_up() && view.now.span_since(best.health_since) > margin;
     if reason == FailureReason::Silent && !is_steady {
         return Decision::WaitFor { replica: best.instance };
     }
@@ -107,7 +108,7 @@ fn replace_primary(
     // A mirror that heard the primary after the coordinator last did shows that the primary is
     // still alive, and can pass on a request to step down.
     let witness = candidates.iter().find(|replica| {
-        replica.primary_last_heard.is_some_and(|heard_at| heard_at.since(since) > margin)
+        replica.primary_last_heard.is_some_and(|heard_at| heard_at.span_since(since) > margin)
     });
     if reason == FailureReason::Silent
         && is_recent
@@ -118,7 +119,7 @@ fn replace_primary(
 
     // A promotion that was just proposed gets time to be recorded.
     if let Some(PrimaryChange::Promotion { to, since }) = view.pending_change
-        && view.now.since(since) < options.timeout()
+        && view.now.span_since(since) < options.timeout()
         && candidates.iter().any(|replica| replica.instance == to)
     {
         return Decision::Nothing;
@@ -166,15 +167,20 @@ fn check_mirrors(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     let grace = options.mirror_grace();
     let is_down = |replica: &&ReplicaView| match replica.health {
         Health::Dead { .. } => true,
-        Health::Up => {
-            replica.primary_last_heard.is_some_and(|heard_at| view.now.since(heard_at) >= grace)
-        }
+        Health::Up => replica
+            .primary_last_heard
+            .is_some_and(|heard_at| view.now.span_since(heard_at) >= grace),
         Health::Suspect { .. } | Health::Recovering { .. } => false,
     };
 
     let mirrors: Vec<InstanceId> =
         view.others().filter(is_down).map(|replica| replica.instance).collect();
     if mirrors.is_empty() { Decision::Nothing } else { Decision::MirrorDown { mirrors } }
+}
+
+/// Returns the moment that is `span` before `moment`, or the start of the clock.
+const fn earlier_by(moment: Micros, span: Duration) -> Micros {
+    Micros(moment.0.saturating_sub(Micros::from_elapsed(span).0))
 }
 
 impl ShardView<'_> {
@@ -220,7 +226,7 @@ impl ShardView<'_> {
         match self.pending_change {
             // The request was sent a moment ago.
             Some(PrimaryChange::Switchover { to, since, .. })
-                if to == mirror && self.now.since(since) < options.interval() =>
+                if to == mirror && self.now.span_since(since) < options.interval() =>
             {
                 Decision::Nothing
             }

@@ -1,5 +1,7 @@
 //! The state of a shard from which [`decide`](super::decide_failover) derives its decision.
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
@@ -58,12 +60,12 @@ pub struct ReplicaView {
     pub attempts: u32,
     /// Whether its log ends below its durable floor (S6), according to the register.
     pub below_floor: bool,
-    /// How long the recorded primary has answered without serving and without progress, in
-    /// microseconds. 0 for every other replica.
-    pub idle_micros: u64,
+    /// How long the recorded primary has answered without serving and without progress. Zero
+    /// for every other replica.
+    pub idle_for: Duration,
     /// How long the recorded primary has answered datagrams without a connection to the coordinator
-    /// or to a healthy mirror, in microseconds. 0 for every other replica.
-    pub isolated_micros: u64,
+    /// or to a healthy mirror. Zero for every other replica.
+    pub isolated_for: Duration,
 }
 
 /// A change of primary that was started for a shard.
@@ -98,7 +100,7 @@ impl ReplicaView {
     /// Returns the views of a shard's replicas, as far as `detector` watches them.
     ///
     /// The caller fills in what heartbeats do not tell: [`Self::attempts`], [`Self::below_floor`],
-    /// [`Self::idle_micros`] and [`Self::isolated_micros`].
+    /// [`Self::idle_for`] and [`Self::isolated_for`].
     #[must_use]
     pub fn of_shard(detector: &Detector, config: &ShardConfig) -> Vec<Self> {
         let view = |instance| {
@@ -124,8 +126,8 @@ impl ReplicaView {
                 .map(|progress| progress.durable),
             attempts: 0,
             below_floor: false,
-            idle_micros: 0,
-            isolated_micros: 0,
+            idle_for: Duration::ZERO,
+            isolated_for: Duration::ZERO,
         }
     }
 }

@@ -3,6 +3,7 @@
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use outrigger_cluster::{
     DetectOptions, Detector, DetectorAction, DetectorInput, Health, Heartbeat, InstancePhase,
@@ -101,7 +102,7 @@ impl World {
             world.watch(instance);
         }
 
-        world.run(1_050);
+        world.run(Duration::from_millis(1_050));
         for instance in (0..count).map(InstanceId) {
             assert_eq!(world.health(instance), Health::Up);
         }
@@ -163,9 +164,9 @@ impl World {
         self.in_flight.insert((self.now + ROUND_TRIP + slow, self.order), event);
     }
 
-    /// Advances the time, in milliseconds.
-    pub(crate) fn run(&mut self, millis: u64) {
-        let until = self.now + millis * 1_000;
+    /// Advances the time.
+    pub(crate) fn run(&mut self, span: Duration) {
+        let until = self.now + Micros::from_elapsed(span).0;
         loop {
             let due = self.detector.deadline().map_or(u64::MAX, |due| due.0);
             let in_flight = self.in_flight.keys().next().copied();
@@ -188,8 +189,8 @@ impl World {
     }
 
     /// Suspends the coordinator's process; inputs wait meanwhile.
-    pub(crate) fn sleep_through(&mut self, millis: u64) {
-        self.now += millis * 1_000;
+    pub(crate) fn sleep_through(&mut self, span: Duration) {
+        self.now += Micros::from_elapsed(span).0;
     }
 
     pub(crate) fn known(&self, instance: InstanceId) -> Option<Observation> {

@@ -2,6 +2,7 @@
 //! heartbeats, and primaries drop mirrors that fail.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, Request};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
@@ -211,7 +212,7 @@ impl Fleet {
         };
         fleet.world.step(Input::CatalogConfig { config: own() });
         fleet.world.step(Input::Serving(Some(epoch(3))));
-        fleet.run(10);
+        fleet.run(Duration::from_millis(10));
         fleet
     }
 
@@ -241,15 +242,15 @@ impl Fleet {
 
     /// Runs long enough for everything to become stable.
     pub(crate) fn settle(&mut self) {
-        self.run(5_000);
+        self.run(Duration::from_secs(5));
     }
 
     /// Advances the time in steps of 50 ms.
-    pub(crate) fn run(&mut self, millis: u64) {
-        let end = self.world.now.plus(millis * 1000);
+    pub(crate) fn run(&mut self, span: Duration) {
+        let end = self.world.now.plus_span(span);
         self.carry_out();
         while self.world.now < end {
-            self.world.pass(50);
+            self.world.pass(Duration::from_millis(50));
             self.carry_out();
             self.run_instances();
             self.carry_out();
@@ -313,7 +314,7 @@ impl Fleet {
             if let Some(answer) = self.world.answer(op) {
                 return answer;
             }
-            self.run(50);
+            self.run(Duration::from_millis(50));
         }
         panic!("no answer to {request:?}");
     }

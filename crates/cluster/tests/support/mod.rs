@@ -10,6 +10,7 @@ pub(crate) mod operations;
 pub(crate) use self::configs::{A, B, C, CLUSTER, epoch, next, pair, replica};
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{Answer, Request};
@@ -129,7 +130,7 @@ impl World {
         let mut world = Self::not_serving(changes);
         world.begin(3);
         world.apply();
-        world.pass(10_000);
+        world.pass(Duration::from_secs(10));
         world.out.clear();
         world
     }
@@ -149,8 +150,8 @@ impl World {
         self.out.extend(out);
     }
 
-    pub(crate) fn pass(&mut self, millis: u64) {
-        self.now = self.now.plus(millis * 1000);
+    pub(crate) fn pass(&mut self, span: Duration) {
+        self.now = self.now.plus_span(span);
         self.step(Input::Tick);
     }
 

@@ -1,5 +1,7 @@
 //! Operations on a [`Fleet`].
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::{
     Answer, ClusterSpec, OperationId, OperationState, ReplicaPlan, Request, Task,
 };
@@ -42,7 +44,7 @@ impl Fleet {
             if self.state().operations.iter().all(|running| running.id != id) {
                 return self.operation(id);
             }
-            self.run(100);
+            self.run(Duration::from_millis(100));
         }
         panic!("it does not finish: {:?}", self.operation(id));
     }

@@ -39,6 +39,8 @@ mod mover;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outrigger_net::CodecError;
 use outrigger_wal::{Micros, ShardId};
@@ -60,9 +62,9 @@ const HANDOFF_THRESHOLD: u32 = 64;
 /// A handoff starts after this many rounds of changes in any case.
 const MAX_CATCH_UP_ROUNDS: u32 = 50;
 /// Pause after a failed attempt.
-const RETRY_MICROS: u64 = 200_000;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Interval for checking whether a target is ready.
-const READY_POLL_MICROS: u64 = 100_000;
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Changed rows; `None` means that the row was deleted.
 pub(crate) type Changes = Vec<(Bytes, Option<Bytes>)>;
@@ -264,7 +266,7 @@ impl BucketMigration {
             self.task = self.next_group(map, ready);
             if self.task.is_none() && map.moves().next().is_some() {
                 "the target contents are not in sync yet".clone_into(&mut self.last_error);
-                self.not_before = self.now.plus(READY_POLL_MICROS);
+                self.not_before = self.now.plus_span(READY_POLL_INTERVAL);
             }
         }
 
@@ -436,7 +438,7 @@ impl BucketMigration {
 
         if written_bytes > 0 && self.max_rate_bytes > 0 && self.may_throttle() {
             let micros = written_bytes.saturating_mul(1_000_000) / self.max_rate_bytes;
-            self.not_before = self.now.plus(micros);
+            self.not_before = self.now.plus_span(Duration::from_micros(micros));
         }
     }
 
@@ -475,7 +477,7 @@ impl BucketMigration {
     fn fail(&mut self, text: String) {
         self.task = None;
         self.last_error = text;
-        self.not_before = self.now.plus(RETRY_MICROS);
+        self.not_before = self.now.plus_span(RETRY_PAUSE);
     }
 }
 

@@ -203,7 +203,7 @@ impl Mover {
     }
 
     fn now(&self) -> Micros {
-        Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Micros::from_elapsed(self.started.elapsed())
     }
 
     /// Logs why the migration waits, once for each reason.

@@ -1,6 +1,8 @@
 //! The steps that start and stop a cluster. [`crate::coordinator::instance_specs`] has the order in
 //! which processes stop.
 
+use std::time::Duration;
+
 use outrigger_replica::{Denial, DenialReason};
 
 use super::Turn;
@@ -13,9 +15,9 @@ use crate::coordinator::{CATALOG, Coordinator};
 
 /// How long a start waits for the agents that it needs. Hours later, when one of them returns, a
 /// second site may be serving instead.
-const AGENTS_MICROS: u64 = 50_000_000;
+const AGENTS_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long a start waits for a standby that is not in sync. The cluster works without it.
-const STANDBY_MICROS: u64 = 5_000_000;
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Coordinator {
     pub(super) fn stop_cluster(&self, turn: &mut Turn<'_>) {
@@ -53,7 +55,7 @@ impl Coordinator {
             return Ok(());
         }
 
-        let is_early = self.now.since(turn.since) < AGENTS_MICROS;
+        let is_early = self.now.span_since(turn.since) < AGENTS_TIMEOUT;
         let check = self.operations.start_check.get_or_insert_with(StartCheck::default);
         match check.advance(state, &self.agents, turn.out) {
             Err(Denial { reason: DenialReason::NotReady, text }) if is_early => turn.wait(text),
@@ -88,7 +90,7 @@ impl Coordinator {
     /// healthy.
     pub(super) fn replicas_to_await(&self, turn: &Turn<'_>) -> Vec<Wait> {
         let state = turn.state;
-        let is_early = self.now.since(turn.since) < STANDBY_MICROS;
+        let is_early = self.now.span_since(turn.since) < STANDBY_TIMEOUT;
         let missing = state.instances.iter().filter(|(_, row)| {
             let is_expected = self.is_in_sync(state, row) || (row.shard == CATALOG && is_early);
             is_expected && row.desired_state.should_run() && !self.has_joined(row, turn)

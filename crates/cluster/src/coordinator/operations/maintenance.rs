@@ -2,6 +2,8 @@
 //!
 //! They have a time limit, so that none happens long after its administrator has given up.
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -15,11 +17,11 @@ use crate::coordinator::event::Action;
 use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
 
-const STEP_MICROS: u64 = 20_000_000;
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than an agent waits by default before it kills a process.
-const RESTART_MICROS: u64 = 50_000_000;
+const RESTART_TIMEOUT: Duration = Duration::from_secs(50);
 /// The pause before a standby repeats an activation.
-const ACTIVATION_MICROS: u64 = 2_000_000;
+const ACTIVATION_PAUSE: Duration = Duration::from_secs(2);
 
 impl Coordinator {
     pub(super) fn switch_over(
@@ -30,7 +32,7 @@ impl Coordinator {
     ) -> Result<(), String> {
         let row = row_of(turn.state, to)?;
         let shard = row.shard;
-        let is_late = self.now.since(turn.since) >= STEP_MICROS;
+        let is_late = self.now.span_since(turn.since) >= STEP_TIMEOUT;
         let Some(config) = self.catalog.config(shard) else {
             turn.wait(format!("content {shard} has no configuration yet"));
             return Ok(());
@@ -79,7 +81,7 @@ impl Coordinator {
         turn: &mut Turn<'_>,
     ) -> Result<(), String> {
         let shard = primary.shard;
-        let elapsed = self.now.since(turn.since);
+        let elapsed = self.now.span_since(turn.since);
         if shard != CATALOG && config.copies() == 1 {
             self.readmit_old_primary(shard, config, turn);
         }
@@ -87,7 +89,7 @@ impl Coordinator {
         // The in-sync set does not change with the primary, so only reports from the new epoch show
         // that the shard is redundant again.
         let is_settled = match shard {
-            CATALOG => self.replicas_to_await(turn).is_empty() || elapsed >= STEP_MICROS,
+            CATALOG => self.replicas_to_await(turn).is_empty() || elapsed >= STEP_TIMEOUT,
             _ => self.reports.is_settled(shard, config) && self.is_alive(primary),
         };
         if is_settled {
@@ -95,7 +97,7 @@ impl Coordinator {
         }
 
         let text = format!("content {shard} has switched over, but is not in sync again");
-        if elapsed >= 2 * STEP_MICROS {
+        if elapsed >= 2 * STEP_TIMEOUT {
             return Err(text);
         }
         turn.wait(text);
@@ -147,7 +149,7 @@ impl Coordinator {
         });
 
         if let Some(administrator) = administrator {
-            self.operations.activate_at = self.now.plus(ACTIVATION_MICROS);
+            self.operations.activate_at = self.now.plus_span(ACTIVATION_PAUSE);
             out.push(Action::Activate { administrator });
         }
     }
@@ -171,7 +173,7 @@ impl Coordinator {
         };
 
         let has_failed_over = row.shard != CATALOG && self.is_primary(row);
-        if self.now.since(turn.since) < RESTART_MICROS && !has_failed_over {
+        if self.now.span_since(turn.since) < RESTART_TIMEOUT && !has_failed_over {
             turn.wait(format!("{}: {obstacle}", row.label(dbid)));
         } else {
             turn.fail(format!("{} was not restarted: {obstacle}", row.label(dbid)));

@@ -13,6 +13,7 @@ mod start_check;
 mod submission;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use outrigger_wal::Micros;
 
@@ -30,13 +31,13 @@ use crate::catalog::{CatalogState, Change};
 pub(super) use self::submission::Command;
 
 /// The interval at which steps look at what is not in the catalog, such as heartbeats.
-const CHECK_MICROS: u64 = 50_000;
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause before a step repeats a request to a peer, or changes that the catalog has refused.
-const RETRY_MICROS: u64 = 200_000;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long an operation waits for votes to follow its hosts.
-const VOTES_MICROS: u64 = 10_000_000;
+const VOTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which a long step records that it makes progress.
-const PROGRESS_MICROS: u64 = 60_000_000;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 /// Keeps the row of an operation within one record, however many replicas fail.
 const MAX_MESSAGES: usize = 32;
 
@@ -148,7 +149,7 @@ impl Coordinator {
         let operations = &mut self.operations;
         operations.attempts.retain(|id, _| state.running_operations().any(|row| row.id == *id));
         let has_work = !operations.commands.is_empty() || state.running_operations().count() > 0;
-        operations.next_check = has_work.then(|| self.now.plus(CHECK_MICROS));
+        operations.next_check = has_work.then(|| self.now.plus_span(CHECK_INTERVAL));
 
         if has_work && !operations.is_current {
             let barrier = vec![Change::RecordReports { reports: Vec::new() }];
@@ -189,7 +190,7 @@ impl Coordinator {
         let since = attempt.since;
         let may_ask = attempt.ask_at <= now;
         if may_ask {
-            attempt.ask_at = now.plus(RETRY_MICROS);
+            attempt.ask_at = now.plus_span(RETRY_PAUSE);
         }
 
         // A configuration must not contain an instance whose row was refused.
@@ -220,7 +221,7 @@ impl Coordinator {
         let Turn { mut operation, mut changes, waits, out, .. } = turn;
         let has_moved =
             waits.iter().zip(&attempt.waits).any(|(new, old)| new.position > old.position);
-        let is_due = utc_micros.saturating_sub(row.progressed_at) >= PROGRESS_MICROS;
+        let is_due = row.stalled_for(utc_micros) >= PROGRESS_INTERVAL;
         if operation != *row || (has_moved && is_due) {
             operation.progressed_at = utc_micros;
         }
@@ -249,7 +250,7 @@ impl Coordinator {
             Step::AddShards(spec) => turn.changes = self.shard_additions(state, spec)?,
             Step::AwaitRows => turn.waits.extend(super::expansion::remaining(state)),
             Step::AwaitVotes => match self.pending_vote_change() {
-                Some(text) if self.now.since(turn.since) < VOTES_MICROS => turn.wait(text),
+                Some(text) if self.now.span_since(turn.since) < VOTES_TIMEOUT => turn.wait(text),
                 Some(text) => turn.warn(format!("{text}; see `outrigger votes`")),
                 None => {}
             },
@@ -301,7 +302,7 @@ impl Coordinator {
         let Some((_, id)) = operations.batch.take_if(|(own, _)| *own == batch) else { return };
         if let Some(text) = failure.cloned() {
             if let Some(attempt) = id.and_then(|id| operations.attempts.get_mut(&id)) {
-                attempt.propose_at = self.now.plus(RETRY_MICROS);
+                attempt.propose_at = self.now.plus_span(RETRY_PAUSE);
                 attempt.waits = vec![Wait { text, ..Wait::default() }];
             }
             return;

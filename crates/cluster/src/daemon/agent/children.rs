@@ -109,9 +109,7 @@ impl ChildProcesses {
             data_dirs: DataDirs::new(config),
             inherited: instance_config::inherited(config),
             program: config.program.clone(),
-            stop_timeout: Duration::from_millis(outrigger_node::settings::millis(
-                config.stop_timeout,
-            )),
+            stop_timeout: config.stop_timeout,
             die_with_agent,
             cluster: ClusterId::default(),
             events,
@@ -415,15 +413,15 @@ impl ChildProcesses {
     }
 
     /// Stops all processes and waits until they have exited.
-    pub(super) async fn stop_all(&mut self, stop_timeout: u64) {
+    pub(super) async fn stop_all(&mut self) {
         let all: Vec<_> = self.running.keys().copied().collect();
         for dbid in all {
             self.stop(dbid);
         }
 
-        let until = Instant::now() + Duration::from_millis(stop_timeout);
+        let began = Instant::now();
         while self.running.values().any(|running| is_alive(running.pid)) {
-            if Instant::now() >= until {
+            if began.elapsed() >= self.stop_timeout {
                 self.kill_overdue();
             }
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;

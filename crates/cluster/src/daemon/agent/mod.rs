@@ -138,7 +138,7 @@ pub fn run_agent(
             return Ok(Stop::Terminated);
         };
 
-        agent_loop.children.stop_all(outrigger_node::settings::millis(config.stop_timeout)).await;
+        agent_loop.children.stop_all().await;
         Ok(stop)
     })
 }

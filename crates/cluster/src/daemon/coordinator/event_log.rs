@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_net::ShardConfig;
 use outrigger_node::HANG_LIMIT;
-use outrigger_wal::InstanceId;
+use outrigger_wal::{InstanceId, Micros};
 
 use crate::admin::{CertificateEnd, ClusterState, Diagnostics, Incident, Journal, Notice, Subject};
 use crate::catalog::CatalogState;
@@ -68,7 +68,7 @@ impl EventLog {
         }
 
         self.disk_failure.get_or_insert_with(|| Incident {
-            since_seconds: Duration::from_micros(utc_micros()).saturating_sub(wait).as_secs(),
+            since_seconds: since_unix_epoch().saturating_sub(wait).as_secs(),
             is_inherited: false,
             cause: if is_full { "it is full" } else { "it hangs or fails" }.to_owned(),
         });
@@ -87,12 +87,12 @@ impl EventLog {
     pub(super) fn observe(&mut self, state: ClusterState) -> Vec<Notice> {
         let mut notices = Vec::from_iter(self.take_activation(&state));
         notices.extend(self.take_disk_change(&state));
-        notices.extend(self.journal.observe(state, utc_micros()));
+        notices.extend(self.journal.observe(state, Micros::from_elapsed(since_unix_epoch())));
         notices
     }
 
     pub(super) fn record_death(&mut self, instance: InstanceId) {
-        self.journal.record_death(instance, utc_micros());
+        self.journal.record_death(instance, Micros::from_elapsed(since_unix_epoch()));
     }
 
     /// Reports that this process's disk has failed or recovered. All agents get the event, because
@@ -207,7 +207,7 @@ impl EventLog {
     }
 }
 
-fn utc_micros() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    now.as_micros().try_into().unwrap_or(0)
+/// Returns the time of the wall clock, or zero if that is set before 1970.
+pub(super) fn since_unix_epoch() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

@@ -37,7 +37,7 @@ use crate::service::partition_map_writer::MapRequest;
 use crate::service::routing_table::RoutingTablePublisher;
 
 /// Time between two checks of the replica.
-const CHECK_INTERVAL_MICROS: u64 = 100_000;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time in which an event gets its cause, and reaches the history and the agents.
 const LAST_EVENTS_TIME: Duration = Duration::from_millis(500);
 
@@ -126,7 +126,7 @@ impl EventLoop {
         loop {
             // This check does not wait for an empty queue, because under load there is none.
             if self.now >= next_check {
-                next_check = self.now.plus(CHECK_INTERVAL_MICROS);
+                next_check = self.now.plus_span(CHECK_INTERVAL);
                 let status = self.replica.status();
                 if let Some(reason) = status.failed {
                     return reason;

@@ -43,7 +43,7 @@ impl<T> EventQueue<T> {
             1.. = self.receiver.recv_many(&mut events, usize::MAX) => {}
             () = sleep_until(self.started + Duration::from_micros(deadline.0)) => {}
         }
-        let now = Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX));
+        let now = Micros::from_elapsed(self.started.elapsed());
         Batch { events, now }
     }
 

@@ -18,7 +18,7 @@ mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use outrigger_net::rpc::Services;
 use outrigger_net::{Tls, TransportConfig};
@@ -101,10 +101,9 @@ pub fn run_coordinator(
     let catalog_replica = host.replica().clone();
     on_listening(catalog_replica.local_addr());
 
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let options = CoordinatorOptions {
         copied_from: crate::archive::load(&copied_from_path(dir)).map(ClusterId),
-        utc_micros: u64::try_from(since.as_micros()).unwrap_or_default(),
+        utc_micros: Micros::from_elapsed(event_log::since_unix_epoch()).0,
         ..CoordinatorOptions::default()
     };
 

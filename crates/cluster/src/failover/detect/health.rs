@@ -1,5 +1,7 @@
 //! The health of an instance, as the coordinator sees it.
 
+use std::time::Duration;
+
 use outrigger_wal::{Lsn, Micros};
 
 /// The health of an instance.
@@ -75,11 +77,11 @@ impl Health {
         }
     }
 
-    /// Returns the same state with its times moved by `micros`.
-    pub(super) const fn shifted(self, micros: u64) -> Self {
+    /// Returns the same state with its times later by `span`.
+    pub(super) const fn shifted(self, span: Duration) -> Self {
         match self {
-            Self::Suspect { since } => Self::Suspect { since: since.plus(micros) },
-            Self::Dead { reason, since } => Self::Dead { reason, since: since.plus(micros) },
+            Self::Suspect { since } => Self::Suspect { since: since.plus_span(span) },
+            Self::Dead { reason, since } => Self::Dead { reason, since: since.plus_span(span) },
             other => other,
         }
     }

@@ -9,7 +9,7 @@
 //!   epochs fence it.
 //! - A process that exited is detected by the first refused connection after its connection was
 //!   lost. Without a lost connection it takes `fts_probe_retries` more, attempted at once.
-//! - Silence counts after `fts_probe_timeout_millis`. Periods in which the coordinator itself was
+//! - Silence counts after `fts_probe_timeout`. Periods in which the coordinator itself was
 //!   suspended or starved do not count.
 //! - A heartbeat counts once, for a request that was sent, and from the current process only.
 
@@ -19,12 +19,14 @@ mod monitor;
 mod options;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use monitor::{HeartbeatOutcome, InstanceMonitor};
 use outrigger_net::derive_encoding;
 use outrigger_wal::{ClusterId, InstanceId, Micros, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::earlier_by;
 use super::heartbeat::Heartbeat;
 
 pub use event::{DetectorAction, DetectorCounters, DetectorInput, Observation};
@@ -40,8 +42,8 @@ pub struct Detector {
     now: Micros,
     /// When the last step asked to be woken.
     next_due: Option<Micros>,
-    /// How long the coordinator itself was suspended, in microseconds.
-    suspended_micros: u64,
+    /// How long the coordinator itself was suspended.
+    suspended: Duration,
     /// The number of the last heartbeat request to any instance.
     counter: u64,
     counters: DetectorCounters,
@@ -57,7 +59,7 @@ impl Detector {
             monitors: BTreeMap::new(),
             now,
             next_due: None,
-            suspended_micros: 0,
+            suspended: Duration::ZERO,
             counter: 0,
             counters: DetectorCounters { late: 0, mismatches: 0, restarts: 0, own_stalls: 0 },
         }
@@ -105,37 +107,37 @@ impl Detector {
             let ping = monitor.next_ping(&self.options);
             monitor.next_change(now, &self.options).map_or(ping, |change| change.min(ping))
         });
-        deadlines.min().map(|due| due.plus(self.suspended_micros))
+        deadlines.min().map(|due| due.plus_span(self.suspended))
     }
 
     /// Returns what is known of a watched instance.
     #[must_use]
     pub fn observation(&self, instance: InstanceId) -> Option<Observation> {
         let monitor = self.monitors.get(&instance)?;
-        let heard = monitor.last_heard.map(|heard| heard.plus(self.suspended_micros));
+        let heard = monitor.last_heard.map(|heard| heard.plus_span(self.suspended));
         let stream_age = monitor.last_heartbeat.and_then(|heartbeat| heartbeat.stream_age_micros);
         Some(Observation {
             shard: monitor.shard,
-            health: monitor.health.shifted(self.suspended_micros),
-            health_since: monitor.health_since.plus(self.suspended_micros),
+            health: monitor.health.shifted(self.suspended),
+            health_since: monitor.health_since.plus_span(self.suspended),
             last_heard: heard,
             primary_last_heard: heard
                 .zip(stream_age)
-                .map(|(heard, age)| Micros(heard.0.saturating_sub(age))),
+                .map(|(heard, age)| earlier_by(heard, Duration::from_micros(age))),
             last_heartbeat: monitor.last_heartbeat,
             recovered_to: monitor.recovered_to(),
         })
     }
 
-    /// Returns for how many microseconds an open instance has answered heartbeats without being
+    /// Returns for how long an open instance has answered heartbeats without being
     /// primary and without making progress.
     ///
     /// The time before `from` does not count; `from` is a time of [`Detector::awake`]. A mirror is
     /// idle in this sense whenever nothing is written.
     #[must_use]
-    pub fn idle_micros(&self, instance: InstanceId, from: Micros) -> u64 {
+    pub fn idle_for(&self, instance: InstanceId, from: Micros) -> Duration {
         let idle = self.monitors.get(&instance).and_then(InstanceMonitor::idle_span);
-        idle.map_or(0, |(since, until)| until.since(since.max(from)))
+        idle.map_or(Duration::ZERO, |(since, until)| until.span_since(since.max(from)))
     }
 
     /// Returns whether an instance has answered a request that was sent after `time`, which is a
@@ -161,16 +163,16 @@ impl Detector {
     /// Returns the current time without the periods in which the coordinator was suspended.
     #[must_use]
     pub const fn awake(&self) -> Micros {
-        Micros(self.now.0.saturating_sub(self.suspended_micros))
+        earlier_by(self.now, self.suspended)
     }
 
     /// A detector that wakes up late was suspended or busy, and could not hear any answer. With a
     /// larger tolerance, two late rounds would add up to the silence that makes an instance
     /// suspect, and no mirror would stay up long enough to be promoted.
     fn detect_own_stall(&mut self) {
-        let delay = self.next_due.map_or(0, |due| self.now.since(due));
+        let delay = self.next_due.map_or(Duration::ZERO, |due| self.now.span_since(due));
         if delay > self.options.interval() / 5 {
-            self.suspended_micros = self.suspended_micros.saturating_add(delay);
+            self.suspended = self.suspended.saturating_add(delay);
             self.counters.own_stalls = self.counters.own_stalls.saturating_add(1);
         }
     }
@@ -258,7 +260,7 @@ impl Detector {
             if !health.is_same_state(&monitor.health) {
                 monitor.health_since = now;
                 let shard = monitor.shard;
-                let reported = health.shifted(self.suspended_micros);
+                let reported = health.shifted(self.suspended);
                 out.push(DetectorAction::HealthChanged {
                     instance: *instance,
                     shard,

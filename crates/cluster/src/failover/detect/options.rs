@@ -1,40 +1,42 @@
 //! The options of failure detection, under WarehousePG's names where it has one.
 
+use std::time::Duration;
+
 use outrigger_node::settings::{ReplicaSettings, millis};
 
 use crate::config::settings::ClusterSettings;
 
-/// Options of failure detection. Times are in milliseconds.
+/// Options of failure detection. Fractions of a millisecond are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct DetectOptions {
-    /// The interval between heartbeat requests to an instance. Default 100.
-    pub fts_probe_interval_millis: u64,
+    /// The interval between heartbeat requests to an instance. Default 100 ms.
+    pub fts_probe_interval: Duration,
     /// How long an instance may be silent. After half of it the instance is suspect, after all of
-    /// it dead. Default 500.
-    pub fts_probe_timeout_millis: u64,
+    /// it dead. Default 500 ms.
+    pub fts_probe_timeout: Duration,
     /// How many further connections must be refused after the first, each attempted at once. None
     /// is needed if the connection to the coordinator was lost too. Default 1.
     pub fts_probe_retries: u32,
     /// How long a mirror may hear nothing from its primary before `state` shows it as down. How
-    /// long commits wait for it is a setting of the primary, `replica_grace`. Default 500.
-    pub fts_mark_mirror_down_grace_period_millis: u64,
+    /// long commits wait for it is a setting of the primary, `replica_grace`. Default 500 ms.
+    pub fts_mark_mirror_down_grace_period: Duration,
     /// How often a mirror may connect without catching up before it is excluded. Default 10.
     pub fts_replication_attempt_count: u32,
-    /// How long a write to a disk may take before the disk counts as failed. Default 2,000.
-    pub disk_probe_timeout_millis: u64,
+    /// How long a write to a disk may take before the disk counts as failed. Default 2 s.
+    pub disk_probe_timeout: Duration,
     /// How long a recovery may make no progress beyond the highest LSN it ever reached. Default
-    /// 2,000.
-    pub recovery_stall_millis: u64,
+    /// 2 s.
+    pub recovery_stall: Duration,
     /// How long an instance may take to start if this coordinator has never heard it. Default
-    /// 2,000.
-    pub first_heartbeat_millis: u64,
+    /// 2 s.
+    pub first_heartbeat: Duration,
     /// How long the recorded primary may answer without serving and without progress. After that
-    /// its mirror is promoted. Default 10,000.
-    pub serve_within_millis: u64,
+    /// its mirror is promoted. Default 10 s.
+    pub serve_within: Duration,
     /// How long the worker threads may make no progress while heartbeats are answered. Default
-    /// 3,000.
-    pub stuck_millis: u64,
+    /// 3 s.
+    pub stuck: Duration,
 }
 
 impl Default for DetectOptions {
@@ -43,57 +45,60 @@ impl Default for DetectOptions {
     }
 }
 
-/// The options in microseconds.
 impl DetectOptions {
     pub(crate) fn new(cluster: &ClusterSettings, replica: &ReplicaSettings) -> Self {
         // A silent mirror is not shown as down before any other silent instance.
         let mirror_down = cluster.fts_mark_mirror_down_grace_period.max(cluster.fts_probe_timeout);
         Self {
-            fts_probe_interval_millis: millis(cluster.fts_probe_interval),
-            fts_probe_timeout_millis: millis(cluster.fts_probe_timeout),
+            fts_probe_interval: cluster.fts_probe_interval,
+            fts_probe_timeout: cluster.fts_probe_timeout,
             fts_probe_retries: cluster.fts_probe_retries,
-            fts_mark_mirror_down_grace_period_millis: millis(mirror_down),
+            fts_mark_mirror_down_grace_period: mirror_down,
             fts_replication_attempt_count: cluster.fts_replication_attempt_count,
-            disk_probe_timeout_millis: millis(replica.disk_probe_timeout),
-            recovery_stall_millis: millis(cluster.recovery_stall),
-            first_heartbeat_millis: millis(cluster.first_heartbeat),
-            serve_within_millis: millis(cluster.serve_within),
-            stuck_millis: millis(cluster.stuck_after),
+            disk_probe_timeout: replica.disk_probe_timeout,
+            recovery_stall: cluster.recovery_stall,
+            first_heartbeat: cluster.first_heartbeat,
+            serve_within: cluster.serve_within,
+            stuck: cluster.stuck_after,
         }
     }
 
-    pub(crate) const fn interval(&self) -> u64 {
+    pub(crate) fn interval(&self) -> Duration {
         // An interval of zero would send requests in an endless loop.
-        let millis =
-            if self.fts_probe_interval_millis == 0 { 1 } else { self.fts_probe_interval_millis };
-        millis.saturating_mul(1_000)
+        whole_millis(self.fts_probe_interval).max(Duration::from_millis(1))
     }
 
-    pub(crate) const fn timeout(&self) -> u64 {
-        self.fts_probe_timeout_millis.saturating_mul(1_000)
+    pub(crate) fn timeout(&self) -> Duration {
+        whole_millis(self.fts_probe_timeout)
     }
 
-    pub(crate) const fn mirror_grace(&self) -> u64 {
-        self.fts_mark_mirror_down_grace_period_millis.saturating_mul(1_000)
+    pub(crate) fn mirror_grace(&self) -> Duration {
+        whole_millis(self.fts_mark_mirror_down_grace_period)
     }
 
-    pub(crate) const fn disk_timeout(&self) -> u64 {
-        self.disk_probe_timeout_millis.saturating_mul(1_000)
+    pub(crate) fn disk_timeout(&self) -> Duration {
+        whole_millis(self.disk_probe_timeout)
     }
 
-    pub(crate) const fn stall(&self) -> u64 {
-        self.recovery_stall_millis.saturating_mul(1_000)
+    pub(crate) fn stall(&self) -> Duration {
+        whole_millis(self.recovery_stall)
     }
 
-    pub(crate) const fn serve_within(&self) -> u64 {
-        self.serve_within_millis.saturating_mul(1_000)
+    pub(crate) fn serve_within(&self) -> Duration {
+        whole_millis(self.serve_within)
     }
 
-    pub(crate) const fn stuck(&self) -> u64 {
-        self.stuck_millis.saturating_mul(1_000)
+    pub(crate) fn stuck(&self) -> Duration {
+        whole_millis(self.stuck)
     }
 
-    pub(crate) fn first_heartbeat(&self) -> u64 {
-        self.first_heartbeat_millis.saturating_mul(1_000).max(self.timeout())
+    pub(crate) fn first_heartbeat(&self) -> Duration {
+        whole_millis(self.first_heartbeat).max(self.timeout())
     }
+}
+
+/// Rounds down, so that the span and its half are exact on a clock of microseconds. Otherwise the
+/// detector could wake at a deadline and find that the span has not passed yet.
+fn whole_millis(span: Duration) -> Duration {
+    Duration::from_millis(millis(span))
 }

@@ -6,6 +6,8 @@
 
 mod world;
 
+use std::time::Duration;
+
 use self::world::{Fault, World};
 use super::MigrationAction;
 
@@ -126,6 +128,6 @@ fn a_migration_waits_until_its_target_is_in_sync() {
     assert!(world.migration_deadline().is_some(), "it checks again by itself");
 
     world.ready = true;
-    world.pass(1_000_000);
+    world.pass(Duration::from_secs(1));
     assert!(matches!(world.next_action(), Some(MigrationAction::Send(..))));
 }

@@ -2,6 +2,7 @@
 //! test.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_replica::{KeyRange, StateStore};
@@ -238,8 +239,8 @@ impl World {
         self.map.moves().next().is_none()
     }
 
-    pub(crate) fn pass(&mut self, micros: u64) {
-        self.now = self.now.plus(micros);
+    pub(crate) fn pass(&mut self, span: Duration) {
+        self.now = self.now.plus_span(span);
     }
 
     pub(crate) fn migration_deadline(&self) -> Option<Micros> {
@@ -265,7 +266,7 @@ impl World {
             return;
         }
 
-        self.pass(1_000_000);
+        self.pass(Duration::from_secs(1));
         match self.next_action() {
             None => {}
             Some(MigrationAction::Send(shard, ask)) => {
@@ -290,7 +291,7 @@ impl World {
             return;
         }
 
-        self.now = self.now.plus(1_000_000);
+        self.now = self.now.plus_span(Duration::from_secs(1));
         match zombie.mover.next_action(self.now, &zombie.map, |_| true) {
             None => {}
             Some(MigrationAction::Send(shard, ask)) => {

@@ -2,6 +2,7 @@
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics, Journal, Subject};
 use outrigger_cluster::{Dbid, DesiredState, ProcessState};
+use outrigger_wal::Micros;
 
 use super::super::findings;
 use super::sample_clusters::{self, catching_up, failed_over, healthy, instance, with_replica};
@@ -10,7 +11,7 @@ use crate::cli::page::Page;
 /// Shows a journal these states, one every 200 ms. Returns it, and its lines.
 fn observe(states: &[&ClusterState]) -> (Journal, Vec<String>) {
     let mut journal = Journal::default();
-    let times = (0_u64..).step_by(200_000);
+    let times = (0_u64..).step_by(200_000).map(Micros);
     let notices =
         states.iter().zip(times).flat_map(|(state, time)| journal.observe((*state).clone(), time));
     let lines = notices.map(|notice| notice.text).collect();
@@ -79,13 +80,13 @@ fn a_primary_that_answers_again_right_after_its_replacement_has_still_failed() {
 
     for (replaced_at, expected) in [(100_000, "failover from"), (60_000_000, "switchover from")] {
         let mut journal = Journal::default();
-        journal.observe(before.clone(), 0);
-        journal.record_death(old, 0);
-        journal.record_death(new, 0);
-        journal.observe(after.clone(), replaced_at);
-        journal.observe(before.clone(), replaced_at + 1);
+        journal.observe(before.clone(), Micros(0));
+        journal.record_death(old, Micros(0));
+        journal.record_death(new, Micros(0));
+        journal.observe(after.clone(), Micros(replaced_at));
+        journal.observe(before.clone(), Micros(replaced_at + 1));
 
-        let notices = journal.observe(before.clone(), replaced_at + 1_000_000);
+        let notices = journal.observe(before.clone(), Micros(replaced_at + 1_000_000));
         assert!(notices[0].text.contains(expected), "{notices:?}");
         assert!(notices[1].text.contains("switchover from"), "{notices:?}");
     }
