@@ -39,7 +39,7 @@ pub use archive::{
     ArchiveReport, ArchiveSettings, FollowSettings, Relay, ShardReport, VerificationReport,
     unarchived,
 };
-pub use catalog::addresses::{addresses_in_use, readdressed};
+pub use catalog::addresses::{ReaddressError, addresses_in_use, readdressed};
 pub use catalog::state::SegmentStatus;
 pub use catalog::tables::{
     ClusterRunState, ClusterSpec, Dbid, DesiredState, HistoryEntry, Host, Instance, MAX_HISTORY,
@@ -99,7 +99,7 @@ pub use service::application::{
     Application, ApplicationRequests, ClientRouter, OnListening, OpenApplication, StartRouter,
 };
 pub use service::client_port::{ClientPort, RoutedRequests};
-pub use service::partition_map_writer::PartitionMapWriter;
+pub use service::partition_map_writer::{PartitionMapError, PartitionMapWriter};
 pub use service::routing_table::{
     MoveConditions, PrimaryRoute, RoutingTable, RoutingTablePublisher,
 };

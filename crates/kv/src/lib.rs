@@ -29,9 +29,9 @@ pub use connector::Route;
 pub use export::{parse_export_line, row_to_json, to_export_line};
 pub use lsm::{LsmOptions, LsmStore};
 pub use protocol::{
-    Answer, BucketOwners, BucketSet, Change, CommitPosition, MAX_BODY_BYTES, MAX_KEY_BYTES,
-    MAX_ROWS, MAX_VALUE_BYTES, PAGE_BYTES, ReadConsistency, ReplicaJoin, Request, Status, Token,
-    Truncation,
+    Answer, BucketOwners, BucketSet, Change, CommitPosition, ForeignToken, InvalidConsistency,
+    MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_ROWS, MAX_VALUE_BYTES, PAGE_BYTES, ReadConsistency,
+    ReplicaJoin, Request, Status, Token, Truncation,
 };
 pub use store::{
     BucketOwnership, ClientId, FOLLOW_MARKS, MemoryStore, MoveToken, Op, Ownership,

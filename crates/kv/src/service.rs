@@ -119,7 +119,7 @@ impl Service {
             Request::Get { key } => read(Read::Get(key)),
             Request::Read { key, consistency, timeout_millis } => {
                 let level = consistency.read_level(replica.identity().shard.0);
-                let level = level.map_err(|text| Answer::Failed { text })?;
+                let level = level.map_err(|error| Answer::Failed { text: error.to_string() })?;
                 let max_wait = Duration::from_millis(timeout_millis.into()).min(MAX_READ_TIME);
                 Ok(PendingAnswer::ReadAtLevel { key, level, max_wait })
             }

@@ -7,33 +7,46 @@ use outrigger_net::join_address;
 use super::CatalogState;
 use super::tables::{Host, Instance};
 
+/// Why hosts cannot take their new addresses.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReaddressError {
+    #[error("there is no host {host:?}; hosts keep their names")]
+    UnknownHost { host: String },
+    #[error("host {host} has no address")]
+    NoAddress { host: String },
+    #[error(
+        "the agent of {host} takes the old address of the agent of {other}; give it another port"
+    )]
+    AgentAddressTaken { host: String, other: String },
+}
+
 /// Returns the catalog in which these hosts and their instances have other addresses. Ports stay,
 /// and so do the configurations of the shards.
 ///
 /// # Errors
 /// A host is unknown, has no address, or takes the present address of another host's agent.
-pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState, String> {
+pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState, ReaddressError> {
     let mut new = state.clone();
     for host in hosts {
         let name = &host.name;
         let Some(row) = new.hosts.get_mut(name) else {
-            return Err(format!("there is no host {name:?}; hosts keep their names"));
+            return Err(ReaddressError::UnknownHost { host: name.clone() });
         };
         if host.addresses.is_empty() || host.agent_addresses.is_empty() {
-            return Err(format!("host {name} has no address"));
+            return Err(ReaddressError::NoAddress { host: name.clone() });
         }
 
         // Until the change is recorded, that agent would get the orders for the other host.
-        let shares_address = |other: &&Host| {
+        let shares_address = |other: &Host| {
             other.agent_addresses.iter().any(|address| host.agent_addresses.contains(address))
         };
-        if let Some(other) =
-            state.hosts.values().filter(shares_address).find(|other| other.name != *name)
-        {
-            return Err(format!(
-                "the agent of {name} takes the old address of the agent of {}; give it another port",
-                other.name
-            ));
+        let mut others = state.hosts.values().filter(|other| other.name != *name);
+        if let Some(other) = others.find(|other| shares_address(other)) {
+            return Err(ReaddressError::AgentAddressTaken {
+                host: name.clone(),
+                other: other.name.clone(),
+            });
         }
 
         for instance in new.instances.values_mut().filter(|instance| instance.host == *name) {

@@ -8,7 +8,7 @@ use super::change_batches::BatchOrder;
 use super::connections::Requester;
 use super::event::Action;
 use super::replica_changes::set_replicas;
-use crate::catalog::addresses::readdressed;
+use crate::catalog::addresses::{ReaddressError, readdressed};
 use crate::catalog::tables::{ClusterRunState, Dbid, Host};
 use crate::catalog::{CatalogState, Change};
 
@@ -26,12 +26,12 @@ impl Coordinator {
                     self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
                 self.advance_batch(id, out);
             }
-            Err(text) => self.deny(requester, text, out),
+            Err(error) => self.deny(requester, error.to_string(), out),
         }
     }
 }
 
-fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, String> {
+fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, ReaddressError> {
     let new = readdressed(state, hosts)?;
 
     // The cluster must stop, because a process binds its addresses only when it starts.

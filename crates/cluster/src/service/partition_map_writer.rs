@@ -15,6 +15,18 @@ pub(crate) struct MapRequest {
     pub(crate) answer: oneshot::Sender<Result<(), String>>,
 }
 
+/// Why a new partition map is not known to be recorded.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PartitionMapError {
+    /// The coordinator reports a failure, for example because the map has changed meanwhile.
+    #[error("{reason}")]
+    Failed { reason: String },
+    /// The coordinator's epoch has ended. The map may or may not have been recorded.
+    #[error("this process is no longer the coordinator")]
+    EpochEnded,
+}
+
 /// Replaces the partition map in the catalog.
 #[derive(Clone)]
 pub struct PartitionMapWriter(Arc<dyn Fn(MapRequest) + Send + Sync>);
@@ -28,15 +40,15 @@ impl PartitionMapWriter {
     /// Replaces the map of version `expected`; 0 stands for no map.
     ///
     /// # Errors
-    /// Returns why the map was not recorded. If the coordinator's epoch has ended, the map may or
-    /// may not have been.
-    pub async fn replace(&self, expected: u64, map: PartitionMap) -> Result<(), String> {
+    /// The coordinator does not record the map, or its epoch ends before it has answered.
+    pub async fn replace(&self, expected: u64, map: PartitionMap) -> Result<(), PartitionMapError> {
         let (answer, decided) = oneshot::channel();
         (self.0)(MapRequest { expected, map, answer });
 
         match decided.await {
-            Ok(result) => result,
-            Err(_) => Err("this process is no longer the coordinator".to_owned()),
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(reason)) => Err(PartitionMapError::Failed { reason }),
+            Err(_) => Err(PartitionMapError::EpochEnded),
         }
     }
 }

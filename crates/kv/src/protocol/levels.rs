@@ -42,25 +42,21 @@ impl ReadConsistency {
     ///
     /// # Errors
     /// If the token belongs to another shard.
-    pub fn read_level(self, shard: i32) -> Result<ReadLevel, String> {
+    pub fn read_level(self, shard: i32) -> Result<ReadLevel, ForeignToken> {
         match self {
             Self::Local => Ok(ReadLevel::Local),
             Self::AtLeast(lsn) => Ok(ReadLevel::AtLeast(lsn)),
             Self::Linearizable => Ok(ReadLevel::Linearizable),
             Self::Token(token) if token.shard == shard => Ok(ReadLevel::Token(token.write)),
-            Self::Token(token) => Err(format!(
-                "the token is of shard {}, but the row is on shard {shard}; read it without \
-                 the token",
-                token.shard
-            )),
+            Self::Token(token) => Err(ForeignToken { token_shard: token.shard, row_shard: shard }),
         }
     }
 }
 
 impl FromStr for ReadConsistency {
-    type Err = String;
+    type Err = InvalidConsistency;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidConsistency> {
         let lsn = |text: &str| text.parse().map(|lsn| Self::AtLeast(Lsn(lsn))).ok();
         let token = |text: &str| {
             let (shard, write) = text.split_once(':')?;
@@ -75,11 +71,27 @@ impl FromStr for ReadConsistency {
             Some(("token", text)) => token(text),
             _ => None,
         };
-        consistency.ok_or_else(|| {
-            "expected local, lsn=LSN, token=TOKEN (as a put prints it) or linearizable".to_owned()
-        })
+        consistency.ok_or(InvalidConsistency)
     }
 }
+
+/// A read names the [`Token`] of a write to another shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "the token is of shard {token_shard}, but the row is on shard {row_shard}; read it without \
+     the token"
+)]
+pub struct ForeignToken {
+    /// Shard of the write that the token identifies.
+    pub token_shard: i32,
+    /// Shard that was asked for the row.
+    pub row_shard: i32,
+}
+
+/// A text is no [`ReadConsistency`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("expected local, lsn=LSN, token=TOKEN (as a put prints it) or linearizable")]
+pub struct InvalidConsistency;
 
 /// The library does not serialize its types, so the protocol defines their encoding.
 #[derive(Serialize, Deserialize)]

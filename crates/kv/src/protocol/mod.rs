@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use crate::buckets::{BUCKETS, Bucket, Buckets, bucket_of};
 use crate::encoding::{self, bounded_list, truncated};
 
-pub use levels::{ReadConsistency, Token};
+pub use levels::{ForeignToken, InvalidConsistency, ReadConsistency, Token};
 
 /// Longest value, in bytes. It fits into a message together with its key.
 pub const MAX_VALUE_BYTES: usize = 960 * 1024;

@@ -56,7 +56,7 @@ pub(super) async fn readdress(
     let backup = newest.and_then(|body| CatalogBackup::decode(body).ok());
     let CatalogBackup { rows: old, voters } =
         backup.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?;
-    let new = readdressed(&old, &hosts).map_err(denied)?;
+    let new = readdressed(&old, &hosts).map_err(|error| denied(error.to_string()))?;
 
     let found = agents.len();
     let all = old.hosts.len();
