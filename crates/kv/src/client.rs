@@ -219,6 +219,8 @@ impl Client {
         if refusal.is_none() {
             match request.encode() {
                 Ok(body) => {
+                    // Without a connection nothing is sent, and the write has no response to wait
+                    // for.
                     if let Ok(connection) = connection
                         && let Ok(pending) = connection.request(Service::Rows, body)
                     {

@@ -178,6 +178,7 @@ impl Connector {
         for step in 1..addresses.len() {
             let index = current.wrapping_add(step) % addresses.len();
             let target = Self::target(addresses.get(index)?, *shard);
+            // An alternative is optional, so an address that fails is only skipped.
             if let Ok(Ok(connection)) = timeout(ALTERNATIVE_TIMEOUT, self.open(&target)).await {
                 self.next.store(index, Ordering::SeqCst);
                 return Some(connection);

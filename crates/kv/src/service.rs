@@ -595,8 +595,9 @@ pub(crate) fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
         Err(too_long) => Answer::Failed { text: too_long.to_string() }.encode(),
         encoded => encoded,
     };
-    if let Ok(body) = encoded {
-        caller.respond(op, body);
+    match encoded {
+        Ok(body) => caller.respond(op, body),
+        Err(error) => tracing::error!(%error, "an answer cannot be encoded, and is not sent"),
     }
 }
 

@@ -34,20 +34,39 @@ pub use self::settings::{
 
 const FILE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", version: 1 };
 
-/// Reads a file that [`save`] wrote. Returns `None` if it is missing or corrupt.
+/// Reads a file that [`save`] wrote. Returns `None` if it is missing, unreadable or corrupt.
 pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    let bytes = std::fs::read(path).ok()?;
+    let bytes = match std::fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
+        Err(error) => {
+            outrigger_net::limited!(tracing::warn!(
+                path = %path.display(), %error, "the file cannot be read; going on without it"
+            ));
+            return None;
+        }
+    };
+
     let Ok((_, body)) = FILE_FORMAT.decode(&bytes.into()) else {
         tracing::warn!(path = %path.display(), "the file is corrupt; going on without it");
         return None;
     };
-    rpc::decode(&body).ok()
+
+    match rpc::decode(&body) {
+        Ok(value) => Some(value),
+        Err(error) => {
+            outrigger_net::limited!(tracing::warn!(
+                path = %path.display(), %error, "the file cannot be decoded; going on without it"
+            ));
+            None
+        }
+    }
 }
 
 /// Replaces a file atomically and durably.
 pub(crate) fn save(path: &Path, value: &impl Serialize) -> Result<(), Error> {
     let failed = |cause| Error::file("cannot be written", path, cause);
-    let body = rpc::encode(value).unwrap_or_default();
+    let body = rpc::encode(value).map_err(|error| failed(std::io::Error::other(error)))?;
 
     let new = path.with_extension("new");
     write_private(&new, FILE_FORMAT.encode(0, &body)).map_err(failed)?;

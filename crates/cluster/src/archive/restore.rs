@@ -138,6 +138,7 @@ pub fn run_restore(
     stage(&Archive::open(&from)?, &plan, &data_dir, open, &first_records, &mut |bytes| {
         if printed.elapsed() >= PROGRESS_INTERVAL {
             printed = Instant::now();
+            // The line only shows progress, so the restore continues if nobody reads it.
             drop(writeln!(std::io::stdout(), "{bytes}"));
         }
     })?;

@@ -68,6 +68,7 @@ impl Verifier {
                 Ok(health) => pause(&health, interval, began.elapsed()),
                 Err(_) => RETRY_PAUSE,
             };
+            // The next check follows after the pause or on request, whichever comes first.
             drop(timeout(pause, self.wake.notified()).await);
         }
     }

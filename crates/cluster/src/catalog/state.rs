@@ -365,7 +365,13 @@ impl CatalogState {
             return Err(CatalogError::NotEmpty);
         }
 
-        let (restored, _) = super::image::decode(body).map_err(|_| CatalogError::NotACatalog)?;
+        let (restored, _) = match super::image::decode(body) {
+            Ok(decoded) => decoded,
+            Err(error) => {
+                tracing::warn!(%error, "the recovered catalog cannot be decoded");
+                return Err(CatalogError::NotACatalog);
+            }
+        };
         if let (Some(expected), Some(found)) = (self.cluster, restored.cluster)
             && expected != found
         {

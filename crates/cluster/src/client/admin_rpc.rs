@@ -83,6 +83,7 @@ async fn connect(
 
 /// Returns `user@host` for this process. It does not rely on the environment, which may be empty.
 fn local_user() -> String {
+    // The name only labels entries of the history, so a part that cannot be read is left out.
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let users = read("/etc/passwd");
     let id = rustix::process::getuid().as_raw().to_string();

@@ -239,7 +239,13 @@ impl Coordinator {
         } else {
             register.promotion(to, nonce)
         };
-        let Ok(new) = new else { return };
+        let new = match new {
+            Ok(new) => new,
+            Err(conflict) => {
+                tracing::debug!(%shard, %to, %conflict, "the register does not allow a promotion");
+                return;
+            }
+        };
 
         let seen = config.version;
         let epoch = config.epoch;

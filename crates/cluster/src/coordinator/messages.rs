@@ -70,15 +70,16 @@ impl Coordinator {
                 self.primary_answered(link, shard, out);
             }
             // An answer to a heartbeat request, see `detect`.
-            (Role::Instance, Message::Response { body, .. }) => {
-                if let Ok(heartbeat) = Heartbeat::decode(&body) {
+            (Role::Instance, Message::Response { body, .. }) => match Heartbeat::decode(&body) {
+                Ok(heartbeat) => {
                     self.detection.heard_over_link(instance);
                     self.detect(
                         detect::DetectorInput::Heartbeat { from: instance, heartbeat },
                         out,
                     );
                 }
-            }
+                Err(error) => tracing::debug!(%instance, %error, "received an invalid heartbeat"),
+            },
             (Role::Instance, Message::SteppedDown { epoch, at }) => {
                 if self.catalog.config(shard).is_some_and(|config| config.epoch == epoch) {
                     self.primary_changes.stepped_down(shard, epoch);

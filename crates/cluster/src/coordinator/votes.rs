@@ -95,9 +95,12 @@ impl Coordinator {
 
         // S8: the agent may have lost a voter, whose promises are unknown. So the id is a new one.
         let id = VoterId(self.random.u64(..));
-        if let Ok(body) = Acceptor::join(cluster, id, value).and_then(|voter| voter.encode()) {
-            let request = AgentRequest::CreateVoter { body };
-            out.push(Action::AskAgent { host: host.to_owned(), request });
+        match Acceptor::join(cluster, id, value).and_then(|voter| voter.encode()) {
+            Ok(body) => {
+                let request = AgentRequest::CreateVoter { body };
+                out.push(Action::AskAgent { host: host.to_owned(), request });
+            }
+            Err(error) => tracing::warn!(%host, %error, "a voter for the host cannot be created"),
         }
     }
 

@@ -131,6 +131,8 @@ fn read(path: &Path, known: &Names) -> Names {
         Resolver::system().set_retired(retired);
     }
 
+    // The file is only a fallback for the name service, so a missing or corrupt one counts as
+    // empty.
     let bytes = std::fs::read(path).unwrap_or_default();
     let names: Names = serde_json::from_slice(&bytes).unwrap_or_default();
     for (name, addresses) in &names {

@@ -35,6 +35,7 @@ pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, 
 /// Returns when the log of a running process has been deleted or hidden. Its open files would go on
 /// accepting writes that nobody can read again.
 pub(super) async fn removed(dir: &Path) -> Error {
+    // A log that cannot even be opened counts as removed.
     let mut log = OpenDirectory::open(&dir.join("wal")).ok();
     while let Some(directory) = log.take() {
         tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;

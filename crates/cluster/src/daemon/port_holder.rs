@@ -28,6 +28,7 @@ fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> {
         Protocol::Tcp => ["/proc/net/tcp", "/proc/net/tcp6"],
         Protocol::Udp => ["/proc/net/udp", "/proc/net/udp6"],
     };
+    // A host without IPv6 lacks the second table.
     let text = tables.map(|table| fs::read_to_string(table).unwrap_or_default()).concat();
     let socket = text.lines().filter_map(Socket::parse).find(|socket| socket.blocks(address))?;
 

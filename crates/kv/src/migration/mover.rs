@@ -144,7 +144,13 @@ impl Mover {
             return None;
         }
 
-        let moves = map.plan_expansion(shards).unwrap_or_default();
+        let moves = match map.plan_expansion(shards) {
+            Ok(moves) => moves,
+            Err(error) => {
+                outrigger_net::limited!(tracing::warn!(%error, "no moves of rows can be planned"));
+                return None;
+            }
+        };
         if moves.is_empty() {
             return None;
         }

@@ -151,7 +151,9 @@ impl ChildProcesses {
             let events = self.events.clone();
             let is_watched = spawn_named(dbid, move || {
                 let mut fds = [PollFd::new(&handle, PollFlags::IN)];
-                while poll(&mut fds, None).is_err() {}
+                while poll(&mut fds, None).is_err() {
+                    // A signal has interrupted the wait.
+                }
 
                 let text =
                     "it exited; how is unknown, because an earlier agent started it".to_owned();
@@ -387,6 +389,8 @@ impl ChildProcesses {
                 let log = self.log_path(*dbid);
                 tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
             }
+
+            // A file that remains does no harm, because it also has the start time of its process.
             drop(fs::remove_file(self.pid_path(*dbid)));
         }
         event
@@ -528,6 +532,7 @@ fn process_with_config(config: &Path) -> Option<Pid> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
     let ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let found = ids.filter_map(Pid::from_raw).find(|pid| {
+        // A process that has exited meanwhile has no command line.
         let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
         let arguments: Vec<_> = line.split(|byte| *byte == 0).collect();
         let config = config.as_os_str().as_encoded_bytes();

@@ -288,6 +288,7 @@ impl Shared {
 fn survey(names: &[String]) -> NetworkView {
     let mut addresses = Vec::new();
     for name in names {
+        // A name that cannot be resolved has no entry in the view.
         let found = Resolver::system().resolve_blocking(&join_address(name, 0)).unwrap_or_default();
         addresses.extend(found.into_iter().map(|address| ResolvedAddress {
             name: name.clone(),

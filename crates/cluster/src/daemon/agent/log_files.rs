@@ -86,6 +86,7 @@ fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
     removed.sort();
     for (_, path) in removed.iter().rev().skip(MAX_REMOVED) {
         for extension in ["toml", "log.1", "log"] {
+            // Not every instance has all of these files.
             drop(fs::remove_file(path.with_extension(extension)));
         }
     }

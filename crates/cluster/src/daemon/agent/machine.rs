@@ -83,6 +83,7 @@ impl Machine {
             stays_out: None,
             cluster: state.cluster,
             host: state.host.clone(),
+            // The backup is empty until a coordinator has sent one.
             rows: CatalogBackup::decode(&backup).unwrap_or_default().rows,
             backup,
         })

@@ -185,7 +185,9 @@ impl AgentLoop {
         addresses: &mut KnownAddresses,
     ) -> Result<Option<Stop>, Error> {
         // Without a handler, the signal would be ignored under `nohup` and in a container.
-        let mut hangup = signal(SignalKind::hangup()).ok();
+        let mut hangup = signal(SignalKind::hangup())
+            .inspect_err(|error| tracing::warn!(%error, "the agent cannot handle SIGHUP"))
+            .ok();
         let mut last_watch = Instant::now();
         let mut stays_out = self.machine.stays_out().is_some();
         let restarts = metrics::counter!("outrigger_agent_restarts_total");

@@ -89,6 +89,8 @@ impl AgentConnections {
     pub(super) fn log_event(&self, host: &str, text: &str) {
         if let Some(connection) = self.connections.get(host) {
             let time = humantime::format_rfc3339_seconds(SystemTime::now());
+            // The queue is full if the agent has been away for long. Its log then lacks this line,
+            // because the coordinator must not wait for it.
             drop(connection.log_lines.try_send(format!("{text} at={time}")));
         }
     }

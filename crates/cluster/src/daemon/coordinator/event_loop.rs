@@ -172,6 +172,8 @@ impl EventLoop {
     pub(super) async fn report_last_events(&mut self, queue: &mut EventQueue<LoopEvent>) {
         self.report_events();
         if self.event_log.has_pending() {
+            // The loop runs only so that the causes of pending events can arrive. The process exits
+            // afterwards, whichever way the loop has ended.
             drop(tokio::time::timeout(LAST_EVENTS_TIME, self.run(queue)).await);
             self.report_events();
         }

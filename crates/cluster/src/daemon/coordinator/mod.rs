@@ -126,8 +126,9 @@ pub fn run_coordinator(
     // A standby hears no configuration while its coordinator is down, so it starts from the one in
     // its control file.
     let mut event_log = EventLog::new(coordinator_identity.instance);
-    if let Ok(control) = Replica::read_control(dir) {
-        event_log.set_config(control.config.as_ref());
+    match Replica::read_control(dir) {
+        Ok(control) => event_log.set_config(control.config.as_ref()),
+        Err(error) => tracing::debug!(%error, "the control file cannot be read for the event log"),
     }
 
     let archive_events = events.clone();

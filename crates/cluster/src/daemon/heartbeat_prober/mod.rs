@@ -155,6 +155,7 @@ impl ProberTask {
 fn targets(addresses: Vec<String>) -> Vec<Target> {
     let mut targets = Vec::new();
     for address in addresses {
+        // A name that cannot be resolved becomes a target without an IP address, which is silent.
         let mut known = Resolver::system().last_known(&address).unwrap_or_default();
         if Resolver::system().is_retired(&address) {
             known.clear();
