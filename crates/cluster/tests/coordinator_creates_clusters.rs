@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{Action, AgentResponse, ClusterRunState, DesiredState, Event, Input};
+use outrigger_cluster::{
+    Action, AgentResponse, ClusterRunState, DesiredState, Event, Input, Mirrors,
+};
 use outrigger_wal::InstanceId;
 
 use crate::support;
@@ -53,9 +55,9 @@ fn the_coordinator_that_created_an_unmirrored_cluster_can_shut_it_down() {
 fn creating_the_same_cluster_again_changes_nothing_and_another_is_refused() {
     let mut fleet = Fleet::mirrored(2, 2);
     let before = fleet.world.catalog.read(Clone::clone);
-    let text = fleet.done(&Request::CreateCluster(cluster_spec(2, 2, true)));
+    let text = fleet.done(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
     assert!(text.contains("exists already"), "{text}");
-    let text = fleet.denied(&Request::CreateCluster(cluster_spec(2, 2, false)));
+    let text = fleet.denied(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Absent)));
     assert!(text.contains("exists already"), "{text}");
     assert_eq!(fleet.world.catalog.read(Clone::clone), before);
 }
@@ -64,8 +66,8 @@ fn creating_the_same_cluster_again_changes_nothing_and_another_is_refused() {
 fn one_of_two_concurrent_cluster_creations_is_refused() {
     let mut fleet = Fleet::without_cluster();
     fleet.applies = false;
-    let one = fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, true)));
-    let two = fleet.begin(&Request::CreateCluster(cluster_spec(4, 4, true)));
+    let one = fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
+    let two = fleet.begin(&Request::CreateCluster(cluster_spec(4, 4, Mirrors::Configured)));
     fleet.applies = true;
     fleet.carry_out();
     assert!(format!("{:?}", fleet.world.answer(one)).contains("the cluster is created"));
@@ -79,22 +81,22 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
     // up.
     let mut fleet = Fleet::without_cluster();
     fleet.applies = false;
-    fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, true)));
+    fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
 
     // The first record shows that the catalog accepts changes.
     fleet.world.apply_waiting();
     fleet.world.waiting.truncate(6);
     fleet.world.apply();
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.applies = true;
     fleet.run(Duration::from_millis(100));
     assert_eq!(fleet.run_state(), ClusterRunState::Creating);
 
-    let mut other = cluster_spec(2, 2, true);
+    let mut other = cluster_spec(2, 2, Mirrors::Configured);
     other.rows[1].1.instance = InstanceId(0xDEAD);
     assert!(fleet.denied(&Request::CreateCluster(other)).contains("partly created"));
 
-    fleet.done(&Request::CreateCluster(cluster_spec(2, 2, true)));
+    fleet.done(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
     assert_eq!(fleet.run_state(), ClusterRunState::Running);
     assert_eq!(fleet.state().instances.len(), 5);
 }
@@ -103,17 +105,17 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
 fn an_invalid_cluster_spec_is_refused_before_anything_is_recorded() {
     let mut fleet = Fleet::without_cluster();
     let before = fleet.world.catalog.read(Clone::clone);
-    let mut same_host = cluster_spec(2, 2, true);
+    let mut same_host = cluster_spec(2, 2, Mirrors::Configured);
     same_host.rows[2].1.host = host_of(1);
 
-    let mut no_host = cluster_spec(2, 2, true);
+    let mut no_host = cluster_spec(2, 2, Mirrors::Configured);
     no_host.rows[1].1.host = "nowhere".to_owned();
-    let mut twice = cluster_spec(2, 2, true);
+    let mut twice = cluster_spec(2, 2, Mirrors::Configured);
     twice.rows[2].0 = twice.rows[1].0;
 
-    let mut setting = cluster_spec(2, 2, true);
+    let mut setting = cluster_spec(2, 2, Mirrors::Configured);
     setting.settings.push(("no_such_setting".to_owned(), 1));
-    let mut size = cluster_spec(2, 2, true);
+    let mut size = cluster_spec(2, 2, Mirrors::Configured);
     size.segment_bytes = 12_345;
 
     for cluster_spec in [same_host, no_host, twice, setting, size] {

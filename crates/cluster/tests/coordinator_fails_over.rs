@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{Action, Change, Input};
+use outrigger_cluster::{Action, Change, Input, Mirrors};
 use outrigger_net::{ConfigVersion, Envelope, Message, Role, ShardConfig};
 use outrigger_replica::{Denial, Initiator, LinkId};
 use outrigger_wal::{Lsn, ShardId};
@@ -180,7 +180,7 @@ fn a_double_fault_promotes_nobody_and_is_reported_once_with_both_lsns() {
 fn a_double_fault_keeps_its_lsns_over_a_restart_of_the_coordinator() {
     let mut fleet = with_double_fault();
     let text = fleet.note(0);
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.run(Duration::from_secs(6));
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
     assert!(!fleet.note(0).contains("unknown"), "{} was {text}", fleet.note(0));
@@ -331,7 +331,7 @@ fn a_coordinator_that_takes_over_finishes_a_failover() {
             fleet.world.apply();
         }
 
-        fleet.restart(4, false);
+        fleet.restart(4);
         fleet.applies = true;
         fleet.run(Duration::from_secs(4));
         assert_eq!(fleet.primary(0), instance_of(0, Mirror), "{}", fleet.note(0));
@@ -399,7 +399,7 @@ fn after_a_forced_activation_nothing_fails_over_before_each_replica_has_reported
         // The new coordinator does not hear the mirror. Only the primary reports, and then dies.
         fleet.fake(0, Mirror).silent = true;
         if before_serving {
-            fleet.restart(4, true);
+            fleet.restart_forced(4);
         } else {
             // The coordinator's replica is primary before the coordinator learns the voters' value.
             fleet.begin_epoch(4, own_config_in(3));
@@ -430,7 +430,7 @@ fn an_instance_that_knows_a_newer_catalog_stops_unproved_failovers() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.shrinks = false;
     fleet.fake(0, Mirror).forgets = true;
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.run(Duration::from_secs(1));
     assert!(!fleet.is_unverified());
 
@@ -460,7 +460,7 @@ fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
 
     // Shard 0: B is primary and A is dead. The new coordinator never hears A.
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
-    fleet.restart(4, true);
+    fleet.restart_forced(4);
     fleet.run(Duration::from_secs(5));
     assert!(fleet.is_unverified());
     assert!(fleet.note(0).starts_with("unverified: dbid"), "{}", fleet.note(0));
@@ -474,7 +474,7 @@ fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
     assert!(text.contains("every replica"), "{text}");
 
     // The next coordinator, which started without force, remembers it.
-    fleet.restart(5, false);
+    fleet.restart(5);
     fleet.run(Duration::from_secs(3));
     assert!(fleet.is_unverified());
 }
@@ -501,7 +501,7 @@ fn a_report_counts_only_once_the_coordinator_epoch_is_durable() {
     let mut fleet = pair();
     fleet.shrinks = false;
     fleet.fake(0, Mirror).forgets = true;
-    fleet.restart(4, true);
+    fleet.restart_forced(4);
     fleet.run(Duration::from_secs(3));
     assert!(fleet.is_unverified());
 
@@ -524,7 +524,7 @@ fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration()
     fleet.run(Duration::from_secs(2));
     assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
 
-    fleet.restart(4, true);
+    fleet.restart_forced(4);
     fleet.run(Duration::from_secs(2));
     let before = fleet.config(0);
     fleet.done(&Request::Submit(Task::Recover(RecoverMode::Auto)));
@@ -545,7 +545,7 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
     // The mirror is lost, together with everything it had accepted, when the catalog loses records.
     fleet.shrinks = false;
     fleet.fake(0, Mirror).silent = true;
-    fleet.restart(4, true);
+    fleet.restart_forced(4);
     fleet.run(Duration::from_secs(5));
     assert!(fleet.is_unverified());
 
@@ -571,7 +571,7 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
 #[test]
 fn a_repeated_notice_of_a_forced_activation_counts_once() {
     let mut fleet = pair();
-    fleet.restart(4, true);
+    fleet.restart_forced(4);
     fleet.run(Duration::from_secs(5));
     assert!(!fleet.is_unverified(), "both have reported");
 
@@ -591,7 +591,7 @@ fn a_repeated_notice_of_a_forced_activation_counts_once() {
     assert_eq!(fleet.history("activated by force"), 1);
 
     // A second forced activation counts again.
-    fleet.restart(6, true);
+    fleet.restart_forced(6);
     fleet.run(Duration::from_secs(5));
     assert!(!fleet.is_unverified());
     assert_eq!(fleet.history("activated by force"), 2);
@@ -607,7 +607,7 @@ fn a_forced_activation_is_known_to_the_next_coordinator_after_an_early_crash() {
     fleet.shrinks = false;
     fleet.fake(0, Mirror).silent = true;
     fleet.applies = false;
-    fleet.restart(4, true);
+    fleet.restart_forced(4);
     fleet.run(Duration::from_secs(1));
     assert!(!fleet.is_unverified(), "the catalog has no record of it");
 
@@ -661,7 +661,7 @@ fn a_loss_is_not_accepted_while_a_replica_runs_that_is_ahead_of_the_catalog() {
         fleet.shrinks = false;
         fleet.fake(0, Mirror).connects = false;
         fleet.fake(0, Mirror).silent = datagrams_are_blocked;
-        fleet.restart(4, true);
+        fleet.restart_forced(4);
         fleet.settle();
 
         // The mirror was promoted by a configuration that the forced catalog lacks.
@@ -687,7 +687,11 @@ fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reporte
         let mut fleet = if is_forced { pair() } else { with_readmitted_mirror() };
         fleet.fake(0, Primary).connects = false;
         fleet.fake(0, Primary).disk_hangs = true;
-        fleet.restart(4, is_forced);
+        if is_forced {
+            fleet.restart_forced(4);
+        } else {
+            fleet.restart(4);
+        }
         fleet.settle();
 
         let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
@@ -817,7 +821,7 @@ fn a_shard_without_agents_is_failed_over_only_by_an_administrator() {
 #[test]
 fn instances_that_are_slow_to_start_for_the_first_time_are_no_double_fault_in_the_history() {
     let mut fleet = Fleet::without_cluster();
-    fleet.ask(&Request::CreateCluster(cluster_spec(1, 2, true)));
+    fleet.ask(&Request::CreateCluster(cluster_spec(1, 2, Mirrors::Configured)));
     for _ in 0..100 {
         fleet.world.pass(Duration::from_millis(50));
         for fake in fleet.fakes.values_mut() {
@@ -838,7 +842,7 @@ fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reporte
     fleet.shrinks = false;
     fleet.fake(0, Primary).silent = true;
     fleet.fake(0, Mirror).silent = true;
-    fleet.restart(4, true);
+    fleet.restart_forced(4);
     fleet.run(Duration::from_millis(100));
 
     let link = LinkId(9_000);

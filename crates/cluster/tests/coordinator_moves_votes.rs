@@ -89,8 +89,12 @@ impl Cluster {
     }
 }
 
-fn vote(host: &str, votes: bool) -> Request {
-    Request::SetVote { host: host.to_owned(), votes }
+fn give_vote(host: &str) -> Request {
+    Request::SetVote { host: host.to_owned(), votes: true }
+}
+
+fn take_vote(host: &str) -> Request {
+    Request::SetVote { host: host.to_owned(), votes: false }
 }
 
 #[test]
@@ -145,12 +149,12 @@ fn an_agent_that_has_lost_its_vote_never_returns_under_its_old_id() {
 #[test]
 fn a_vote_that_was_taken_or_given_stays_so() {
     let mut cluster = Cluster::new(4);
-    cluster.fleet.done(&vote("sdw1", false));
+    cluster.fleet.done(&take_vote("sdw1"));
     assert_eq!(cluster.voters(), "cdw sdw2 sdw3");
 
     cluster.fleet.lose_host("sdw3");
     assert_eq!(cluster.voters(), "cdw sdw2 sdw3");
-    cluster.fleet.done(&vote("sdw1", true));
+    cluster.fleet.done(&give_vote("sdw1"));
     assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
 
     cluster.fleet.restore_host("sdw3");
@@ -162,15 +166,15 @@ fn a_vote_that_was_taken_or_given_stays_so() {
 fn no_vote_changes_without_a_majority_unless_the_coordinator_was_forced() {
     let mut cluster = Cluster::new(3);
     cluster.fleet.lose_host("sdw2");
-    assert!(cluster.fleet.denied(&vote("sdw1", false)).contains("no majority would be left"));
+    assert!(cluster.fleet.denied(&take_vote("sdw1")).contains("no majority would be left"));
 
     cluster.fleet.lose_host("sdw1");
-    assert!(cluster.fleet.denied(&vote("sdw1", false)).contains("activate-standby --force"));
+    assert!(cluster.fleet.denied(&take_vote("sdw1")).contains("activate-standby --force"));
     cluster.value.config.accepted_loss = Some(loss_in(3));
     cluster.record(cluster.value.voters.clone());
-    cluster.fleet.denied(&vote("cdw", false));
-    cluster.fleet.done(&vote("sdw1", false));
-    cluster.fleet.done(&vote("sdw2", false));
+    cluster.fleet.denied(&take_vote("cdw"));
+    cluster.fleet.done(&take_vote("sdw1"));
+    cluster.fleet.done(&take_vote("sdw2"));
     assert_eq!(cluster.voters(), "cdw");
 }
 

@@ -57,7 +57,7 @@ fn with_a_crash_after_each_record(task: &Task, check: impl Fn(&mut Fleet)) {
             return assert!(crash_at > 1);
         }
 
-        fleet.restart(4, false);
+        fleet.restart(4);
         fleet.applies = true;
         let operation = fleet.finish(OperationId(1));
         assert_eq!(operation.outcome, Some(Outcome::Done), "record {crash_at}: {operation:?}");

@@ -186,7 +186,7 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
 
     // Neither the rejoin policy nor a new coordinator restarts it.
     fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.run(Duration::from_secs(120));
     assert_eq!(fleet.fake(0, Mirror).starts, starts);
 
@@ -662,7 +662,7 @@ fn a_new_coordinator_continues_adding_a_standby() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.done(&add_standby_request("smdw"));
     fleet.swaps.clear();
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.run(Duration::from_secs(1));
     assert!(fleet.swaps.last().unwrap().1.replica(STANDBY).is_some());
 

@@ -210,7 +210,7 @@ fn a_stop_reaches_a_host_that_reconnects() {
 fn a_new_coordinator_stops_no_cluster_before_it_knows_all_processes() {
     let mut fleet = Fleet::mirrored(2, 3);
     fleet.unreachable.insert("sdw1".to_owned());
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.done(&STOP);
     fleet.run(Duration::from_secs(3));
     assert!(!stop_order(&fleet).contains(&Dbid(1)), "sdw1 has not been heard yet");
@@ -227,7 +227,7 @@ fn a_coordinator_started_in_a_stopped_cluster_keeps_running() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.done(&STOP);
     fleet.run(Duration::from_secs(2));
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.orders.clear();
     fleet.run(Duration::from_secs(3));
     assert!(!stop_order(&fleet).contains(&Dbid(1)), "{:?}", fleet.orders);

@@ -56,7 +56,7 @@ fn after_power_failure(mirror_lsn: u64) -> Fleet {
     fleet.run(Duration::from_secs(2));
     fleet.fake(0, Primary).silent = true;
     fleet.fake(0, Mirror).durable = mirror_lsn;
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.settle();
     fleet
 }
@@ -113,7 +113,7 @@ fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_un
 #[test]
 fn an_ordinary_failover_has_no_caveat() {
     let mut fleet = Fleet::mirrored(1, 2);
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.settle();
     fleet.kill(dbid_of(0, Primary));
     fleet.settle();

@@ -292,17 +292,14 @@ impl Service {
         record_commit(latency);
 
         let position = commit_position(replica, epoch.number, end, last_record_bytes);
-        let ack = |committed| match level {
-            Some(_) => Answer::LevelReached { position, epoch_nonce: epoch.nonce, committed },
-            None => Answer::Committed(position),
-        };
+        let epoch_nonce = epoch.nonce;
         if level.is_some_and(|level| level < SyncLevel::Durable) {
             // Whether the write takes effect is decided when it is applied, and this client
             // does not wait for that. But it has to learn that its session has ended, or
             // all its further writes would be dropped.
             return match self.rows.write_status(client, sequence) {
                 WriteStatus::SessionEnded { at } if at < end => Answer::SessionEnded,
-                _ => ack(false),
+                _ => Answer::LevelReached { position, epoch_nonce, committed: false },
             };
         }
 
@@ -310,14 +307,18 @@ impl Service {
             return Answer::InDoubt(position);
         }
 
+        let committed = match level {
+            Some(_) => Answer::LevelReached { position, epoch_nonce, committed: true },
+            None => Answer::Committed(position),
+        };
         match self.rows.write_status(client, sequence) {
-            WriteStatus::Applied { end: applied_end } if applied_end == end => ack(true),
+            WriteStatus::Applied { end: applied_end } if applied_end == end => committed,
             // For a write without a client session, nothing records whether it came before
             // its bucket was released. That is certain only while the ownership has not
             // changed.
             _ if client == ClientId::NONE => match ownership {
                 Some(row) if self.has_moved(&row) => Answer::InDoubt(position),
-                _ => ack(true),
+                _ => committed,
             },
             // The write is after the record that released its bucket, so it had no effect.
             WriteStatus::Unknown if ownership.is_some() => Answer::Moved { map_version: 0 },

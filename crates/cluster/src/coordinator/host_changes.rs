@@ -11,6 +11,13 @@ use super::{CATALOG, Coordinator};
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::catalog::{CatalogState, Change};
 
+/// What happens to the vote of a host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum VoteChange {
+    Give,
+    Take,
+}
+
 impl Coordinator {
     /// Gives a host a vote, or takes it.
     pub(super) fn set_vote(
@@ -20,7 +27,8 @@ impl Coordinator {
         votes: bool,
         out: &mut Vec<Action>,
     ) {
-        if let Err(denial) = self.catalog.read(|state| self.check_vote(state, host, votes)) {
+        let change = if votes { VoteChange::Give } else { VoteChange::Take };
+        if let Err(denial) = self.catalog.read(|state| self.check_vote(state, host, change)) {
             return self.deny(requester, denial, out);
         }
 
@@ -67,7 +75,7 @@ impl Coordinator {
             changes.push(Change::RemoveInstance { dbid: *dbid });
         }
 
-        self.check_vote(state, host, false)?;
+        self.check_vote(state, host, VoteChange::Take)?;
         changes.push(Change::RemoveHost { name: host.to_owned() });
         if should_vote(state, host).is_some() {
             changes.push(set_should_vote(host, None));
@@ -76,7 +84,12 @@ impl Coordinator {
     }
 
     /// Checks whether the list of voters can have this host, or do without it.
-    fn check_vote(&self, state: &CatalogState, host: &str, votes: bool) -> Result<(), Denial> {
+    fn check_vote(
+        &self,
+        state: &CatalogState,
+        host: &str,
+        change: VoteChange,
+    ) -> Result<(), Denial> {
         let placement = self.vote_placement(state);
         let count = placement.count(None);
         let text = if !state.hosts.contains_key(host) {
@@ -88,9 +101,9 @@ impl Coordinator {
                 "{count}. Start the missing agents; if they are lost for good, run `outrigger \
                  activate-standby --force` with the coordinator's address"
             )
-        } else if votes && !self.agents.is_connected(host) {
+        } else if change == VoteChange::Give && !self.agents.is_connected(host) {
             format!("the agent of host {host} is not connected; start it first")
-        } else if !votes && !placement.can_spare(host) {
+        } else if change == VoteChange::Take && !placement.can_spare(host) {
             format!(
                 "without the vote of host {host} no majority would be left; see `outrigger votes`"
             )

@@ -9,7 +9,7 @@ use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{
     Action, AgentRequest, AgentResponse, CATALOG, Change, ClusterRunState, Dbid, DesiredState,
     ExitCause, Heartbeat, Host, Input, Instance, InstancePhase, InstanceSpec, InstanceStatus,
-    ProcessState, ReplicaProgress, placement,
+    Mirrors, ProcessState, ReplicaProgress, placement,
 };
 use outrigger_net::{
     AcceptedDataLoss, ConfigVersion, Envelope, Message, Role, SessionId, ShardConfig,
@@ -155,12 +155,12 @@ pub(crate) fn catalog_row(instance: InstanceId, host: &str) -> Instance {
 }
 
 /// Returns a cluster whose primaries are on sdw1, sdw2, ... in turn. The next host has the mirror.
-pub(crate) fn cluster_spec(shards: i32, hosts: usize, mirrored: bool) -> ClusterSpec {
+pub(crate) fn cluster_spec(shards: i32, hosts: usize, mirrors: Mirrors) -> ClusterSpec {
     let mut rows = vec![(Dbid(1), catalog_row(COORDINATOR, "cdw"))];
     for shard in 0..shards {
         let index = usize::try_from(shard).unwrap() % hosts;
         rows.push((dbid_of(shard, Primary), row(shard, Primary, &host_of(index + 1))));
-        if mirrored {
+        if mirrors == Mirrors::Configured {
             let other = (index + 1) % hosts;
             rows.push((dbid_of(shard, Mirror), row(shard, Mirror, &host_of(other + 1))));
         }
@@ -218,17 +218,17 @@ impl Fleet {
 
     /// Creates a running cluster in which every shard has an in-sync mirror.
     pub(crate) fn mirrored(shards: i32, hosts: usize) -> Self {
-        Self::with_cluster(shards, hosts, true)
+        Self::with_cluster(shards, hosts, Mirrors::Configured)
     }
 
     /// Creates a running cluster of primaries only.
     pub(crate) fn unmirrored(shards: i32, hosts: usize) -> Self {
-        Self::with_cluster(shards, hosts, false)
+        Self::with_cluster(shards, hosts, Mirrors::Absent)
     }
 
-    fn with_cluster(shards: i32, hosts: usize, mirrored: bool) -> Self {
+    fn with_cluster(shards: i32, hosts: usize, mirrors: Mirrors) -> Self {
         let mut fleet = Self::without_cluster();
-        let answer = fleet.ask(&Request::CreateCluster(cluster_spec(shards, hosts, mirrored)));
+        let answer = fleet.ask(&Request::CreateCluster(cluster_spec(shards, hosts, mirrors)));
         assert!(matches!(answer, Answer::Done { .. }), "{answer:?}");
 
         fleet.settle();
@@ -820,7 +820,16 @@ impl Fleet {
     }
 
     /// Another coordinator process takes over the same catalog.
-    pub(crate) fn restart(&mut self, number: u64, forced: bool) {
+    pub(crate) fn restart(&mut self, number: u64) {
+        self.restart_with_loss(number, None);
+    }
+
+    /// Like [`Self::restart`], for a standby that was activated by force.
+    pub(crate) fn restart_forced(&mut self, number: u64) {
+        self.restart_with_loss(number, Some(loss_in(number)));
+    }
+
+    fn restart_with_loss(&mut self, number: u64, loss: Option<AcceptedLoss>) {
         self.world.waiting.clear();
         for fake in self.fakes.values_mut() {
             fake.link = None;
@@ -830,7 +839,6 @@ impl Fleet {
         self.world.restart(42 + number);
         self.taken = 0;
 
-        let loss = forced.then_some(loss_in(number));
         let config = ShardConfig {
             version: ConfigVersion(number * 10),
             epoch: epoch(number),

@@ -86,10 +86,10 @@ async fn run(
         if !rejected.is_empty() && in_flight.is_empty() {
             rejected.sort_unstable_by_key(|(number, _)| *number);
             // Do not ask the shard that has just rejected them at once.
-            let mut delay_first = true;
+            let mut start = Start::AfterPause;
             for (number, request) in std::mem::take(&mut rejected) {
-                send(&router, &client, number, request, delay_first, &mut in_flight).await;
-                delay_first = false;
+                send(&router, &client, number, request, start, &mut in_flight).await;
+                start = Start::AtOnce;
             }
         }
 
@@ -103,7 +103,7 @@ async fn run(
             request = queue.recv(), if rejected.is_empty() => match request {
                 Some(request) => {
                     number = number.saturating_add(1);
-                    send(&router, &client, number, request, false, &mut in_flight).await;
+                    send(&router, &client, number, request, Start::AtOnce, &mut in_flight).await;
                 }
                 None => break,
             },
@@ -112,17 +112,25 @@ async fn run(
     // The client is gone. Its primary decides what is in flight, and nobody is told.
 }
 
+/// When the first attempt to send a write is made.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Start {
+    AtOnce,
+    /// After the same wait as between two attempts.
+    AfterPause,
+}
+
 /// Sends a write as soon as its shard serves.
 async fn send(
     router: &Arc<Router>,
     client: &Arc<ClientConnection>,
     number: u64,
     request: RoutedRequest,
-    delay_first: bool,
+    start: Start,
     in_flight: &mut JoinSet<SendResult>,
 ) {
     let mut wait = RouteWait::new(router, request.deadline);
-    if delay_first && !wait.wait().await {
+    if start == Start::AfterPause && !wait.wait().await {
         return client.answer(request.op, &wait.timed_out());
     }
 

@@ -40,6 +40,13 @@ pub enum WriteStatus {
     },
 }
 
+/// Whether a write has taken effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum WriteOutcome {
+    Applied,
+    Refused,
+}
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Decision {
     end: u64,
@@ -97,13 +104,14 @@ impl ClientSessions {
         sequence: u64,
         at: Lsn,
         end: Lsn,
-        is_applied: bool,
+        outcome: WriteOutcome,
     ) {
         if client.is_reserved() {
             let mark = self.marks.entry(client).or_default();
             *mark = sequence.max(*mark);
         } else {
             let name = WriteName { session: client.0, sequence };
+            let is_applied = outcome == WriteOutcome::Applied;
             self.sessions.insert(name, at, Decision { end: end.0, is_applied }, self.limits);
         }
     }

@@ -1,12 +1,15 @@
-//! Decides which writes take effect: each named write at most once, each batch completely or not at
-//! all.
+//! Decides which writes take effect: each named write at most once, and the puts and deletes of a
+//! batch all together or not at all. The name of a write is its client and its sequence number.
 //!
 //! The decision depends on the client sessions, the bucket ownership and the batch alone. A name
 //! may occur several times in one batch. All writes of a batch are decided before any of them takes
 //! effect.
 //!
-//! A batch has no effect if it writes a row whose bucket is not owned here. The sessions then do
-//! not remember the batch, as if it had never arrived.
+//! The puts and deletes of a batch have no effect if one of them writes a row whose bucket is not
+//! owned here. The sessions then do not remember them, as if they had never arrived.
+//!
+//! Settlements, changes of ownership and moved rows do not share the outcome of their batch. Each
+//! has a condition of its own, which makes it safe to repeat.
 
 use bytes::Bytes;
 use outrigger_replica::StoreError;
@@ -14,7 +17,7 @@ use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
 use super::bucket_ownership::BucketOwnership;
-use super::client_sessions::{ClientSessions, WriteStatus};
+use super::client_sessions::{ClientSessions, WriteOutcome, WriteStatus};
 use super::codec::{ClientId, Op, Write};
 
 /// A change of one row.
@@ -30,9 +33,9 @@ pub(crate) struct Change {
 /// Decides one batch or single record. Records the status of its writes in `sessions`, and appends
 /// the changes that take effect to `changes`.
 ///
-/// A batch has no effect if one of its writes is already known, is older than what its session
-/// remembers, or belongs to a session that has ended. The other writes of the batch are then
-/// refused. Settlements are processed after the writes.
+/// No put or delete has an effect if one of the named writes is already known, is older than what
+/// its session remembers, or belongs to a session that has ended. The other writes of the batch are
+/// then refused. Settlements are processed after the writes.
 ///
 /// # Errors
 /// Fails if a record cannot be decoded. Nothing is recorded or appended then.
@@ -69,6 +72,10 @@ pub(crate) fn decide(
     Ok(())
 }
 
+/// Does the work of [`decide`]. `batch`, `decoded` and `are_new` have one entry for each record.
+///
+/// `decoded` is an array or a vector, so that a single record needs no allocation. It is first read
+/// for the outcome, and then consumed for its keys and values.
 fn decide_all<W: AsRef<[Write]> + IntoIterator<Item = Write>>(
     sessions: &mut ClientSessions,
     ownership: &BucketOwnership,
@@ -87,42 +94,50 @@ fn decide_all<W: AsRef<[Write]> + IntoIterator<Item = Write>>(
     let is_named = |write: &Write| write.client != ClientId::NONE && write.op != Op::Settle;
     let has_duplicate =
         writes.iter().zip(are_new).any(|(write, is_new)| is_named(write) && !is_new);
-    let takes_effect = is_owned && !has_duplicate;
+    let outcome =
+        if is_owned && !has_duplicate { WriteOutcome::Applied } else { WriteOutcome::Refused };
 
     // A write for a bucket that has moved gets no status, because its client repeats it under the
     // same name at the new owner.
     if is_owned {
         for ((record, write), &is_new) in batch.iter().zip(writes).zip(are_new) {
             if is_named(write) && is_new {
-                sessions.record(write.client, write.sequence, record.lsn, record.end, takes_effect);
+                sessions.record(write.client, write.sequence, record.lsn, record.end, outcome);
             }
         }
     }
+
     for (record, write) in batch.iter().zip(decoded) {
-        let (key, value) = match write.op {
-            Op::Put { key, value } => (key, Some(value)),
-            Op::Delete { key } => (key, None),
+        let lsn = record.lsn;
+        match write.op {
+            Op::Put { .. } | Op::Delete { .. } if outcome == WriteOutcome::Refused => {}
+            Op::Put { key, value } => {
+                ownership.record_row_change(&key, lsn);
+                changes.push(Change { lsn, key, value: Some(value) });
+            }
+            Op::Delete { key } => {
+                ownership.record_row_change(&key, lsn);
+                changes.push(Change { lsn, key, value: None });
+            }
             Op::Settle => {
                 if sessions.status(write.client, write.sequence) == WriteStatus::Unknown {
-                    sessions.record(write.client, write.sequence, record.lsn, record.end, false);
+                    sessions.record(
+                        write.client,
+                        write.sequence,
+                        lsn,
+                        record.end,
+                        WriteOutcome::Refused,
+                    );
                 }
-                continue;
             }
             Op::ChangeOwnership { bucket, change } => {
                 ownership.apply_change(bucket, change);
-                continue;
             }
             Op::MoveRow { token, key, value } => {
                 if ownership.accepts_moved_row(&key, token) {
-                    changes.push(Change { lsn: record.lsn, key, value });
+                    changes.push(Change { lsn, key, value });
                 }
-                continue;
             }
-        };
-
-        if takes_effect {
-            ownership.record_row_change(&key, record.lsn);
-            changes.push(Change { lsn: record.lsn, key, value });
         }
     }
 }

@@ -48,6 +48,7 @@ mod tests {
 
     use super::super::SessionLimits;
     use super::*;
+    use crate::store::client_sessions::WriteOutcome;
 
     /// Otherwise a follower would apply a repeated write that its source has refused.
     #[test]
@@ -56,11 +57,11 @@ mod tests {
         let [lsn, time] =
             [FollowMark::Lsn, FollowMark::Time].map(|mark| client(mark, ClusterId(7)));
         for (at, client) in (1..).zip([lsn, ClientId(1), ClientId(2), ClientId(3)]) {
-            sessions.record(client, 5, Lsn(at), Lsn(at + 1), true);
+            sessions.record(client, 5, Lsn(at), Lsn(at + 1), WriteOutcome::Applied);
         }
         assert_eq!(sessions.status(time, 9), WriteStatus::Unknown);
 
-        sessions.record(time, 9, Lsn(8), Lsn(9), false);
+        sessions.record(time, 9, Lsn(8), Lsn(9), WriteOutcome::Refused);
         assert_eq!([lsn, time].map(|mark| sessions.mark(mark)), [Some(5), Some(9)]);
         let has_ended =
             |id| matches!(sessions.status(ClientId(id), 5), WriteStatus::SessionEnded { .. });

@@ -102,37 +102,51 @@ impl Machine {
             objection.is_none() && evidence.is_some_and(|evidence| evidence.only_lacks_a_network);
 
         let saved = self.set_record(Record { original, ..self.recorded.clone() });
-        if let Err(error) = saved.and_then(|()| self.withhold_lost_network(is_unproven)) {
+        let saved = saved.and_then(|()| {
+            if is_unproven && !self.is_network_back() {
+                self.withhold_lost_network()
+            } else {
+                self.release_returned_network()
+            }
+        });
+        if let Err(error) = saved {
             tracing::warn!(%error, "what is known of this machine is not saved; check the disk");
         }
         self.set_objection(objection);
     }
 
-    /// Keeps the processes of a machine that lacks a network away from it, because a copy looks the
-    /// same until it gets a new address there. That ends when the recorded address is back.
-    fn withhold_lost_network(&mut self, is_unproven: bool) -> Result<(), Error> {
-        let (kept, missing) = self.kept_and_missing();
-        if missing.is_empty() && !self.recorded.withheld.is_empty() {
-            known_addresses::retire(&self.dir, BTreeSet::new(), &self.recorded.withheld)?;
-            self.set_record(Record { withheld: BTreeSet::new(), ..self.recorded.clone() })?;
-        } else if is_unproven {
-            let is_lost = |address: &String| {
-                let resolved = Resolver::system().last_known(address).unwrap_or_default();
-                !resolved.is_empty()
-                    && resolved
-                        .iter()
-                        .all(|socket| is_in_lost_network(socket.ip(), &kept, &missing))
-            };
+    /// Returns whether addresses are withheld although every recorded address is back.
+    fn is_network_back(&self) -> bool {
+        let (_, missing) = self.kept_and_missing();
+        missing.is_empty() && !self.recorded.withheld.is_empty()
+    }
 
-            let mut withheld = self.recorded.withheld.clone();
-            withheld.extend(addresses_in_use(&self.rows).into_iter().filter(is_lost));
-
-            // ORDER: the record comes first, or a crash could leave the addresses retired for good.
-            self.set_record(Record { withheld: withheld.clone(), ..self.recorded.clone() })?;
-            known_addresses::retire(&self.dir, withheld, &BTreeSet::new())?;
+    /// Ends [`Self::withhold_lost_network`] if the recorded addresses are back.
+    fn release_returned_network(&mut self) -> Result<(), Error> {
+        if !self.is_network_back() {
+            return Ok(());
         }
 
-        Ok(())
+        known_addresses::retire(&self.dir, BTreeSet::new(), &self.recorded.withheld)?;
+        self.set_record(Record { withheld: BTreeSet::new(), ..self.recorded.clone() })
+    }
+
+    /// Keeps the processes of a machine that lacks a network away from it, because a copy looks the
+    /// same until it gets a new address there.
+    fn withhold_lost_network(&mut self) -> Result<(), Error> {
+        let (kept, missing) = self.kept_and_missing();
+        let is_lost = |address: &String| {
+            let resolved = Resolver::system().last_known(address).unwrap_or_default();
+            !resolved.is_empty()
+                && resolved.iter().all(|socket| is_in_lost_network(socket.ip(), &kept, &missing))
+        };
+
+        let mut withheld = self.recorded.withheld.clone();
+        withheld.extend(addresses_in_use(&self.rows).into_iter().filter(is_lost));
+
+        // ORDER: the record comes first, or a crash could leave the addresses retired for good.
+        self.set_record(Record { withheld: withheld.clone(), ..self.recorded.clone() })?;
+        known_addresses::retire(&self.dir, withheld, &BTreeSet::new())
     }
 
     /// Returns the recorded addresses that the machine has, and those that it lacks.
@@ -284,7 +298,7 @@ impl Machine {
         self.cluster = state.cluster;
         self.host.clone_from(&state.host);
         let saved = self.follow_backup(state).and_then(|()| self.record());
-        if let Err(error) = saved.and_then(|()| self.withhold_lost_network(false)) {
+        if let Err(error) = saved.and_then(|()| self.release_returned_network()) {
             tracing::warn!(%error, "the addresses of this machine are not saved; check the disk");
         }
     }

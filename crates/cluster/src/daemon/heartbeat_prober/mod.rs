@@ -194,6 +194,14 @@ mod tests {
         Identity { cluster, shard: SHARD, instance: A, log: LogId(4), segment_bytes: 1 << 20 }
     }
 
+    fn start_unsigned() -> (HeartbeatProber, mpsc::Receiver<Input>) {
+        start(false)
+    }
+
+    fn start_signed() -> (HeartbeatProber, mpsc::Receiver<Input>) {
+        start(true)
+    }
+
     fn start(is_signed: bool) -> (HeartbeatProber, mpsc::Receiver<Input>) {
         let (inputs, received) = mpsc::channel();
         let inputs = Mutex::new(inputs);
@@ -235,7 +243,7 @@ mod tests {
             None,
         )
         .unwrap();
-        let (prober, received) = start(false);
+        let (prober, received) = start_unsigned();
         prober.probe(vec![address.clone()], &ping(1));
 
         let Input::Heartbeat { from, heartbeat } = received.recv().unwrap() else { panic!() };
@@ -257,7 +265,7 @@ mod tests {
             None,
         )
         .unwrap();
-        let (prober, received) = start(false);
+        let (prober, received) = start_unsigned();
 
         // One refuses, the other does not resolve.
         let silent = vec![unused_address(), "no.such.host.invalid:1".to_owned()];
@@ -294,7 +302,7 @@ mod tests {
         let ips = sockets.iter().map(|socket| socket.local_addr().unwrap().ip());
         Resolver::system().remember("two.invalid", ips.collect());
 
-        let (prober, _heard) = start(false);
+        let (prober, _heard) = start_unsigned();
         prober.probe(vec![format!("two.invalid:{port}")], &ping(1));
         for socket in sockets {
             socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -305,7 +313,7 @@ mod tests {
     #[test]
     fn with_tls_only_requests_signed_with_a_known_key_are_answered() {
         let address = unused_address();
-        let (prober, received) = start(true);
+        let (prober, received) = start_signed();
         let prober = Arc::new(prober);
 
         // Replaces the TLS connection over which keys are sent.

@@ -81,6 +81,19 @@ struct Client {
     acked: Option<Bytes>,
 }
 
+#[derive(Clone, Copy)]
+enum WriteKind {
+    Put,
+    Delete,
+}
+
+/// The version of the bucket map that a router has.
+#[derive(Clone, Copy)]
+enum RouterMap {
+    Newest,
+    Any,
+}
+
 /// A write in flight, which may arrive late or never.
 struct WriteInFlight {
     key: Bytes,
@@ -185,8 +198,8 @@ impl World {
             let id = ClientId(number as u128 + 1);
             let client = Client { id, sequence: 0, map: 1, value: None, busy: None, acked: None };
             world.clients.insert(key.clone(), client);
-            world.begin_write(&key, false);
-            world.send(&key, false);
+            world.begin_write(&key, WriteKind::Put);
+            world.send(&key, RouterMap::Newest);
         }
 
         while let Some(wire) = world.writes_in_flight.pop() {
@@ -570,9 +583,12 @@ impl World {
         }
     }
 
-    fn begin_write(&mut self, key: &Bytes, delete: bool) {
+    fn begin_write(&mut self, key: &Bytes, kind: WriteKind) {
         self.written += 1;
-        let value = (!delete).then(|| Bytes::from(format!("value {}", self.written)));
+        let value = match kind {
+            WriteKind::Put => Some(Bytes::from(format!("value {}", self.written))),
+            WriteKind::Delete => None,
+        };
         let map = self.map.version().0;
         let client = self.clients.get_mut(key).unwrap();
         assert!(client.busy.is_none());
@@ -584,8 +600,11 @@ impl World {
     }
 
     /// Sends a write through a router, which may have an old map.
-    fn send(&mut self, key: &Bytes, stale: bool) {
-        let at = if stale { self.random(self.maps.len()) } else { self.maps.len() - 1 };
+    fn send(&mut self, key: &Bytes, router_map: RouterMap) {
+        let at = match router_map {
+            RouterMap::Any => self.random(self.maps.len()),
+            RouterMap::Newest => self.maps.len() - 1,
+        };
         let Client { sequence, map, ref value, .. } = self.clients[key];
         let known = &self.maps[at];
         let value = value.clone();
@@ -616,7 +635,7 @@ impl World {
 
         self.redirected += 1;
         client.map = map;
-        self.send(key, false);
+        self.send(key, RouterMap::Newest);
     }
 
     fn arrive(&mut self, wire: WriteInFlight) {
@@ -712,10 +731,12 @@ impl World {
                 }
                 60..75 => match self.clients[&key].busy.clone() {
                     None => {
-                        let delete = self.random(4) == 0;
-                        self.begin_write(&key, delete);
-                        let stale = self.random(4) == 0;
-                        self.send(&key, stale);
+                        let kind =
+                            if self.random(4) == 0 { WriteKind::Delete } else { WriteKind::Put };
+                        self.begin_write(&key, kind);
+                        let map =
+                            if self.random(4) == 0 { RouterMap::Any } else { RouterMap::Newest };
+                        self.send(&key, map);
                     }
                     Some(Busy::Sent) if self.random(6) == 0 => self.begin_settlement(&key),
                     Some(Busy::Sent) => {}
