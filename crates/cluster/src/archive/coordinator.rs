@@ -37,6 +37,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit for the cut of a restore point, and again for its uploads.
 const POINT_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// The end of a layout that stays valid until rows move.
+const OPEN_ENDED: Time = Time(u64::MAX);
+
 /// Submits a change to the catalog. It may be lost.
 type Submit = Arc<dyn Fn(Change) + Send + Sync>;
 
@@ -364,8 +367,7 @@ impl Term {
                 });
 
             if !is_current && let Some(location) = self.settings.location.clone() {
-                let until =
-                    cut.as_ref().map(|cut| if is_settled { Time(u64::MAX) } else { cut.began });
+                let until = cut.as_ref().map(|cut| if is_settled { OPEN_ENDED } else { cut.began });
                 let known = handle.take();
                 let record = move || {
                     let archive = match known {

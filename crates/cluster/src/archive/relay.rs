@@ -124,11 +124,14 @@ impl Relay {
     }
 }
 
+/// The limit of a read that has none.
+const WHOLE_OBJECT: u64 = u64::MAX;
+
 const READ_ONLY: &str = "the coordinator only reads objects by their names";
 
 impl Objects for Relay {
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
-        let object = self.fetch(&[(name, u64::MAX)])?.pop().flatten();
+        let object = self.fetch(&[(name, WHOLE_OBJECT)])?.pop().flatten();
         Ok(object.map(|bytes| (bytes, Version::default())))
     }
 

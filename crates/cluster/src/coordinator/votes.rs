@@ -24,8 +24,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a voter may be absent before its vote moves.
 const MAX_ABSENCE: Duration = Duration::from_secs(1);
-/// Prefix of the settings that say whether a host's vote was given (1) or taken (2).
+/// Prefix of the settings that say whether a host's vote was given or taken, and their values.
 const SETTING_PREFIX: &str = "vote.";
+const VOTE_UNSET: u64 = 0;
+const VOTE_GIVEN: u64 = 1;
+const VOTE_TAKEN: u64 = 2;
 
 /// What the coordinator knows of the votes.
 #[derive(Debug, Default)]
@@ -226,9 +229,9 @@ impl Coordinator {
 
 /// Returns whether an administrator has given a host a vote, or taken it.
 pub(super) fn should_vote(state: &CatalogState, host: &str) -> Option<bool> {
-    match state.settings.get(&format!("{SETTING_PREFIX}{host}"))? {
-        0 => None,
-        1 => Some(true),
+    match *state.settings.get(&format!("{SETTING_PREFIX}{host}"))? {
+        VOTE_UNSET => None,
+        VOTE_GIVEN => Some(true),
         _ => Some(false),
     }
 }
@@ -236,9 +239,9 @@ pub(super) fn should_vote(state: &CatalogState, host: &str) -> Option<bool> {
 /// Returns the change that sets [`should_vote`].
 pub(super) fn set_should_vote(host: &str, votes: Option<bool>) -> Change {
     let value = match votes {
-        None => 0,
-        Some(true) => 1,
-        Some(false) => 2,
+        None => VOTE_UNSET,
+        Some(true) => VOTE_GIVEN,
+        Some(false) => VOTE_TAKEN,
     };
     Change::Set { key: format!("{SETTING_PREFIX}{host}"), value }
 }

@@ -230,7 +230,7 @@ pub(crate) struct BucketMigration {
     in_flight: bool,
     not_before: Micros,
     now: Micros,
-    last_error: String,
+    last_error: Option<String>,
 }
 
 impl BucketMigration {
@@ -245,7 +245,7 @@ impl BucketMigration {
             in_flight: false,
             not_before: Micros(0),
             now: Micros(0),
-            last_error: String::new(),
+            last_error: None,
         }
     }
 
@@ -265,7 +265,7 @@ impl BucketMigration {
         if self.task.is_none() {
             self.task = self.next_group(map, ready);
             if self.task.is_none() && map.moves().next().is_some() {
-                "the target contents are not in sync yet".clone_into(&mut self.last_error);
+                self.last_error = Some("the target contents are not in sync yet".to_owned());
                 self.not_before = self.now.plus_span(READY_POLL_INTERVAL);
             }
         }
@@ -281,8 +281,8 @@ impl BucketMigration {
     }
 
     /// Returns why the last attempt ended; empty if none has failed since.
-    pub(crate) fn last_error(&self) -> &str {
-        &self.last_error
+    pub(crate) fn last_error(&self) -> Option<&str> {
+        self.last_error.as_deref()
     }
 
     fn next_token(&mut self) -> MoveToken {
@@ -432,7 +432,7 @@ impl BucketMigration {
 
         let written_bytes = rows_bytes(&task.pending_rows);
         match task.advance(reply) {
-            Ok(()) => self.last_error.clear(),
+            Ok(()) => self.last_error = None,
             Err(text) => return self.fail(text.to_owned()),
         }
 
@@ -476,7 +476,7 @@ impl BucketMigration {
 
     fn fail(&mut self, text: String) {
         self.task = None;
-        self.last_error = text;
+        self.last_error = Some(text);
         self.not_before = self.now.plus_span(RETRY_PAUSE);
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct Mover {
     /// The coordinator's epoch to which `steps` belong.
     epoch: u64,
     steps: BucketMigration,
-    last_reason: String,
+    last_reason: Option<String>,
 }
 
 impl Mover {
@@ -42,7 +42,7 @@ impl Mover {
             started: Instant::now(),
             epoch: 0,
             steps: BucketMigration::new(0, 0),
-            last_reason: String::new(),
+            last_reason: None,
         }
     }
 
@@ -215,9 +215,9 @@ impl Mover {
     /// Logs why the migration waits, once for each reason.
     fn report_reason(&mut self) {
         let reason = self.steps.last_error();
-        if reason != self.last_reason {
-            reason.clone_into(&mut self.last_reason);
-            if !reason.is_empty() {
+        if reason != self.last_reason.as_deref() {
+            self.last_reason = reason.map(str::to_owned);
+            if let Some(reason) = reason {
                 tracing::info!(%reason, "rows cannot move to the new contents yet; trying again");
             }
         }

@@ -74,9 +74,18 @@ impl Starts {
 
 struct RunningChild {
     pid: Pid,
-    /// When the process was told to stop.
-    stopping: Option<Instant>,
-    killed: bool,
+    phase: ChildPhase,
+}
+
+/// How far the agent has gone to end a process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ChildPhase {
+    Running,
+    /// It was told to stop.
+    Stopping {
+        since: Instant,
+    },
+    Killed,
 }
 
 /// Returns the program of instances with data: the agent's choice, the cluster's, or this one.
@@ -161,7 +170,7 @@ impl ChildProcesses {
                 drop(events.send(AgentEvent::Agent(event)));
             });
             if is_watched {
-                self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
+                self.running.insert(dbid, RunningChild { pid, phase: ChildPhase::Running });
                 found.push((dbid, pid.as_raw_nonzero().get().unsigned_abs()));
             }
         }
@@ -366,14 +375,16 @@ impl ChildProcesses {
             );
         }
 
-        self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
+        self.running.insert(dbid, RunningChild { pid, phase: ChildPhase::Running });
         Ok(id)
     }
 
     /// Tells a process to stop cleanly.
     pub(super) fn stop(&mut self, dbid: Dbid) {
         if let Some(running) = self.running.get_mut(&dbid) {
-            running.stopping.get_or_insert_with(Instant::now);
+            if running.phase == ChildPhase::Running {
+                running.phase = ChildPhase::Stopping { since: Instant::now() };
+            }
             signal(running.pid, Signal::TERM);
             // A process that was suspended with SIGSTOP could not exit otherwise.
             signal(running.pid, Signal::CONT);
@@ -384,7 +395,7 @@ impl ChildProcesses {
     pub(super) fn on_event(&mut self, event: AgentInput) -> AgentInput {
         if let AgentInput::Exited { dbid, cause, text } = &event {
             let was_stopped =
-                self.running.remove(dbid).is_some_and(|child| child.stopping.is_some());
+                self.running.remove(dbid).is_some_and(|child| child.phase != ChildPhase::Running);
             if !was_stopped && *cause != ExitCause::Completed {
                 let log = self.log_path(*dbid);
                 tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
@@ -398,19 +409,23 @@ impl ChildProcesses {
 
     /// Returns the time until the next process has to be killed.
     pub(super) fn next_kill(&self) -> Duration {
-        let stopping = self.running.values().filter(|running| !running.killed);
-        let due = stopping.filter_map(|running| running.stopping);
-        let due = due.map(|since| self.stop_timeout.saturating_sub(since.elapsed())).min();
-        due.unwrap_or(Duration::from_secs(3600))
+        let remaining = self.running.values().filter_map(|running| match running.phase {
+            ChildPhase::Stopping { since } => {
+                Some(self.stop_timeout.saturating_sub(since.elapsed()))
+            }
+            ChildPhase::Running | ChildPhase::Killed => None,
+        });
+        remaining.min().unwrap_or(Duration::from_secs(3600))
     }
 
     /// Kills the processes that did not stop in time.
     pub(super) fn kill_overdue(&mut self) {
         for (dbid, running) in &mut self.running {
-            let late = running.stopping.is_some_and(|since| since.elapsed() >= self.stop_timeout);
-            if late && !running.killed {
+            if let ChildPhase::Stopping { since } = running.phase
+                && since.elapsed() >= self.stop_timeout
+            {
                 tracing::warn!(%dbid, "an instance did not stop in time; killing it");
-                running.killed = true;
+                running.phase = ChildPhase::Killed;
                 signal(running.pid, Signal::KILL);
             }
         }

@@ -44,8 +44,14 @@ struct ProbeRequest {
     ping: HeartbeatRequest,
 }
 
-/// An address as it is configured, and one of its IP addresses if any is known.
-type Target = (String, Option<SocketAddr>);
+/// One address at which an instance is probed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Target {
+    /// The address as it is configured, `host:port`.
+    name: String,
+    /// One of its IP addresses; `None` if none is known.
+    resolved: Option<SocketAddr>,
+}
 
 /// An instance that is being probed.
 struct ProbedInstance {
@@ -163,9 +169,11 @@ fn targets(addresses: Vec<String>) -> Vec<Target> {
 
         // A name service may rotate its answers.
         known.sort_unstable();
-        targets.extend(known.iter().map(|resolved| (address.clone(), Some(*resolved))));
+        for resolved in &known {
+            targets.push(Target { name: address.clone(), resolved: Some(*resolved) });
+        }
         if known.is_empty() {
-            targets.push((address, None));
+            targets.push(Target { name: address, resolved: None });
         }
     }
 

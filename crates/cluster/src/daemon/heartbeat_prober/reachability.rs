@@ -120,7 +120,9 @@ impl Reachability {
     /// Dials an address for as long as an open instance answers datagrams there. The next datagram
     /// reports the result.
     pub(super) async fn dial(self: Arc<Self>, index: usize) {
-        let Some((_, Some(to))) = self.addresses.get(index) else { return pending().await };
+        let Some(Target { resolved: Some(to), .. }) = self.addresses.get(index) else {
+            return pending().await;
+        };
         loop {
             sleep(DIAL_INTERVAL).await;
             let is_due =
@@ -136,11 +138,12 @@ impl Reachability {
 
     /// Returns the configured names whose IP addresses all have one of these indexes.
     fn names(&self, among: &[usize]) -> Vec<String> {
-        let all = self.addresses.iter().map(|(name, _)| name);
-        let is_among = |name: &&String| {
-            all.clone().enumerate().all(|(index, other)| other != *name || among.contains(&index))
-        };
-        let mut names: Vec<_> = all.clone().filter(is_among).cloned().collect();
+        let mut names: Vec<_> = self.addresses.iter().map(|target| target.name.clone()).collect();
+        for (index, target) in self.addresses.iter().enumerate() {
+            if !among.contains(&index) {
+                names.retain(|name| *name != target.name);
+            }
+        }
         names.dedup();
         names
     }
@@ -225,7 +228,8 @@ mod tests {
     fn with_closed_port() -> (Arc<Reachability>, TcpSocket) {
         let port = TcpSocket::new_v4().unwrap();
         port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let addresses = vec![("sdw1:6000".to_owned(), port.local_addr().ok())];
+        let addresses =
+            vec![Target { name: "sdw1:6000".to_owned(), resolved: port.local_addr().ok() }];
         (Reachability::new(InstanceId(3), addresses, Arc::new(drop)), port)
     }
 

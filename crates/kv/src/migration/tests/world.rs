@@ -785,7 +785,7 @@ impl World {
             }
         }
 
-        assert!(self.is_finished(), "the migration does not finish: {}", self.mover.last_error());
+        assert!(self.is_finished(), "the migration does not finish: {:?}", self.mover.last_error());
         let keys: Vec<_> = self.clients.keys().cloned().collect();
         for key in &keys {
             self.begin_settlement(key);
