@@ -243,8 +243,8 @@ impl Connector {
         };
 
         let exchanged = timeout(ADDRESS_TIMEOUT, exchange).await;
-        let (connection, answer) =
-            exchanged.map_err(|_| RpcError("no answer in time".to_owned()))??;
+        let (connection, answer) = exchanged
+            .map_err(|_| RpcError(format!("no answer in time ({ADDRESS_TIMEOUT:?})")))??;
         match Answer::decode(answer) {
             Ok(Answer::BucketMap { version, .. }) => {
                 self.observe_map_version(version);

@@ -276,7 +276,8 @@ impl Coordinator {
         if self.append(change, PendingRecord::Promote { requester, shard, to }, out) {
             Ok(())
         } else {
-            Err("too many changes are pending; try again".into())
+            let limit = self.options.max_pending;
+            Err(format!("too many changes are pending (the limit is {limit}); try again").into())
         }
     }
 

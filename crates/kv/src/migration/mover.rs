@@ -201,9 +201,9 @@ impl Mover {
             connection.request(Service::MoveRows, body)?.wait().await
         };
 
-        let answer = timeout(REQUEST_TIMEOUT, exchange)
-            .await
-            .unwrap_or_else(|_| Err(RpcError(format!("content {shard} did not answer in time"))))?;
+        let answer = timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or_else(|_| {
+            Err(RpcError(format!("content {shard} did not answer in time ({REQUEST_TIMEOUT:?})")))
+        })?;
         MigrationReply::decode(&answer)
             .map_err(|error| RpcError(format!("the primary of content {shard}: {error}")))
     }

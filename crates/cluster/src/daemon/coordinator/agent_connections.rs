@@ -177,7 +177,9 @@ impl ConnectionTask {
     ) -> RpcError {
         let call = async |request| {
             let response = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
-            response.unwrap_or_else(|_| Err(RpcError("it does not answer".to_owned())))
+            response.unwrap_or_else(|_| {
+                Err(RpcError(format!("it does not answer within {RESPONSE_TIMEOUT:?}")))
+            })
         };
         let report =
             |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });

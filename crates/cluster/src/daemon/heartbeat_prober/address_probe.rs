@@ -11,8 +11,8 @@ use std::sync::Arc;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc::Receiver;
 
-use super::InstanceKeys;
 use super::reachability::{MAX_UNANSWERED, Reachability};
+use super::{InstanceKeys, Target};
 use crate::coordinator::Input;
 use crate::daemon::datagram;
 use crate::daemon::heartbeat_auth::{self, HeartbeatKey, SIGNED_BYTES};
@@ -132,7 +132,8 @@ impl AddressProbe {
             // A missing route or name says nothing about the instance, which therefore counts as
             // silent.
             let instance = self.reachability.instance;
-            tracing::debug!(%instance, %error, "a heartbeat request could not be sent");
+            let address = self.target().map(|target| &target.name);
+            tracing::debug!(%instance, ?address, %error, "the socket for heartbeats has failed");
             self.reset_socket();
         }
     }
@@ -146,8 +147,12 @@ impl AddressProbe {
         self.unanswered = 0;
     }
 
+    fn target(&self) -> Option<&Target> {
+        self.reachability.addresses.get(self.index)
+    }
+
     fn connect(&self) -> io::Result<UdpSocket> {
-        let Some(&(_, Some(to))) = self.reachability.addresses.get(self.index) else {
+        let Some(to) = self.target().and_then(|target| target.resolved) else {
             return Err(io::Error::other("the host name has no address"));
         };
         let any = if to.is_ipv4() {
