@@ -98,14 +98,14 @@ pub enum AgentInput {
     Removed { dbid: Dbid },
     /// The data directories were checked.
     DataDirsChecked {
-        /// Identifies the request.
+        /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         /// The instances that cannot be started, with reasons.
         unusable: Vec<(Dbid, String)>,
     },
     /// The control files were read.
     DataDirsInspected {
-        /// Identifies the request.
+        /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         /// The state of each data directory.
         data: Vec<(Dbid, DataDirState)>,
@@ -141,19 +141,19 @@ pub enum AgentAction {
     },
     /// Check these data directories. [`AgentInput::DataDirsChecked`] follows.
     CheckDataDirs {
-        /// Identifies the request.
+        /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         specs: Vec<(Dbid, InstanceSpec)>,
     },
     /// Read the control files in these data directories. [`AgentInput::DataDirsInspected`] follows.
     InspectDataDirs {
-        /// Identifies the request.
+        /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         specs: Vec<(Dbid, InstanceSpec)>,
     },
     /// Send a response.
     Respond {
-        /// Identifies the request.
+        /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         response: AgentResponse,
     },

@@ -95,7 +95,7 @@ impl Coordinator {
         }
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;
 
-        let floor = settings::setting_number(&settings, min_in_sync::SETTING)
+        let min_copies = settings::setting_number(&settings, min_in_sync::SETTING)
             .unwrap_or_else(|| self.catalog.settings().min_in_sync.into());
         let mut changes: Vec<_> = hosts.into_iter().map(Change::PutHost).collect();
         changes.extend(settings.into_iter().map(|(key, value)| Change::Set { key, value }));
@@ -129,7 +129,7 @@ impl Coordinator {
                 epoch: Epoch::NONE,
                 primary: primary.instance,
                 replicas: replicas.iter().map(|(_, row)| replica(row)).collect(),
-                min_in_sync: min_in_sync::floor(floor),
+                min_in_sync: min_in_sync::from_setting(min_copies),
                 accepted_loss: None,
             };
             let log = LogId(self.random.u128(..));

@@ -240,17 +240,17 @@ impl Detection {
         replicas
     }
 
-    /// Returns whether too few in-sync mirrors are up for the floor of the in-sync set.
-    pub(super) fn waits_for_floor(&self, config: &ShardConfig) -> bool {
+    /// Returns whether too few in-sync mirrors are up to satisfy `min_in_sync`.
+    pub(super) fn lacks_min_in_sync(&self, config: &ShardConfig) -> bool {
         let is_up = |instance: &InstanceId| *instance == config.primary || self.is_up(*instance);
         config.in_sync_set().filter(is_up).count() < config.required_copies()
     }
 
     /// Returns how long the recorded primary has answered without starting to serve. The time
-    /// before it became primary does not count, nor does that in which it waits for the floor.
+    /// before it became primary does not count, nor does that in which it waits for mirrors.
     fn idle_for(&mut self, shard: ShardId, config: &ShardConfig) -> Duration {
         let now = self.detector.awake();
-        let is_excused = self.waits_for_floor(config);
+        let is_excused = self.lacks_min_in_sync(config);
         let (known_epoch, since) = self.epochs.entry(shard).or_insert((config.epoch, now));
         if *known_epoch != config.epoch || is_excused {
             *known_epoch = config.epoch;
@@ -304,7 +304,7 @@ impl Detection {
     }
 
     /// S6: returns whether a replica reports a log end below its durable floor. Reports from before
-    /// the floor was known do not count.
+    /// that durable floor was known do not count.
     pub(super) fn is_below_floor(
         &mut self,
         shard: ShardId,

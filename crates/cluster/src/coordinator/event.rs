@@ -65,7 +65,7 @@ pub enum Input {
     /// The service wants to replace the partition map. [`Action::PartitionMapDecided`] follows,
     /// unless the epoch ends first.
     SetPartitionMap {
-        /// Identifies the request.
+        /// Chosen by the caller; [`Action::PartitionMapDecided`] repeats it.
         id: u64,
         /// The version to replace; 0 if there is no map.
         expected: u64,
@@ -125,7 +125,7 @@ pub enum Action {
     AskAgent { host: String, request: AgentRequest },
     /// Tell the service whether its partition map was recorded.
     PartitionMapDecided {
-        /// Identifies the request.
+        /// The `id` of the [`Input::SetPartitionMap`] that this answers.
         id: u64,
         /// The error says why the map was not recorded.
         result: Result<(), String>,

@@ -7,13 +7,14 @@ use crate::catalog::{CatalogState, Change};
 
 pub(super) const SETTING: &str = "min_in_sync";
 
-pub(super) fn floor(setting: u64) -> MinInSync {
+/// Returns the minimum size of the in-sync set for a value of the setting.
+pub(super) fn from_setting(setting: u64) -> MinInSync {
     MinInSync::new(Copies::Count(u8::try_from(setting).unwrap_or(u8::MAX).max(1)))
 }
 
-/// Returns the changes that give every shard this floor, or why writes would stop with it.
+/// Returns the changes that give every shard this minimum, or why writes would stop with it.
 pub(super) fn changes(state: &CatalogState, setting: u64) -> Result<Vec<Change>, String> {
-    let copies = floor(setting).copies;
+    let copies = from_setting(setting).copies;
     let mut changes = Vec::new();
     for shard in state.data_shards() {
         let config = state.shards.get(&shard).and_then(|row| row.register.config());

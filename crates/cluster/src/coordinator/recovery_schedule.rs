@@ -182,9 +182,12 @@ impl RecoverySchedule {
 
 /// Returns the next attempt for a replica whose process has exited.
 const fn escalate(wanted: DesiredState, by_error: bool, full_failures: u32) -> NextStep {
-    match wanted {
+    if !by_error {
         // The process was killed, or its host or agent restarted: the same attempt again.
-        _ if !by_error => NextStep::Retry(wanted),
+        return NextStep::Retry(wanted);
+    }
+
+    match wanted {
         DesiredState::Rebuild(Rebuild::Differential) => {
             NextStep::Retry(DesiredState::Rebuild(Rebuild::Full))
         }

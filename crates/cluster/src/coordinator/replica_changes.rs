@@ -10,7 +10,7 @@ use super::agents::Agents;
 use super::commands::no_shard;
 use super::event::Action;
 use super::served_catalog::ServedCatalog;
-use super::standby::can_add_standby;
+use super::standby::check_new_standby;
 use super::{CATALOG, Coordinator};
 use crate::admin::ClusterSpec;
 use crate::agent::ProcessState;
@@ -30,7 +30,7 @@ impl Coordinator {
         for (dbid, row) in &spec.rows {
             let shard = row.shard;
             if state.row_of(row.instance).is_none() {
-                can_add(&self.catalog, state, &spec.hosts, *dbid, row)?;
+                check_new_replica(&self.catalog, state, &spec.hosts, *dbid, row)?;
                 changes.push(Change::PutInstance { dbid: *dbid, row: row.clone() });
             }
 
@@ -55,7 +55,7 @@ impl Coordinator {
 
             new.replicas.push(new_replica(row.instance, &row.addresses));
             if new.missing_copies() > 0 {
-                // A first mirror raises the floor only when it has caught up.
+                // A first mirror counts towards `min_in_sync` only when it has caught up.
                 new = new.with_kind(row.instance, ReplicaKind::Learner);
             }
 
@@ -173,7 +173,7 @@ fn deletions(catalog: &ServedCatalog, agents: &Agents, state: &CatalogState) -> 
 }
 
 /// Checks whether a replica can be added.
-fn can_add(
+fn check_new_replica(
     catalog: &ServedCatalog,
     state: &CatalogState,
     hosts: &[Host],
@@ -191,7 +191,7 @@ fn can_add(
         return Err(format!("there is no host {:?}", row.host));
     }
     if shard == CATALOG {
-        return can_add_standby(catalog, state, row);
+        return check_new_standby(catalog, state, row);
     }
 
     if state.instances.values().any(|other| other.shard == shard && other.host == row.host) {

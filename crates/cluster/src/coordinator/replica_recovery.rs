@@ -71,7 +71,7 @@ impl Coordinator {
         }
 
         // S8: the configuration of an unverified shard cannot change. Its replicas are started all
-        // the same, because their reports verify it.
+        // the same, because the shard is verified only once they have reported.
         if replicas != config.replicas && self.is_verified(shard) {
             changes.push(set_replicas(shard, config, replicas));
         }
@@ -91,15 +91,18 @@ impl Coordinator {
             };
             let runs = row.desired_state.should_run() && is_under_way;
 
+            // A rebuild that an administrator asks for replaces every other order.
+            let accepts_any_order = has_every_commit || mode == RecoverMode::Auto;
+            if runs && (accepts_any_order || row.desired_state == requested_by(mode)) {
+                continue;
+            }
+
             let wanted = match mode {
-                _ if has_every_commit && runs => continue,
                 // A replica with every commit is started, never rebuilt.
                 _ if has_every_commit => DesiredState::Up,
-                RecoverMode::Auto if runs => continue,
                 // An instance that was never completed is created again.
                 RecoverMode::Auto if row.desired_state.should_run() => row.desired_state,
                 RecoverMode::Auto => DesiredState::Up,
-                _ if runs && row.desired_state == requested_by(mode) => continue,
                 RecoverMode::Differential => DesiredState::Rebuild(Rebuild::Differential),
                 RecoverMode::Full => DesiredState::Rebuild(Rebuild::Full),
             };

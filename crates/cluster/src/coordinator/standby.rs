@@ -1,6 +1,7 @@
 //! The replicas of the catalog itself: a standby is added and removed through the voters (S8).
 //!
-//! The rows of shard -1 say what is desired, and the catalog's configuration follows them.
+//! The rows of the shard [`CATALOG`] say which replicas are desired, and the catalog's
+//! configuration follows them.
 //!
 //! # Guarantees
 //! - There is one standby, on another host than the coordinator.
@@ -8,7 +9,8 @@
 //!   agent has removed its data.
 //! - A change that is not recorded yet is requested again, also by the next coordinator.
 //!
-//! [`outrigger_replica::voters`] has the decisions, and the activation of a standby.
+//! [`outrigger_replica::voters`] decides which changes of that configuration are recorded, and
+//! activates a standby.
 
 use std::time::Duration;
 
@@ -82,14 +84,14 @@ impl StandbyChanges {
 }
 
 /// Checks whether an instance can become the standby.
-pub(super) fn can_add_standby(
+pub(super) fn check_new_standby(
     catalog: &ServedCatalog,
     state: &CatalogState,
     row: &Instance,
 ) -> Result<(), String> {
-    let own = catalog.identity().instance;
-    let rows = state.instances.values().filter(|row| row.shard == CATALOG);
-    let Some(coordinator) = rows.clone().find(|other| other.instance == own) else {
+    let own_instance = catalog.identity().instance;
+    let rows = state.instances.values().filter(|other| other.shard == CATALOG);
+    let Some(coordinator) = rows.clone().find(|other| other.instance == own_instance) else {
         return Err("the catalog has no row for the coordinator, because `outrigger init` did \
                     not create this cluster"
             .to_owned());
@@ -112,11 +114,13 @@ pub(super) fn can_add_standby(
 
     // A removed standby that no commit waits for stays in the catalog until its host has
     // removed its data. It does not block a new one.
-    let leaves = |other: &Instance| {
-        let replica = catalog.own_config().and_then(|own| own.replica(other.instance));
+    let has_left = |other: &Instance| {
+        let replica = catalog.own_config().and_then(|config| config.replica(other.instance));
         other.desired_state == DesiredState::Removed && replica.is_none() && other.host != row.host
     };
-    if let Some(other) = rows.clone().find(|other| other.instance != own && !leaves(other)) {
+    if let Some(other) =
+        rows.clone().find(|other| other.instance != own_instance && !has_left(other))
+    {
         return Err(format!("there is a standby already, on host {}; remove it first", other.host));
     }
     Ok(())
@@ -129,30 +133,14 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
         return None;
     }
 
+    if row.desired_state == DesiredState::Removed {
+        return next_removal_step(config, agents, dbid, row);
+    }
+
     let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
     match (row.desired_state, config.replica(row.instance)) {
-        (DesiredState::Removed, Some(replica))
-            if replica.in_sync || config.primary == row.instance =>
-        {
-            None
-        }
-        (DesiredState::Removed, Some(_)) => {
-            new.replicas.retain(|replica| replica.instance != row.instance);
-            Some(Step::CatalogConfig(config.version, new))
-        }
-        (DesiredState::Removed, None) => {
-            let status = agents.last_status(dbid, row)?;
-            match &status.process {
-                _ if status.run < row.run => None,
-                ProcessState::Removed => Some(Step::Row(Change::RemoveInstance { dbid })),
-                ProcessState::Starting => None,
-                // An administrator has used this number at the agent while it was disconnected.
-                _ => {
-                    let row = Instance { run: status.run, ..row.clone() };
-                    Some(Step::Row(reissue(dbid, &row, DesiredState::Removed)))
-                }
-            }
-        }
+        // The row is that of this coordinator, which serves. If it stayed down, the agent would be
+        // told to stop the process.
         (DesiredState::Down, _) if config.primary == row.instance => {
             Some(Step::Row(reissue(dbid, row, DesiredState::Up)))
         }
@@ -171,5 +159,43 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
             Some(Step::CatalogConfig(config.version, new))
         }
         _ => None,
+    }
+}
+
+/// Returns the next step for a replica of the catalog that is being removed.
+fn next_removal_step(
+    config: &ShardConfig,
+    agents: &Agents,
+    dbid: Dbid,
+    row: &Instance,
+) -> Option<Step> {
+    if let Some(replica) = config.replica(row.instance) {
+        // Commits wait for the replica until it has left the in-sync set.
+        if replica.in_sync || config.primary == row.instance {
+            return None;
+        }
+
+        let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
+        new.replicas.retain(|replica| replica.instance != row.instance);
+        return Some(Step::CatalogConfig(config.version, new));
+    }
+
+    let status = agents.last_status(dbid, row)?;
+    if status.run < row.run {
+        // The agent has not reported on the order to remove the replica yet.
+        return None;
+    }
+
+    match status.process {
+        ProcessState::Removed => Some(Step::Row(Change::RemoveInstance { dbid })),
+        // The agent is still carrying out an order.
+        ProcessState::Starting => None,
+        // An administrator has started or stopped the standby at its agent, while the agent had no
+        // connection to the coordinator. That used up the run number of the removal, so the removal
+        // is ordered again under a higher one.
+        _ => {
+            let row = Instance { run: status.run, ..row.clone() };
+            Some(Step::Row(reissue(dbid, &row, DesiredState::Removed)))
+        }
     }
 }

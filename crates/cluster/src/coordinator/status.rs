@@ -178,7 +178,7 @@ impl Coordinator {
             notes.push("the primary is not connected".to_owned());
         }
 
-        if self.detection.waits_for_floor(config) {
+        if self.detection.lacks_min_in_sync(config) {
             condition = ShardCondition::BelowMinInSync;
             notes.push("writes wait for `min_in_sync`".to_owned());
         }

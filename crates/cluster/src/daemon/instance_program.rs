@@ -12,7 +12,7 @@ use outrigger_node::Error;
 /// Bytes in every executable that calls `ClusterInstance::run_if_started_by_agent`.
 pub(crate) const MARK: &[u8] = b"\0outrigger instance program, contract 1\0";
 
-/// Accepts the absolute path of a file that has the mark, without arguments.
+/// Accepts the absolute path of a file that contains [`MARK`], without arguments.
 pub(crate) fn check(program: &Path, arguments: &[String]) -> Result<(), Error> {
     if !arguments.is_empty() {
         return Err(Error::path(

@@ -320,8 +320,8 @@ impl Buckets {
 
     /// Makes the next change take at least this version. Coordinator epochs use different minimums,
     /// so two maps never share a version.
-    fn raise_version(&mut self, floor: MapVersion) {
-        self.version = self.version.max(MapVersion(floor.0.saturating_sub(1)));
+    fn raise_version(&mut self, min_version: MapVersion) {
+        self.version = self.version.max(MapVersion(min_version.0.saturating_sub(1)));
     }
 
     /// Returns the migrations in progress.

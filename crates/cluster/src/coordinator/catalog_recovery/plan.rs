@@ -303,7 +303,7 @@ impl StateBuilder<'_> {
             }
         }
 
-        // The replicas know the floor that is in force, whereas the backup may be older.
+        // The replicas know the `min_in_sync` in force, whereas the backup may be older.
         let configs = state.shards.values().filter_map(|row| row.register.config());
         match configs.map(|config| config.min_in_sync).all(|it| it.copies == Copies::Count(2)) {
             true => state.settings.insert("min_in_sync".to_owned(), 2),

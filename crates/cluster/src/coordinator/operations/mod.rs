@@ -149,7 +149,8 @@ impl Coordinator {
         let operations = &mut self.operations;
         operations.attempts.retain(|id, _| state.running_operations().any(|row| row.id == *id));
         let has_work = !operations.commands.is_empty() || state.running_operations().count() > 0;
-        operations.next_check = has_work.then(|| self.now.plus_span(CHECK_INTERVAL));
+        operations.next_check =
+            if has_work { Some(self.now.plus_span(CHECK_INTERVAL)) } else { None };
 
         if has_work && !operations.is_current {
             let barrier = vec![Change::RecordReports { reports: Vec::new() }];

@@ -145,7 +145,9 @@ impl Coordinator {
         {
             // A replica that has every commit now must not be rebuilt unasked much later. The
             // exception is one that has lost its files, and stays in sync only for `min_in_sync`.
-            if in_sync && (config.required_copies() < 2 || !self.detection.is_up(config.primary)) {
+            let may_be_kept_for_minimum =
+                config.required_copies() > 1 && self.detection.is_up(config.primary);
+            if in_sync && !may_be_kept_for_minimum {
                 recovery.mode = RecoverMode::Auto;
             }
 

@@ -271,10 +271,10 @@ impl ChildProcesses {
         });
         command.arg("--config").arg(config);
 
+        let is_own_program = self.program.is_empty() && spec.program.is_empty();
+        let is_catalog = spec.shard.0 < 0;
         match spec.desired_state {
-            DesiredState::New
-                if (self.program.is_empty() && spec.program.is_empty()) || spec.shard.0 < 0 =>
-            {
+            DesiredState::New if is_own_program || is_catalog => {
                 command.env(crate::daemon::INIT_VARIABLE, "true");
             }
             DesiredState::New => {

@@ -116,7 +116,8 @@ impl ConnectionTask {
         loop {
             match agent.connect().await {
                 Ok(connection) => {
-                    // The coordinator repeats requests that were meant for an earlier connection.
+                    // Requests that were meant for an earlier connection are discarded, because the
+                    // coordinator repeats them.
                     while requests.try_recv().is_ok() {}
 
                     self.send_event(Input::AgentConnection {

@@ -20,11 +20,14 @@ use crate::failover::heartbeat::{DATAGRAM_BYTES, Heartbeat};
 
 pub(super) struct AddressProbe {
     reachability: Arc<Reachability>,
+    /// The position of this probe's address in `reachability.addresses`.
     index: usize,
+    /// The local address from which to send; `None` lets the system choose.
     source: Option<IpAddr>,
     /// Requests on this socket since the last response.
     unanswered: u32,
     socket: Option<UdpSocket>,
+    /// The keys that instances have sent; `None` without TLS, where nothing is signed.
     keys: Option<InstanceKeys>,
 }
 
@@ -40,6 +43,7 @@ impl AddressProbe {
 
     /// Sends the requests and receives the responses, until the queue is closed.
     pub(super) async fn run(mut self, mut requests: Receiver<[u8; DATAGRAM_BYTES]>) {
+        // With one spare byte, a datagram that is too long is not truncated to a valid length.
         let mut buffer = [0; SIGNED_BYTES + 1];
         loop {
             tokio::select! {
@@ -60,7 +64,8 @@ impl AddressProbe {
     }
 
     async fn send_request(&mut self, request: &[u8; DATAGRAM_BYTES]) {
-        // The instance does not answer an unsigned request, but sends a new key.
+        // Under TLS, a request is unsigned while no key of the instance is known. That is how the
+        // key is obtained: the instance does not answer, but sends a new key over its connection.
         let signed = self.key().map(|key| key.sign_request(request));
         let request = signed.as_deref().unwrap_or(request);
         if self.unanswered >= MAX_UNANSWERED {

@@ -47,7 +47,7 @@ pub enum DetectorAction {
     Ping {
         instance: InstanceId,
         shard: ShardId,
-        /// Identifies the request.
+        /// The number of the request, which its [`Heartbeat`] repeats.
         counter: u64,
     },
     /// The health of an instance changed.
