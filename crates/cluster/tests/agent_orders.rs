@@ -325,7 +325,8 @@ fn orders_are_durable_before_they_are_confirmed_or_executed() {
     let mut host = Host::claimed();
     let orders = vec![(ONE, order(DesiredState::Up, 1))];
     host.ask_unsaved(want_all(3, orders));
-    assert!(host.responses.is_empty() && host.asked.is_empty());
+    assert!(host.responses.is_empty());
+    assert!(host.asked.is_empty());
     host.save();
     assert_eq!(host.responses.len(), 1);
     assert_eq!(host.asked(), ["start 2 Up"]);

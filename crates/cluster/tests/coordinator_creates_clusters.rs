@@ -194,7 +194,8 @@ fn history_uses_warehousepg_wording_and_wall_clock_time() {
     assert_eq!(row.dbid, dbid_of(0, Mirror));
 
     let now = fleet.world.now.0;
-    assert!(row.at <= now && row.at + 10_000_000 > now);
+    assert!(row.at <= now);
+    assert!(row.at + 10_000_000 > now);
     assert!(find_row("added for contentid 0 on host sdw1").is_some());
 
     fleet.kill(dbid_of(0, Primary));

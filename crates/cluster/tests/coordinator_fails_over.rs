@@ -168,8 +168,10 @@ fn a_double_fault_promotes_nobody_and_is_reported_once_with_both_lsns() {
     let mut fleet = with_double_fault();
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
     let note = fleet.note(0);
-    assert!(note.contains("0/15F90") && note.contains("0/1000"), "{note}");
-    assert!(note.contains("dbid 10 in sync") && note.contains("dbid 11 not in sync"), "{note}");
+    assert!(note.contains("0/15F90"), "{note}");
+    assert!(note.contains("0/1000"), "{note}");
+    assert!(note.contains("dbid 10 in sync"), "{note}");
+    assert!(note.contains("dbid 11 not in sync"), "{note}");
 
     fleet.run(Duration::from_secs(10));
     assert_eq!(fleet.history("double fault of contentid 0"), 1);
@@ -551,7 +553,8 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
 
     let promote = |loss| Request::Promote { shard: SHARD, loss };
     let text = fleet.denied(&promote(LossPolicy::Accepted));
-    assert!(text.contains("have not reported") && text.contains("is-fenced"), "{text}");
+    assert!(text.contains("have not reported"), "{text}");
+    assert!(text.contains("is-fenced"), "{text}");
 
     let before = fleet.config(0);
     let answer = fleet.ask(&promote(LossPolicy::AcceptedAndFenced));
@@ -560,7 +563,8 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
     );
 
     let settled = fleet.config(0);
-    assert!(settled.epoch.number > before.epoch.number && settled.accepted_loss.is_some());
+    assert!(settled.epoch.number > before.epoch.number);
+    assert!(settled.accepted_loss.is_some());
     assert_eq!(settled.in_sync_set().collect::<Vec<_>>(), [instance_of(0, Primary)]);
 
     fleet.run(Duration::from_secs(3));
@@ -672,7 +676,8 @@ fn a_loss_is_not_accepted_while_a_replica_runs_that_is_ahead_of_the_catalog() {
 
         let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
         let text = fleet.denied(&promote);
-        assert!(text.contains("dbid 11") && text.contains("rebuild-catalog"), "{text}");
+        assert!(text.contains("dbid 11"), "{text}");
+        assert!(text.contains("rebuild-catalog"), "{text}");
         assert_eq!(fleet.config(0), before);
 
         fleet.kill(dbid_of(0, Mirror));
@@ -696,7 +701,8 @@ fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reporte
 
         let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
         let text = fleet.denied(&promote);
-        assert!(text.contains("dbid 10") && text.contains("where its log"), "{text}");
+        assert!(text.contains("dbid 10"), "{text}");
+        assert!(text.contains("where its log"), "{text}");
 
         fleet.kill(dbid_of(0, Primary));
         let answer = fleet.ask(&promote);
@@ -783,7 +789,8 @@ fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
         assert_eq!(fleet.history(message), usize::from(steps_down));
 
         if let Answer::Denied(Denial { text, .. }) = answer {
-            assert!(text.contains("has not answered") && text.contains("--old-primary-is-fenced"));
+            assert!(text.contains("has not answered"));
+            assert!(text.contains("--old-primary-is-fenced"));
         }
     }
 }

@@ -104,7 +104,8 @@ fn a_stop_is_completed_whenever_the_coordinator_is_lost() {
 #[test]
 fn a_host_is_maintained_whenever_the_coordinator_is_lost() {
     with_a_crash_after_each_record(&Task::StopHost("sdw1".to_owned()), |fleet| {
-        assert!(!fleet.running(dbid_of(0, Primary)) && !fleet.running(dbid_of(1, Mirror)));
+        assert!(!fleet.running(dbid_of(0, Primary)));
+        assert!(!fleet.running(dbid_of(1, Mirror)));
         assert_eq!(fleet.failures_of(Task::StartHost("sdw1".to_owned())), "");
         assert_eq!([fleet.note(0), fleet.note(1)], ["ok", "ok"]);
         assert_eq!(fleet.primary(0), instance_of(0, Primary));
@@ -171,7 +172,8 @@ fn repeated_recoveries_of_a_lost_host_are_one_operation_that_says_what_it_waits_
     assert_eq!(fleet.operation(ids[38]).outcome, Some(Outcome::ContinuedAs(ids[39])));
     let [running] = &fleet.state().operations[..] else { panic!("not one") };
 
-    assert!(running.waits[0].is_blocked && running.waits[0].text.contains("agent of sdw2"));
+    assert!(running.waits[0].is_blocked);
+    assert!(running.waits[0].text.contains("agent of sdw2"));
     fleet.restore_host("sdw2");
     assert_eq!(fleet.finish(ids[39]).outcome, Some(Outcome::Done));
 }
@@ -284,7 +286,8 @@ fn the_stop_of_a_host_names_the_agent_that_it_waits_for() {
     let id = fleet.submit(Task::StopHost(host.clone()));
     fleet.run(Duration::from_secs(1));
     let waits = fleet.operation(id).waits;
-    assert!(waits[0].is_blocked && waits[0].text.contains("the agent of"), "{waits:?}");
+    assert!(waits[0].is_blocked, "{waits:?}");
+    assert!(waits[0].text.contains("the agent of"), "{waits:?}");
 
     fleet.restore_host(&host);
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));

@@ -59,7 +59,8 @@ fn a_mirror_that_answers_only_on_tcp_is_named_and_takes_over() {
     let mirror =
         fleet.state().instances.into_iter().find(|instance| instance.dbid == dbid_of(0, Mirror));
     let silent = mirror.unwrap().unreachable_addresses.concat();
-    assert!(silent.contains("UDP") && silent.contains("TCP"), "{silent}");
+    assert!(silent.contains("UDP"), "{silent}");
+    assert!(silent.contains("TCP"), "{silent}");
 
     fleet.kill(dbid_of(0, Primary));
     run_without_datagrams(&mut fleet, Duration::from_secs(1));

@@ -117,7 +117,8 @@ fn recovery_includes_in_sync_replicas_on_disconnected_hosts() {
     fleet.restore_host("sdw2");
     fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.note(0), "ok");
-    assert!(fleet.running(dbid_of(0, Primary)) && fleet.running(dbid_of(0, Mirror)));
+    assert!(fleet.running(dbid_of(0, Primary)));
+    assert!(fleet.running(dbid_of(0, Mirror)));
 }
 
 #[test]

@@ -28,7 +28,8 @@ fn an_instance_gets_its_configuration_on_connect_and_on_every_change() {
     assert_eq!(world.pushed(b), [5, 6]);
 
     let (won, current) = world.swapped(a, 9).unwrap();
-    assert!(won && current.epoch == epoch(2));
+    assert!(won);
+    assert!(current.epoch == epoch(2));
     world.step(Input::Closed(b));
 
     let again = LinkId(77);
@@ -358,7 +359,8 @@ fn silent_connections_are_closed_and_idle_ones_get_keepalives() {
 
     assert!(world.sent(a).contains(&Message::Keepalive));
     world.pass(Duration::from_secs(2));
-    assert!(world.is_closed(b) && !world.is_closed(a));
+    assert!(world.is_closed(b));
+    assert!(!world.is_closed(a));
 
     let gone = Action::Event(Event::InstanceDisconnected { shard: SHARD, instance: B });
     assert!(world.out.contains(&gone));

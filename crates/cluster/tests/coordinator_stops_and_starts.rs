@@ -38,7 +38,8 @@ fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
     let ClusterRunState::ShutDown { reason } = fleet.run_state() else {
         panic!("{:?}", fleet.run_state())
     };
-    assert!(reason.contains("content 2") && reason.contains("its process exited"), "{reason}");
+    assert!(reason.contains("content 2"), "{reason}");
+    assert!(reason.contains("its process exited"), "{reason}");
     assert!((0..4).all(|shard| !fleet.running(dbid_of(shard, Primary))));
     assert!(
         !stop_order(&fleet).contains(&Dbid(1)),
@@ -94,12 +95,14 @@ fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
     fleet.bad = vec![(dbid_of(0, Primary), "the data directory is missing".to_owned())];
 
     let text = fleet.failures_of(Task::Start);
-    assert!(text.contains("content 0") && text.contains("directory is missing"), "{text}");
+    assert!(text.contains("content 0"), "{text}");
+    assert!(text.contains("directory is missing"), "{text}");
     fleet.bad.clear();
     fleet.lose_host("sdw2");
 
     let text = waiting_start(&mut fleet);
-    assert!(text.contains("content 1") && text.contains("the agent of host sdw2"), "{text}");
+    assert!(text.contains("content 1"), "{text}");
+    assert!(text.contains("the agent of host sdw2"), "{text}");
     assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, Primary))), "nothing is served");
 
     fleet.restore_host("sdw2");
@@ -245,7 +248,8 @@ fn a_host_is_stopped_after_its_primaries_were_switched_over() {
     fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.switchovers, [(instance_of(0, Primary), instance_of(0, Mirror))]);
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
-    assert!(!fleet.running(dbid_of(0, Primary)) && !fleet.running(dbid_of(3, Mirror)));
+    assert!(!fleet.running(dbid_of(0, Primary)));
+    assert!(!fleet.running(dbid_of(3, Mirror)));
 
     let others = [dbid_of(0, Mirror), dbid_of(1, Primary), dbid_of(3, Primary)];
     assert!(others.into_iter().all(|dbid| fleet.running(dbid)));
@@ -268,7 +272,8 @@ fn a_host_that_is_still_needed_is_not_stopped() {
     fleet.run(Duration::from_secs(2));
     let text = fleet.denied(&stop_host("sdw1"));
     assert!(text.contains("content 0 would have no in-sync replica"), "{text}");
-    assert!(fleet.running(dbid_of(0, Primary)) && fleet.running(dbid_of(3, Mirror)));
+    assert!(fleet.running(dbid_of(0, Primary)));
+    assert!(fleet.running(dbid_of(3, Mirror)));
 }
 
 #[test]
@@ -308,7 +313,8 @@ fn a_stop_that_has_failed_does_not_come_true_later() {
     fleet.applies = true;
     fleet.settle();
     assert!(fleet.run_state().is_running());
-    assert!(fleet.running(dbid_of(0, Primary)) && fleet.running(Dbid(1)));
+    assert!(fleet.running(dbid_of(0, Primary)));
+    assert!(fleet.running(Dbid(1)));
 }
 
 /// With a hanging disk under the catalog, `state -e` once found nothing wrong while writes stood.

@@ -599,7 +599,8 @@ fn an_unwatched_instance_is_neither_probed_nor_judged() {
     world.set(0, Answers::Silent);
     world.asked.clear();
     world.run(Duration::from_secs(5));
-    assert!(!world.asked.contains_key(&A) && world.dead().is_empty());
+    assert!(!world.asked.contains_key(&A));
+    assert!(world.dead().is_empty());
     assert_eq!(world.known(A), None);
 }
 

@@ -516,7 +516,8 @@ fn a_partitioned_primary_is_switched_over_and_then_failed_over() {
     assert_eq!(decision, Decision::SwitchoverThrough { mirror: InstanceId(1) });
     let (more, decision) = until_decided(&mut world, &shard(0), 2_000);
     assert_eq!(decision, Decision::Promote { to: InstanceId(1) });
-    assert!(took <= 500 && took + more <= 1_000, "{took} + {more} ms");
+    assert!(took <= 500, "{took} + {more} ms");
+    assert!(took + more <= 1_000, "{took} + {more} ms");
 }
 
 #[test]

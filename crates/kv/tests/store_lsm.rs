@@ -160,7 +160,8 @@ fn read_while_counting_to(count: u64) {
                     let applied = (store.applied().0 - 4096) / 1024;
                     let value = store.get(b"counter").unwrap().expect("the row always exists");
                     let value = u64::from_be_bytes(value.as_ref().try_into().unwrap());
-                    assert!(value >= applied && value >= last, "{value} after {last}, {applied}");
+                    assert!(value >= applied, "{value} after {last}, {applied}");
+                    assert!(value >= last, "{value} after {last}, {applied}");
                     last = value;
                 }
             });
@@ -277,7 +278,8 @@ fn corrupt_files_never_yield_wrong_rows() {
         }
     }
 
-    assert!(seen["refused"] > 50 && seen["unreadable"] > 0, "{seen:?}");
+    assert!(seen["refused"] > 50, "{seen:?}");
+    assert!(seen["unreadable"] > 0, "{seen:?}");
 }
 
 /// Returns the files below a directory, with relative paths and lengths.

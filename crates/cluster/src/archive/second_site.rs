@@ -122,7 +122,9 @@ mod tests {
                 Change::SetArchiveSettings { expected: expected.into(), value: value.into() };
             state.apply(1, &change, outrigger_replica::Rules::all()).is_ok()
         };
-        assert!(set("", "old") && set("old", "first") && set("old", "first"));
+        assert!(set("", "old"));
+        assert!(set("old", "first"));
+        assert!(set("old", "first"));
         assert!(!set("old", "second"));
         assert_eq!(state.archive_settings, "first");
     }

@@ -217,7 +217,8 @@ mod tests {
     fn the_requester_is_answered_after_the_last_decision() {
         let (mut batches, id) = batch(BatchOrder::Concurrent);
         batches.change_decided(id, Ok(()), |_| true);
-        assert!(batches.next_change(id).is_some() && batches.next_change(id).is_some());
+        assert!(batches.next_change(id).is_some());
+        assert!(batches.next_change(id).is_some());
 
         batches.change_decided(id, Ok(()), |_| true);
         assert!(batches.take_answer(id).is_none());

@@ -544,10 +544,14 @@ mod tests {
             bucket_of(&key),
             OwnershipChange::Release { map_version: 3, token: token(1) },
         );
-        assert!(!may_write(1) && !may_write(9) && ownership.may_read(&key).is_none());
+        assert!(!may_write(1));
+        assert!(!may_write(9));
+        assert!(ownership.may_read(&key).is_none());
 
         ownership.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
-        assert!(!may_write(4) && may_write(5) && may_write(0));
+        assert!(!may_write(4));
+        assert!(may_write(5));
+        assert!(may_write(0));
     }
 
     #[test]
@@ -561,11 +565,14 @@ mod tests {
         let first = freeze(release(3));
         let second = freeze(release(4));
 
-        assert!(!may_write(0) && !may_write(9) && ownership.may_read(&key).is_some());
+        assert!(!may_write(0));
+        assert!(!may_write(9));
+        assert!(ownership.may_read(&key).is_some());
 
         // The first release could not be appended.
         drop(first);
-        assert!(!may_write(0) && ownership.clone().may_write([&key].into_iter(), 0).is_some());
+        assert!(!may_write(0));
+        assert!(ownership.clone().may_write([&key].into_iter(), 0).is_some());
 
         ownership.apply_change(bucket_of(&key), release(4));
         drop(second);

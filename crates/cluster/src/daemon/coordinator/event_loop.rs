@@ -680,10 +680,8 @@ mod tests {
             PeerIdentity::Host("h1".to_owned()),
         ];
 
-        assert!(
-            is_relevant(&Message::Keepalive, Some(&instance))
-                && is_relevant(&Message::Keepalive, None)
-        );
+        assert!(is_relevant(&Message::Keepalive, Some(&instance)));
+        assert!(is_relevant(&Message::Keepalive, None));
 
         for peer in &others {
             assert!(!is_relevant(&Message::Keepalive, Some(peer)), "{peer}");

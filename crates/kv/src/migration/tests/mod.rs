@@ -111,10 +111,19 @@ fn write_during_migrations(seeds: u64) {
 
     // Make sure that the races happened.
     assert!(
-        committed > 25 * seeds
-            && settled > 5 * seeds / 4
-            && redirected > seeds / 4
-            && faults > 5 * seeds / 2,
+        committed > 25 * seeds,
+        "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
+    );
+    assert!(
+        settled > 5 * seeds / 4,
+        "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
+    );
+    assert!(
+        redirected > seeds / 4,
+        "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
+    );
+    assert!(
+        faults > 5 * seeds / 2,
         "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
     );
 }
