@@ -604,7 +604,7 @@ fn a_recovered_catalog_is_restored_once_and_only_into_its_own_cluster() {
     let mut state = restored(&body).unwrap();
     assert_eq!((&state.shards, &state.instances), (&plan.state.shards, &plan.state.instances));
     assert!(state.history.iter().all(|row| row.at == 9));
-    assert!(state.history.len() == 4);
+    assert_eq!(state.history.len(), 4);
 
     let before = state.clone();
     let again = state.apply(10, &Change::Restore { body: body.clone() }, Rules::all());

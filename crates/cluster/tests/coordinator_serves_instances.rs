@@ -29,7 +29,7 @@ fn an_instance_gets_its_configuration_on_connect_and_on_every_change() {
 
     let (won, current) = world.swapped(a, 9).unwrap();
     assert!(won);
-    assert!(current.epoch == epoch(2));
+    assert_eq!(current.epoch, epoch(2));
     world.step(Input::Closed(b));
 
     let again = LinkId(77);

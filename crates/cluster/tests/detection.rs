@@ -709,7 +709,8 @@ proptest! {
                 let known = detector.observation(instance).unwrap();
                 prop_assert_eq!(known.health, health);
                 if let Health::Dead { reason: FailureReason::Silent, since } = health {
-                    prop_assert!(now.span_since(since) >= Duration::from_millis(500), "{:?} at {:?}", health, now);
+                    let silence = now.span_since(since);
+                    prop_assert!(silence >= Duration::from_millis(500), "{:?}", (health, now));
                 }
                 if let Health::Dead { since, .. } | Health::Suspect { since } = health {
                     prop_assert!(since <= now);

@@ -25,7 +25,8 @@ async fn open(
     alternatives: Vec<String>,
 ) -> Result<Arc<RpcConnection>, RpcError> {
     let opening = timeout(ADDRESS_TIMEOUT, RpcConnection::connect(&target, tls.as_ref())).await;
-    let opened = opening.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
+    let opened = opening
+        .unwrap_or_else(|_| Err(RpcError(format!("no answer in time ({ADDRESS_TIMEOUT:?})"))));
     let mut connection = opened.map_err(|RpcError(cause)| {
         let addresses = target.addresses.join(", ");
         RpcError(format!("the primary of shard {} at {addresses}: {cause}", target.shard))

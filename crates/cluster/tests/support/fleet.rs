@@ -829,7 +829,7 @@ impl Fleet {
         self.restart_with_loss(number, Some(loss_in(number)));
     }
 
-    fn restart_with_loss(&mut self, number: u64, loss: Option<AcceptedLoss>) {
+    fn restart_with_loss(&mut self, number: u64, loss: Option<AcceptedDataLoss>) {
         self.world.waiting.clear();
         for fake in self.fakes.values_mut() {
             fake.link = None;

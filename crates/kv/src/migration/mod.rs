@@ -277,10 +277,11 @@ impl BucketMigration {
 
     /// Returns when [`BucketMigration::next_action`] has to be called again without an event.
     pub(crate) fn deadline(&self) -> Option<Micros> {
-        (!self.in_flight && self.not_before > self.now).then_some(self.not_before)
+        let is_pausing = !self.in_flight && self.not_before > self.now;
+        if is_pausing { Some(self.not_before) } else { None }
     }
 
-    /// Returns why the last attempt ended; empty if none has failed since.
+    /// Returns why the last attempt ended; `None` if one has succeeded since.
     pub(crate) fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
     }

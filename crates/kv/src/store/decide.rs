@@ -9,7 +9,7 @@
 //! owned here. The sessions then do not remember them, as if they had never arrived.
 //!
 //! Settlements, changes of ownership and moved rows do not share the outcome of their batch. Each
-//! has a condition of its own, which makes it safe to repeat.
+//! has a condition of its own.
 
 use bytes::Bytes;
 use outrigger_replica::StoreError;

@@ -304,11 +304,12 @@ impl StateBuilder<'_> {
         }
 
         // The replicas know the `min_in_sync` in force, whereas the backup may be older.
-        let configs = state.shards.values().filter_map(|row| row.register.config());
-        match configs.map(|config| config.min_in_sync).all(|it| it.copies == Copies::Count(2)) {
-            true => state.settings.insert("min_in_sync".to_owned(), 2),
-            false => state.settings.remove("min_in_sync"),
-        };
+        let mut configs = state.shards.values().filter_map(|row| row.register.config());
+        if configs.all(|config| config.min_in_sync.copies == Copies::Count(2)) {
+            state.settings.insert("min_in_sync".to_owned(), 2);
+        } else {
+            state.settings.remove("min_in_sync");
+        }
         Ok(state)
     }
 

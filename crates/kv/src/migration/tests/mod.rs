@@ -110,22 +110,13 @@ fn write_during_migrations(seeds: u64) {
     }
 
     // Make sure that the races happened.
-    assert!(
-        committed > 25 * seeds,
+    let counts = format!(
         "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
     );
-    assert!(
-        settled > 5 * seeds / 4,
-        "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
-    );
-    assert!(
-        redirected > seeds / 4,
-        "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
-    );
-    assert!(
-        faults > 5 * seeds / 2,
-        "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
-    );
+    assert!(committed > 25 * seeds, "{counts}");
+    assert!(settled > 5 * seeds / 4, "{counts}");
+    assert!(redirected > seeds / 4, "{counts}");
+    assert!(faults > 5 * seeds / 2, "{counts}");
 }
 
 #[test]
