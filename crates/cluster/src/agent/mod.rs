@@ -176,13 +176,19 @@ struct LocalProcess {
     process: ProcessState,
     /// The driver has an unanswered action for this instance.
     busy: bool,
-    /// The process was told to stop.
-    stopping: bool,
-    /// It stops only to be started again.
-    restarts: bool,
+    /// Why the process was told to stop, if it was.
+    stop: Option<StopReason>,
     /// The process has exited, and is started again under its number if it should run.
     starts_again: bool,
     last_exit: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum StopReason {
+    /// The specification of the instance requires the process to exit.
+    Specification,
+    /// The process stops only to be started again.
+    Restart,
 }
 
 /// A response that is sent once the save with this number is durable.
@@ -360,10 +366,9 @@ impl Agent {
 
                 if let Some(local) = self.processes.get_mut(&dbid)
                     && local.process == (ProcessState::Running { pid })
-                    && !local.stopping
+                    && local.stop.is_none()
                 {
-                    local.stopping = true;
-                    local.restarts = true;
+                    local.stop = Some(StopReason::Restart);
                     out.push(AgentAction::Stop { dbid });
                 }
 
@@ -556,12 +561,13 @@ impl Agent {
             spec.is_some_and(|spec| matches!(spec.desired_state, DesiredState::Rebuild(_)));
         let Some(local) = self.processes.get_mut(&dbid) else { return false };
 
-        let was_stopping = std::mem::take(&mut local.stopping);
+        let stop = local.stop.take();
+        let was_stopping = stop.is_some();
         let rebuilt = rebuilding
             && cause.is_success()
             && matches!(local.process, ProcessState::Rebuilding { .. });
         local.last_exit = if was_stopping || rebuilt { None } else { Some(text.clone()) };
-        local.starts_again = std::mem::take(&mut local.restarts);
+        local.starts_again = stop == Some(StopReason::Restart);
 
         let process = match (was_stopping, rebuilt) {
             (true, _) => ProcessState::Stopped,
@@ -619,11 +625,11 @@ impl Agent {
             let starts_again = std::mem::take(&mut local.starts_again);
 
             let action = match spec.desired_state {
-                DesiredState::Down if running && !local.stopping => {
+                DesiredState::Down if running && local.stop.is_none() => {
                     Some(AgentAction::Stop { dbid: *dbid })
                 }
                 DesiredState::Rebuild(_) | DesiredState::Removed
-                    if running && is_new_order && !local.stopping =>
+                    if running && is_new_order && local.stop.is_none() =>
                 {
                     Some(AgentAction::Stop { dbid: *dbid })
                 }
@@ -647,7 +653,7 @@ impl Agent {
 
             match action {
                 Some(stop @ AgentAction::Stop { .. }) => {
-                    local.stopping = true;
+                    local.stop = Some(StopReason::Specification);
                     out.push(stop);
                 }
                 Some(action) => {
@@ -656,7 +662,7 @@ impl Agent {
                     begun.push((*dbid, spec.run));
                     out.push(action);
                 }
-                None if is_new_order && !local.stopping => begun.push((*dbid, spec.run)),
+                None if is_new_order && local.stop.is_none() => begun.push((*dbid, spec.run)),
                 None => {}
             }
         }

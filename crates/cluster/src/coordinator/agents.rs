@@ -58,9 +58,16 @@ struct SentSpecs {
     specs: Vec<(Dbid, InstanceSpec)>,
     /// The catalog backup that the agent stores.
     catalog_backup: Bytes,
-    /// When they were sent last.
-    sent_at: Option<Micros>,
-    confirmed: bool,
+    delivery: Delivery,
+}
+
+/// How far specifications have come on their way to an agent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Delivery {
+    Unsent,
+    /// They were last sent at this time, and the agent has not accepted them yet.
+    SentAt(Micros),
+    Accepted,
 }
 
 /// The agents by host.
@@ -120,7 +127,7 @@ impl Agents {
         if let Some(sent) = &mut agent.sent
             && sent.number == number
         {
-            sent.confirmed = true;
+            sent.delivery = Delivery::Accepted;
             agent.is_refusing = false;
         }
     }
@@ -141,7 +148,7 @@ impl Agents {
         }
 
         let agent = self.hosts.entry(host.to_owned()).or_default();
-        if agent.sent.as_ref().is_some_and(|sent| !sent.confirmed) {
+        if agent.sent.as_ref().is_some_and(|sent| sent.delivery != Delivery::Accepted) {
             agent.is_refusing = true;
         }
         if agent.last_refusal.as_ref() == Some(&text) {
@@ -219,7 +226,7 @@ impl Agents {
     /// Returns whether an agent has accepted its current specifications.
     pub(super) fn has_accepted_specs(&self, host: &str) -> bool {
         let sent = self.hosts.get(host).and_then(|agent| agent.sent.as_ref());
-        sent.is_some_and(|sent| sent.confirmed)
+        sent.is_some_and(|sent| sent.delivery == Delivery::Accepted)
     }
 
     /// Returns the last status of an instance, also if its agent is disconnected now.
@@ -305,8 +312,7 @@ impl Agents {
                 number: self.last_specs_number,
                 specs,
                 catalog_backup: catalog_backup.clone(),
-                sent_at: None,
-                confirmed: false,
+                delivery: Delivery::Unsent,
             });
         }
     }
@@ -320,13 +326,16 @@ impl Agents {
     ) {
         for (host, agent) in self.hosts.iter_mut().filter(|(_, agent)| agent.connected) {
             let Some(sent) = &mut agent.sent else { continue };
-            let was_just_sent =
-                sent.sent_at.is_some_and(|sent_at| now.span_since(sent_at) < RETRY_PAUSE);
-            if sent.confirmed || was_just_sent {
+            let is_due = match sent.delivery {
+                Delivery::Unsent => true,
+                Delivery::SentAt(sent_at) => now.span_since(sent_at) >= RETRY_PAUSE,
+                Delivery::Accepted => false,
+            };
+            if !is_due {
                 continue;
             }
 
-            sent.sent_at = Some(now);
+            sent.delivery = Delivery::SentAt(now);
             let request = AgentRequest::SetDesiredStates {
                 number: sent.number,
                 cluster: catalog.identity().cluster,
@@ -342,10 +351,12 @@ impl Agents {
     pub(super) fn deadline(&self) -> Option<Micros> {
         let connected = self.hosts.values().filter(|agent| agent.connected);
         let sent = connected.filter_map(|agent| agent.sent.as_ref());
-        sent.filter(|sent| !sent.confirmed)
-            .filter_map(|sent| Some(sent.sent_at?.plus_span(RETRY_PAUSE)))
-            .chain(self.specs_expire)
-            .min()
+        sent.filter_map(|sent| match sent.delivery {
+            Delivery::SentAt(sent_at) => Some(sent_at.plus_span(RETRY_PAUSE)),
+            Delivery::Unsent | Delivery::Accepted => None,
+        })
+        .chain(self.specs_expire)
+        .min()
     }
 }
 
