@@ -114,7 +114,7 @@ impl Coordinator {
                 out.push(Action::PartitionMapDecided { id, result: Err(text.to_owned()) });
             }
             Some(PendingRecord::RecordClusterId) => {
-                // The creation of the cluster, or the next epoch, records it.
+                // The creation of the cluster, or the next epoch, records the id instead.
                 let text = format!("the cluster's id is not recorded yet: {text}");
                 out.push(Action::Event(Event::Refused { text }));
             }

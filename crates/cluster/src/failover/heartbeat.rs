@@ -328,7 +328,7 @@ fn decode_datagram(kind: u8, datagram: &[u8]) -> Result<FieldReader<'_>, Heartbe
     let (fields, crc) = datagram.split_last_chunk::<CRC_BYTES>().ok_or(HeartbeatError::Foreign)?;
     let rest = fields.strip_prefix(&MAGIC).ok_or(HeartbeatError::Foreign)?;
 
-    // The checksum is verified before the version: it is last in every version.
+    // The checksum can be verified before the version is known, because every version ends with it.
     if crc32fast::hash(fields) != u32::from_le_bytes(*crc) {
         return Err(HeartbeatError::Checksum);
     }

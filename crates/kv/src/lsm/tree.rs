@@ -224,7 +224,7 @@ impl Tree {
                     if tables()?.iter().any(|(found, _)| *found == id) {
                         return Err(corrupt(&path, "it is missing".to_owned()));
                     }
-                    // It was merged into other tables meanwhile.
+                    // A compaction has merged this table into others meanwhile.
                     continue;
                 }
                 Err(cause) => return Err(failed(cause)),

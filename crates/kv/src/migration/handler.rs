@@ -268,7 +268,7 @@ impl MigrationHandler {
 
         self.wait_committed(appended).await?;
 
-        // If the token is valid now, it was valid all the time.
+        // A token never becomes valid again. So if it is valid now, every row above was accepted.
         if !keys.iter().all(|key| self.ownership().accepts_moved_row(key, token)) {
             let reason = "another attempt has begun, or this shard owns the rows";
             return Err(MigrationError(reason.to_owned()));

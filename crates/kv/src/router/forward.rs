@@ -274,7 +274,8 @@ impl Router {
             if routes.is_serving && routes.map_version() >= map_version.max(1) {
                 let owners = merge::all_owners(&routes, key);
                 if owners.iter().any(|shard| !routes.shards.contains_key(shard)) {
-                    // One of them no longer exists, so nobody can tell.
+                    // A shard that may have received the write no longer exists, so the outcome of
+                    // the write cannot be determined.
                     return Answer::TooOld;
                 }
                 let requests = owners.into_iter().map(|shard| (shard, body.clone())).collect();

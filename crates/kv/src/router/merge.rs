@@ -113,7 +113,7 @@ pub(super) fn rows(answers: Vec<Answer>, max_rows: usize) -> Answer {
     let mut pages: Vec<VecDeque<(Bytes, Bytes)>> = Vec::new();
     for answer in answers {
         match answer {
-            // A shard without rows here has none after them either.
+            // An empty page means that the shard has no further rows, so it cannot limit the merge.
             Answer::Rows(rows) if rows.is_empty() => {}
             Answer::Rows(rows) => pages.push(rows.into()),
             other => return other,

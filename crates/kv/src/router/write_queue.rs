@@ -85,7 +85,7 @@ async fn run(
     loop {
         if !rejected.is_empty() && in_flight.is_empty() {
             rejected.sort_unstable_by_key(|(number, _)| *number);
-            // Do not ask the shard that has just rejected them at once.
+            // The shard has only just rejected these writes, so the first one waits a moment.
             let mut start = Start::AfterPause;
             for (number, request) in std::mem::take(&mut rejected) {
                 send(&router, &client, number, request, start, &mut in_flight).await;

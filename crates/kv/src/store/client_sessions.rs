@@ -80,7 +80,8 @@ impl ClientSessions {
 
         let name = WriteName { session: client.0, sequence };
         match self.sessions.find(name) {
-            // It must not be settled as refused if it may have been applied.
+            // The sessions may have forgotten this write after it was applied. `Unknown` would let
+            // a settlement record it as refused.
             Known::New if self.sessions.may_be_forgotten(name) => WriteStatus::TooOld,
             Known::New => WriteStatus::Unknown,
             Known::Decided(&Decision { end, is_applied: true }) => {
