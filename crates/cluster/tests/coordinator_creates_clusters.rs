@@ -1,8 +1,12 @@
 //! Tests of creating a cluster, and of sending orders to agents until they confirm them.
 
+use std::time::Duration;
+
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{Action, AgentResponse, ClusterRunState, DesiredState, Event, Input};
+use outrigger_cluster::{
+    Action, AgentResponse, ClusterRunState, DesiredState, Event, Input, Mirrors,
+};
 use outrigger_wal::InstanceId;
 
 use crate::support;
@@ -39,7 +43,7 @@ fn the_coordinator_that_created_an_unmirrored_cluster_can_shut_it_down() {
     // serving.
     let mut fleet = Fleet::unmirrored(2, 2);
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert!(
         matches!(fleet.run_state(), ClusterRunState::ShutDown { .. }),
         "{:?}",
@@ -51,9 +55,9 @@ fn the_coordinator_that_created_an_unmirrored_cluster_can_shut_it_down() {
 fn creating_the_same_cluster_again_changes_nothing_and_another_is_refused() {
     let mut fleet = Fleet::mirrored(2, 2);
     let before = fleet.world.catalog.read(Clone::clone);
-    let text = fleet.done(&Request::CreateCluster(cluster_spec(2, 2, true)));
+    let text = fleet.done(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
     assert!(text.contains("exists already"), "{text}");
-    let text = fleet.denied(&Request::CreateCluster(cluster_spec(2, 2, false)));
+    let text = fleet.denied(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Absent)));
     assert!(text.contains("exists already"), "{text}");
     assert_eq!(fleet.world.catalog.read(Clone::clone), before);
 }
@@ -62,8 +66,8 @@ fn creating_the_same_cluster_again_changes_nothing_and_another_is_refused() {
 fn one_of_two_concurrent_cluster_creations_is_refused() {
     let mut fleet = Fleet::without_cluster();
     fleet.applies = false;
-    let one = fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, true)));
-    let two = fleet.begin(&Request::CreateCluster(cluster_spec(4, 4, true)));
+    let one = fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
+    let two = fleet.begin(&Request::CreateCluster(cluster_spec(4, 4, Mirrors::Configured)));
     fleet.applies = true;
     fleet.carry_out();
     assert!(format!("{:?}", fleet.world.answer(one)).contains("the cluster is created"));
@@ -77,22 +81,22 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
     // up.
     let mut fleet = Fleet::without_cluster();
     fleet.applies = false;
-    fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, true)));
+    fleet.begin(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
 
     // The first record shows that the catalog accepts changes.
     fleet.world.apply_waiting();
     fleet.world.waiting.truncate(6);
     fleet.world.apply();
-    fleet.restart(4, false);
+    fleet.restart(4);
     fleet.applies = true;
-    fleet.run(100);
+    fleet.run(Duration::from_millis(100));
     assert_eq!(fleet.run_state(), ClusterRunState::Creating);
 
-    let mut other = cluster_spec(2, 2, true);
+    let mut other = cluster_spec(2, 2, Mirrors::Configured);
     other.rows[1].1.instance = InstanceId(0xDEAD);
     assert!(fleet.denied(&Request::CreateCluster(other)).contains("partly created"));
 
-    fleet.done(&Request::CreateCluster(cluster_spec(2, 2, true)));
+    fleet.done(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
     assert_eq!(fleet.run_state(), ClusterRunState::Running);
     assert_eq!(fleet.state().instances.len(), 5);
 }
@@ -101,17 +105,17 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
 fn an_invalid_cluster_spec_is_refused_before_anything_is_recorded() {
     let mut fleet = Fleet::without_cluster();
     let before = fleet.world.catalog.read(Clone::clone);
-    let mut same_host = cluster_spec(2, 2, true);
+    let mut same_host = cluster_spec(2, 2, Mirrors::Configured);
     same_host.rows[2].1.host = host_of(1);
 
-    let mut no_host = cluster_spec(2, 2, true);
+    let mut no_host = cluster_spec(2, 2, Mirrors::Configured);
     no_host.rows[1].1.host = "nowhere".to_owned();
-    let mut twice = cluster_spec(2, 2, true);
+    let mut twice = cluster_spec(2, 2, Mirrors::Configured);
     twice.rows[2].0 = twice.rows[1].0;
 
-    let mut setting = cluster_spec(2, 2, true);
+    let mut setting = cluster_spec(2, 2, Mirrors::Configured);
     setting.settings.push(("no_such_setting".to_owned(), 1));
-    let mut size = cluster_spec(2, 2, true);
+    let mut size = cluster_spec(2, 2, Mirrors::Configured);
     size.segment_bytes = 12_345;
 
     for cluster_spec in [same_host, no_host, twice, setting, size] {
@@ -125,12 +129,12 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
     let mut fleet = Fleet::mirrored(2, 2);
     let orders_sent = |fleet: &Fleet| fleet.wants.iter().filter(|(host, _)| host == "sdw1").count();
     let before = orders_sent(&fleet);
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(orders_sent(&fleet), before, "confirmed orders are not sent again");
 
     fleet.unconfirming.insert("sdw1".to_owned());
     fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 700 });
-    fleet.run(3_500);
+    fleet.run(Duration::from_millis(3_500));
     assert_eq!(orders_sent(&fleet), before + 4, "at once, and then every second");
 
     let number = fleet.wants.iter().rev().find(|(host, _)| host == "sdw1").unwrap().1;
@@ -139,7 +143,7 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
         host: "sdw1".to_owned(),
         response: AgentResponse::Accepted { number },
     });
-    fleet.run(3_000);
+    fleet.run(Duration::from_secs(3));
     assert_eq!(orders_sent(&fleet), before + 4);
 
     fleet.world.step(Input::AgentConnection { host: "sdw1".to_owned(), connected: false });
@@ -165,7 +169,7 @@ fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
         host: "sdw1".to_owned(),
         response: AgentResponse::Accepted { number: older },
     });
-    fleet.run(1_200);
+    fleet.run(Duration::from_millis(1_200));
     let again = fleet.wants[count_before..].iter().filter(|(host, _)| host == "sdw1");
     assert_eq!(again.map(|(_, number)| *number).collect::<Vec<_>>(), [newer]);
 }
@@ -190,11 +194,12 @@ fn history_uses_warehousepg_wording_and_wall_clock_time() {
     assert_eq!(row.dbid, dbid_of(0, Mirror));
 
     let now = fleet.world.now.0;
-    assert!(row.at <= now && row.at + 10_000_000 > now);
+    assert!(row.at <= now);
+    assert!(row.at + 10_000_000 > now);
     assert!(find_row("added for contentid 0 on host sdw1").is_some());
 
     fleet.kill(dbid_of(0, Primary));
-    fleet.run(2_000);
+    fleet.run(Duration::from_secs(2));
     for text in ["dbid 11 with contentid 0 to p, u, and", "dbid 10 with contentid 0 to m, d, and n"]
     {
         assert_eq!(fleet.history(text).min(1), 1, "{text}");
@@ -209,7 +214,7 @@ fn a_step_evaluates_only_the_affected_shard() {
     let pings = count_pings(&fleet);
     let beats = 20;
     for _ in 0..beats {
-        fleet.world.pass(10);
+        fleet.world.pass(Duration::from_millis(10));
     }
 
     let asked = count_pings(&fleet) - pings;

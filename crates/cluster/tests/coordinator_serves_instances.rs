@@ -1,6 +1,8 @@
 //! Tests of the coordinator's service for instances: configurations, compare-and-swap, durability
 //! reports and refusals.
 
+use std::time::Duration;
+
 use outrigger_cluster::{Action, Event, Input};
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{Envelope, Message, RefusalReason, Role, SessionId, ShardConfig};
@@ -26,7 +28,8 @@ fn an_instance_gets_its_configuration_on_connect_and_on_every_change() {
     assert_eq!(world.pushed(b), [5, 6]);
 
     let (won, current) = world.swapped(a, 9).unwrap();
-    assert!(won && current.epoch == epoch(2));
+    assert!(won);
+    assert_eq!(current.epoch, epoch(2));
     world.step(Input::Closed(b));
 
     let again = LinkId(77);
@@ -236,6 +239,18 @@ fn a_connection_with_a_wrong_envelope_is_refused_with_the_reason() {
     assert_eq!(outcome_with(|envelope| envelope.coordinator_epoch = 2), (None, false, 0));
 }
 
+/// A restored replica may report before the first primary of its shard has begun an epoch.
+#[test]
+fn the_report_of_a_seeded_log_before_the_first_epoch_raises_no_alarm() {
+    let mut world = World::new(vec![create(ShardConfig { epoch: Epoch::NONE, ..pair() })]);
+    let link = world.connect(A);
+
+    let seeded = Epoch { number: 0, nonce: 0x5eed };
+    world.report(A, seeded, 4_096, None);
+
+    assert_eq!((world.refusal(link), world.is_closed(link), world.alarms()), (None, false, 0));
+}
+
 #[test]
 fn an_invalid_handshake_is_refused_with_the_reason() {
     let greet = |message: Message| {
@@ -336,15 +351,16 @@ fn silent_connections_are_closed_and_idle_ones_get_keepalives() {
     let a = world.connect(A);
     let b = world.connect(B);
     for _ in 0..4 {
-        let due = world.coordinator.deadline().unwrap().since(world.now);
-        world.now = world.now.plus(due);
+        let due = world.coordinator.deadline().unwrap().span_since(world.now);
+        world.now = world.now.plus_span(due);
         world.step(Input::Tick);
         world.say(a, Message::Keepalive);
     }
 
     assert!(world.sent(a).contains(&Message::Keepalive));
-    world.pass(2_000);
-    assert!(world.is_closed(b) && !world.is_closed(a));
+    world.pass(Duration::from_secs(2));
+    assert!(world.is_closed(b));
+    assert!(!world.is_closed(a));
 
     let gone = Action::Event(Event::InstanceDisconnected { shard: SHARD, instance: B });
     assert!(world.out.contains(&gone));

@@ -178,6 +178,7 @@ impl Connector {
         for step in 1..addresses.len() {
             let index = current.wrapping_add(step) % addresses.len();
             let target = Self::target(addresses.get(index)?, *shard);
+            // An alternative is optional, so an address that fails is only skipped.
             if let Ok(Ok(connection)) = timeout(ALTERNATIVE_TIMEOUT, self.open(&target)).await {
                 self.next.store(index, Ordering::SeqCst);
                 return Some(connection);
@@ -242,8 +243,8 @@ impl Connector {
         };
 
         let exchanged = timeout(ADDRESS_TIMEOUT, exchange).await;
-        let (connection, answer) =
-            exchanged.map_err(|_| RpcError("no answer in time".to_owned()))??;
+        let (connection, answer) = exchanged
+            .map_err(|_| RpcError(format!("no answer in time ({ADDRESS_TIMEOUT:?})")))??;
         match Answer::decode(answer) {
             Ok(Answer::BucketMap { version, .. }) => {
                 self.observe_map_version(version);

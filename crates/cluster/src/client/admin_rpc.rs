@@ -83,6 +83,7 @@ async fn connect(
 
 /// Returns `user@host` for this process. It does not rely on the environment, which may be empty.
 fn local_user() -> String {
+    // The name only labels entries of the history, so a part that cannot be read is left out.
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let users = read("/etc/passwd");
     let id = rustix::process::getuid().as_raw().to_string();
@@ -137,6 +138,8 @@ pub async fn ask_coordinator(
     let mut waiting = candidates.map(str::to_owned).enumerate();
     let mut dials = JoinSet::new();
 
+    // `outrigger_net::first_success` does not fit here, because a connection is no success yet. If
+    // a standby accepts it and then refuses the request, the other attempts must still be running.
     loop {
         if let Some((place, candidate)) = waiting.next() {
             let cluster = cluster.clone();

@@ -245,13 +245,13 @@ impl Coordinator {
             .into());
         }
 
-        let served_micros = self.catalog.served_micros(self.now);
-        if served_micros < self.options.silence_millis.saturating_mul(1000) {
+        let served = self.catalog.served_for(self.now);
+        if served < self.options.silence {
             return Err(format!(
                 "the coordinator has served for only {} ms, and a running primary may take {} ms \
                  to connect; ask again then",
-                served_micros / 1000,
-                self.options.silence_millis
+                served.as_millis(),
+                self.options.silence.as_millis()
             )
             .into());
         }
@@ -260,7 +260,7 @@ impl Coordinator {
         let to = register
             .candidate(is_reachable)
             .ok_or_else(|| no_candidate(&self.catalog, shard, &config, is_reachable))?;
-        let nonce = self.random.next();
+        let nonce = self.random.u128(..);
         let new = register.promotion(to, nonce).map_err(|conflict| conflict.to_string())?;
 
         // The register checks this again when the change is applied.
@@ -276,7 +276,8 @@ impl Coordinator {
         if self.append(change, PendingRecord::Promote { requester, shard, to }, out) {
             Ok(())
         } else {
-            Err("too many changes are pending; try again".into())
+            let limit = self.options.max_pending;
+            Err(format!("too many changes are pending (the limit is {limit}); try again").into())
         }
     }
 

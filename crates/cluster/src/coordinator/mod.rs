@@ -81,6 +81,7 @@ mod vote_placement;
 mod votes;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use agents::Agents;
 use caveats::Caveats;
@@ -98,7 +99,6 @@ use standby::StandbyChanges;
 use step_down_requests::StepDownRequests;
 use verification::Verification;
 use votes::Votes;
-use xxhash_rust::xxh3::xxh3_128;
 
 use crate::catalog::{Catalog, Change};
 use crate::failover::detect::{self, DetectOptions};
@@ -106,15 +106,15 @@ use crate::failover::detect::{self, DetectOptions};
 pub use crate::placement::CATALOG;
 pub use event::{Action, AlarmKind, Event, Input};
 
-/// Options of a coordinator. Times are in milliseconds.
+/// Options of a coordinator.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct CoordinatorOptions {
     /// How long an instance may be silent before its connection is closed. Instances send something
-    /// every second. Default 3,000.
-    pub silence_millis: u64,
-    /// The interval of keepalives on an idle connection to an instance. Default 500.
-    pub quiet_millis: u64,
+    /// every second. Default 3 s.
+    pub silence: Duration,
+    /// The interval of keepalives on an idle connection to an instance. Default 500 ms.
+    pub quiet: Duration,
     /// The number of replicas of a shard. Further ones may not register. Default 2.
     pub replicas: usize,
     /// The limit of changes that wait to be applied. Default 1,024.
@@ -130,8 +130,8 @@ pub struct CoordinatorOptions {
 impl Default for CoordinatorOptions {
     fn default() -> Self {
         Self {
-            silence_millis: 3_000,
-            quiet_millis: 500,
+            silence: Duration::from_secs(3),
+            quiet: Duration::from_millis(500),
             replicas: 2,
             max_pending: 1_024,
             utc_micros: 0,
@@ -170,7 +170,8 @@ pub struct Counters {
 pub struct Coordinator {
     options: CoordinatorOptions,
     catalog: ServedCatalog,
-    random: RandomBits,
+    /// The source of nonces and ids, which must be unique but need not be secret.
+    random: fastrand::Rng,
     now: Micros,
     counters: Counters,
     connections: Connections,
@@ -195,20 +196,20 @@ pub struct Coordinator {
 impl Coordinator {
     /// Creates a coordinator over this catalog.
     ///
-    /// `seed` must be 128 random bits, new at each start. Nonces and log identities are derived
-    /// from it.
+    /// `seed` must be random, and new at each start, because nonces and the ids of logs and voters
+    /// are derived from it.
     #[must_use]
     pub fn new(
         identity: CoordinatorIdentity,
         catalog: Arc<Catalog>,
-        seed: u128,
+        seed: u64,
         options: CoordinatorOptions,
         now: Micros,
     ) -> Self {
         Self {
             options,
             catalog: ServedCatalog::new(identity, catalog),
-            random: RandomBits::new(seed),
+            random: fastrand::Rng::with_seed(seed),
             now,
             counters: Counters::default(),
             connections: Connections::new(&options),
@@ -330,8 +331,7 @@ impl Coordinator {
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
         let now = self.now;
-        let rejoin_micros =
-            self.catalog.settings().auto_rejoin.millis().unwrap_or(u64::MAX).saturating_mul(1000);
+
         let deadlines = [
             self.connections.deadline(),
             self.reports.deadline(),
@@ -342,7 +342,7 @@ impl Coordinator {
             self.votes.deadline(now),
             self.step_downs.deadline(),
             self.operations.deadline(),
-            self.recovery.deadline(rejoin_micros, now),
+            self.recovery.deadline(self.catalog.settings().auto_rejoin, now),
             self.standby.deadline(now),
         ];
         deadlines.into_iter().flatten().min()
@@ -417,26 +417,5 @@ impl Coordinator {
         }
 
         out.push(Action::Event(Event::ServingStarted { epoch }));
-    }
-}
-
-/// Derives nonces and ids from a random seed. It hashes all 128 bits of the seed, more than a small
-/// generator can hold, because the results must be unique across restarts.
-#[derive(Debug)]
-struct RandomBits {
-    seed: u128,
-    counter: u64,
-}
-
-impl RandomBits {
-    const fn new(seed: u128) -> Self {
-        Self { seed, counter: 0 }
-    }
-
-    fn next(&mut self) -> u128 {
-        self.counter = self.counter.wrapping_add(1);
-        let mut input = self.seed.to_le_bytes().to_vec();
-        input.extend_from_slice(&self.counter.to_le_bytes());
-        xxh3_128(&input)
     }
 }

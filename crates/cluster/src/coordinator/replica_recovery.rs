@@ -22,6 +22,7 @@ use crate::admin::{CaveatKind, RecoverMode};
 use crate::agent::{ExitCause, InstanceStatus, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
+use crate::config::settings::AutoRejoin;
 
 /// Which replicas of a shard are readmitted, and how they are rebuilt if they need it.
 #[derive(Clone, Copy, Default)]
@@ -70,7 +71,7 @@ impl Coordinator {
         }
 
         // S8: the configuration of an unverified shard cannot change. Its replicas are started all
-        // the same, because their reports verify it.
+        // the same, because the shard is verified only once they have reported.
         if replicas != config.replicas && self.is_verified(shard) {
             changes.push(set_replicas(shard, config, replicas));
         }
@@ -90,15 +91,18 @@ impl Coordinator {
             };
             let runs = row.desired_state.should_run() && is_under_way;
 
+            // A rebuild that an administrator asks for replaces every other order.
+            let accepts_any_order = has_every_commit || mode == RecoverMode::Auto;
+            if runs && (accepts_any_order || row.desired_state == requested_by(mode)) {
+                continue;
+            }
+
             let wanted = match mode {
-                _ if has_every_commit && runs => continue,
                 // A replica with every commit is started, never rebuilt.
                 _ if has_every_commit => DesiredState::Up,
-                RecoverMode::Auto if runs => continue,
                 // An instance that was never completed is created again.
                 RecoverMode::Auto if row.desired_state.should_run() => row.desired_state,
                 RecoverMode::Auto => DesiredState::Up,
-                _ if runs && row.desired_state == requested_by(mode) => continue,
                 RecoverMode::Differential => DesiredState::Rebuild(Rebuild::Differential),
                 RecoverMode::Full => DesiredState::Rebuild(Rebuild::Full),
             };
@@ -115,10 +119,16 @@ impl Coordinator {
         }
 
         let mut changes = self.escalations(out);
-        let limit = self.catalog.settings().auto_rejoin.millis().unwrap_or(u64::MAX);
-        let excluded = self.catalog.read(|state| rejoining_replicas(state, limit));
-        let by_policy =
-            self.recovery.due_for_rejoin(excluded, limit.saturating_mul(1000), self.now);
+        let by_policy = match self.catalog.settings().auto_rejoin {
+            AutoRejoin::After(delay) => {
+                let excluded = self.catalog.read(rejoining_replicas);
+                self.recovery.due_for_rejoin(excluded, delay, self.now)
+            }
+            AutoRejoin::Manual => {
+                self.recovery.forget_exclusions();
+                BTreeSet::new()
+            }
+        };
         let late = self.recovery.take_verified(|shard| {
             self.verification.is_verified(shard, &self.catalog, &self.reports)
         });
@@ -192,12 +202,8 @@ fn is_order_under_way(row: &Instance, status: &InstanceStatus, max_rate_bytes: u
     }
 }
 
-/// Returns the excluded replicas that rejoin after `limit_millis`.
-fn rejoining_replicas(state: &CatalogState, limit_millis: u64) -> Vec<(InstanceId, ShardId)> {
-    if limit_millis == u64::MAX {
-        return Vec::new();
-    }
-
+/// Returns the excluded replicas that should run, and so may rejoin by themselves.
+fn rejoining_replicas(state: &CatalogState) -> Vec<(InstanceId, ShardId)> {
     let mut excluded = Vec::new();
     for (shard, entry) in &state.shards {
         let Some(config) = entry.register.config() else { continue };

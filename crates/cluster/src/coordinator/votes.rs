@@ -4,6 +4,7 @@
 //! [`super::vote_placement`] decides about the list.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
@@ -18,13 +19,16 @@ use crate::catalog::tables::Dbid;
 use crate::catalog::{CatalogState, Change};
 
 /// The time between two checks, unless an agent has news.
-const CHECK_MICROS: u64 = 500_000;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two questions to an agent that has a voter.
-const POLL_MICROS: u64 = 5_000_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a voter may be absent before its vote moves.
-const ABSENCE_MICROS: u64 = 1_000_000;
-/// Prefix of the settings that say whether a host's vote was given (1) or taken (2).
+const MAX_ABSENCE: Duration = Duration::from_secs(1);
+/// Prefix of the settings that say whether a host's vote was given or taken, and their values.
 const SETTING_PREFIX: &str = "vote.";
+const VOTE_UNSET: u64 = 0;
+const VOTE_GIVEN: u64 = 1;
+const VOTE_TAKEN: u64 = 2;
 
 /// What the coordinator knows of the votes.
 #[derive(Debug, Default)]
@@ -93,10 +97,13 @@ impl Coordinator {
         let Some(value) = self.votes.recorded.clone() else { return };
 
         // S8: the agent may have lost a voter, whose promises are unknown. So the id is a new one.
-        let id = VoterId(u64::try_from(self.random.next() >> 64).unwrap_or_default());
-        if let Ok(body) = Acceptor::join(cluster, id, value).and_then(|voter| voter.encode()) {
-            let request = AgentRequest::CreateVoter { body };
-            out.push(Action::AskAgent { host: host.to_owned(), request });
+        let id = VoterId(self.random.u64(..));
+        match Acceptor::join(cluster, id, value).and_then(|voter| voter.encode()) {
+            Ok(body) => {
+                let request = AgentRequest::CreateVoter { body };
+                out.push(Action::AskAgent { host: host.to_owned(), request });
+            }
+            Err(error) => tracing::warn!(%host, %error, "a voter for the host cannot be created"),
         }
     }
 
@@ -132,9 +139,9 @@ impl Coordinator {
             absent.map(|vote| (vote.id, since(vote.id))).collect()
         });
 
-        self.votes.next_check = now.plus(CHECK_MICROS);
+        self.votes.next_check = now.plus_span(CHECK_INTERVAL);
         if polls_all {
-            self.votes.next_poll = now.plus(POLL_MICROS);
+            self.votes.next_poll = now.plus_span(POLL_INTERVAL);
         }
     }
 
@@ -215,16 +222,16 @@ impl Coordinator {
 
         let absent_since = self.votes.absent_since.get(&id);
         let is_overdue = status != VoteStatus::Voting
-            && absent_since.is_some_and(|since| self.now.since(*since) >= ABSENCE_MICROS);
+            && absent_since.is_some_and(|since| self.now.span_since(*since) >= MAX_ABSENCE);
         Vote { id, addresses, place, status, is_overdue }
     }
 }
 
 /// Returns whether an administrator has given a host a vote, or taken it.
 pub(super) fn should_vote(state: &CatalogState, host: &str) -> Option<bool> {
-    match state.settings.get(&format!("{SETTING_PREFIX}{host}"))? {
-        0 => None,
-        1 => Some(true),
+    match *state.settings.get(&format!("{SETTING_PREFIX}{host}"))? {
+        VOTE_UNSET => None,
+        VOTE_GIVEN => Some(true),
         _ => Some(false),
     }
 }
@@ -232,9 +239,9 @@ pub(super) fn should_vote(state: &CatalogState, host: &str) -> Option<bool> {
 /// Returns the change that sets [`should_vote`].
 pub(super) fn set_should_vote(host: &str, votes: Option<bool>) -> Change {
     let value = match votes {
-        None => 0,
-        Some(true) => 1,
-        Some(false) => 2,
+        None => VOTE_UNSET,
+        Some(true) => VOTE_GIVEN,
+        Some(false) => VOTE_TAKEN,
     };
     Change::Set { key: format!("{SETTING_PREFIX}{host}"), value }
 }

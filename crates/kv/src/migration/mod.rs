@@ -39,6 +39,8 @@ mod mover;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outrigger_net::CodecError;
 use outrigger_wal::{Micros, ShardId};
@@ -60,9 +62,9 @@ const HANDOFF_THRESHOLD: u32 = 64;
 /// A handoff starts after this many rounds of changes in any case.
 const MAX_CATCH_UP_ROUNDS: u32 = 50;
 /// Pause after a failed attempt.
-const RETRY_MICROS: u64 = 200_000;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Interval for checking whether a target is ready.
-const READY_POLL_MICROS: u64 = 100_000;
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Changed rows; `None` means that the row was deleted.
 pub(crate) type Changes = Vec<(Bytes, Option<Bytes>)>;
@@ -228,7 +230,7 @@ pub(crate) struct BucketMigration {
     in_flight: bool,
     not_before: Micros,
     now: Micros,
-    last_error: String,
+    last_error: Option<String>,
 }
 
 impl BucketMigration {
@@ -243,7 +245,7 @@ impl BucketMigration {
             in_flight: false,
             not_before: Micros(0),
             now: Micros(0),
-            last_error: String::new(),
+            last_error: None,
         }
     }
 
@@ -263,8 +265,8 @@ impl BucketMigration {
         if self.task.is_none() {
             self.task = self.next_group(map, ready);
             if self.task.is_none() && map.moves().next().is_some() {
-                "the target contents are not in sync yet".clone_into(&mut self.last_error);
-                self.not_before = self.now.plus(READY_POLL_MICROS);
+                self.last_error = Some("the target contents are not in sync yet".to_owned());
+                self.not_before = self.now.plus_span(READY_POLL_INTERVAL);
             }
         }
 
@@ -275,12 +277,13 @@ impl BucketMigration {
 
     /// Returns when [`BucketMigration::next_action`] has to be called again without an event.
     pub(crate) fn deadline(&self) -> Option<Micros> {
-        (!self.in_flight && self.not_before > self.now).then_some(self.not_before)
+        let is_pausing = !self.in_flight && self.not_before > self.now;
+        if is_pausing { Some(self.not_before) } else { None }
     }
 
-    /// Returns why the last attempt ended; empty if none has failed since.
-    pub(crate) fn last_error(&self) -> &str {
-        &self.last_error
+    /// Returns why the last attempt ended; `None` if one has succeeded since.
+    pub(crate) fn last_error(&self) -> Option<&str> {
+        self.last_error.as_deref()
     }
 
     fn next_token(&mut self) -> MoveToken {
@@ -430,13 +433,13 @@ impl BucketMigration {
 
         let written_bytes = rows_bytes(&task.pending_rows);
         match task.advance(reply) {
-            Ok(()) => self.last_error.clear(),
+            Ok(()) => self.last_error = None,
             Err(text) => return self.fail(text.to_owned()),
         }
 
         if written_bytes > 0 && self.max_rate_bytes > 0 && self.may_throttle() {
             let micros = written_bytes.saturating_mul(1_000_000) / self.max_rate_bytes;
-            self.not_before = self.now.plus(micros);
+            self.not_before = self.now.plus_span(Duration::from_micros(micros));
         }
     }
 
@@ -474,8 +477,8 @@ impl BucketMigration {
 
     fn fail(&mut self, text: String) {
         self.task = None;
-        self.last_error = text;
-        self.not_before = self.now.plus(RETRY_MICROS);
+        self.last_error = Some(text);
+        self.not_before = self.now.plus_span(RETRY_PAUSE);
     }
 }
 

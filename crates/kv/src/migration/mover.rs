@@ -30,7 +30,7 @@ pub(crate) struct Mover {
     /// The coordinator's epoch to which `steps` belong.
     epoch: u64,
     steps: BucketMigration,
-    last_reason: String,
+    last_reason: Option<String>,
 }
 
 impl Mover {
@@ -42,7 +42,7 @@ impl Mover {
             started: Instant::now(),
             epoch: 0,
             steps: BucketMigration::new(0, 0),
-            last_reason: String::new(),
+            last_reason: None,
         }
     }
 
@@ -144,7 +144,13 @@ impl Mover {
             return None;
         }
 
-        let moves = map.plan_expansion(shards).unwrap_or_default();
+        let moves = match map.plan_expansion(shards) {
+            Ok(moves) => moves,
+            Err(error) => {
+                outrigger_net::limited!(tracing::warn!(%error, "no moves of rows can be planned"));
+                return None;
+            }
+        };
         if moves.is_empty() {
             return None;
         }
@@ -155,7 +161,7 @@ impl Mover {
     async fn create_map(&self, shards: &[ShardId]) -> Result<(), String> {
         let map = Buckets::even(shards).map_err(|error| error.to_string())?;
         let map = map.to_partition_map(0);
-        self.writer.replace(0, map).await
+        self.writer.replace(0, map).await.map_err(|error| error.to_string())
     }
 
     /// Records a step in the catalog.
@@ -174,7 +180,7 @@ impl Mover {
         let planned = progress.map_or(moves.len(), |progress| progress.planned as usize);
         let planned = u32::try_from(planned).unwrap_or(u32::MAX);
         let map = map.to_partition_map(planned);
-        self.writer.replace(known, map).await
+        self.writer.replace(known, map).await.map_err(|error| error.to_string())
     }
 
     /// Sends a request to the acting primary of a shard.
@@ -195,23 +201,23 @@ impl Mover {
             connection.request(Service::MoveRows, body)?.wait().await
         };
 
-        let answer = timeout(REQUEST_TIMEOUT, exchange)
-            .await
-            .unwrap_or_else(|_| Err(RpcError(format!("content {shard} did not answer in time"))))?;
+        let answer = timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or_else(|_| {
+            Err(RpcError(format!("content {shard} did not answer in time ({REQUEST_TIMEOUT:?})")))
+        })?;
         MigrationReply::decode(&answer)
             .map_err(|error| RpcError(format!("the primary of content {shard}: {error}")))
     }
 
     fn now(&self) -> Micros {
-        Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Micros::from_elapsed(self.started.elapsed())
     }
 
     /// Logs why the migration waits, once for each reason.
     fn report_reason(&mut self) {
         let reason = self.steps.last_error();
-        if reason != self.last_reason {
-            reason.clone_into(&mut self.last_reason);
-            if !reason.is_empty() {
+        if reason != self.last_reason.as_deref() {
+            self.last_reason = reason.map(str::to_owned);
+            if let Some(reason) = reason {
                 tracing::info!(%reason, "rows cannot move to the new contents yet; trying again");
             }
         }

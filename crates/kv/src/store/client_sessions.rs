@@ -40,6 +40,13 @@ pub enum WriteStatus {
     },
 }
 
+/// Whether a write has taken effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum WriteOutcome {
+    Applied,
+    Refused,
+}
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Decision {
     end: u64,
@@ -73,7 +80,8 @@ impl ClientSessions {
 
         let name = WriteName { session: client.0, sequence };
         match self.sessions.find(name) {
-            // It must not be settled as refused if it may have been applied.
+            // The sessions may have forgotten this write after it was applied. `Unknown` would let
+            // a settlement record it as refused.
             Known::New if self.sessions.may_be_forgotten(name) => WriteStatus::TooOld,
             Known::New => WriteStatus::Unknown,
             Known::Decided(&Decision { end, is_applied: true }) => {
@@ -97,13 +105,14 @@ impl ClientSessions {
         sequence: u64,
         at: Lsn,
         end: Lsn,
-        is_applied: bool,
+        outcome: WriteOutcome,
     ) {
         if client.is_reserved() {
             let mark = self.marks.entry(client).or_default();
             *mark = sequence.max(*mark);
         } else {
             let name = WriteName { session: client.0, sequence };
+            let is_applied = outcome == WriteOutcome::Applied;
             self.sessions.insert(name, at, Decision { end: end.0, is_applied }, self.limits);
         }
     }

@@ -74,9 +74,18 @@ impl Starts {
 
 struct RunningChild {
     pid: Pid,
-    /// When the process was told to stop.
-    stopping: Option<Instant>,
-    killed: bool,
+    phase: ChildPhase,
+}
+
+/// How far the agent has gone to end a process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ChildPhase {
+    Running,
+    /// It was told to stop.
+    Stopping {
+        since: Instant,
+    },
+    Killed,
 }
 
 /// Returns the program of instances with data: the agent's choice, the cluster's, or this one.
@@ -109,9 +118,7 @@ impl ChildProcesses {
             data_dirs: DataDirs::new(config),
             inherited: instance_config::inherited(config),
             program: config.program.clone(),
-            stop_timeout: Duration::from_millis(outrigger_node::settings::millis(
-                config.stop_timeout,
-            )),
+            stop_timeout: config.stop_timeout,
             die_with_agent,
             cluster: ClusterId::default(),
             events,
@@ -153,7 +160,9 @@ impl ChildProcesses {
             let events = self.events.clone();
             let is_watched = spawn_named(dbid, move || {
                 let mut fds = [PollFd::new(&handle, PollFlags::IN)];
-                while poll(&mut fds, None).is_err() {}
+                while poll(&mut fds, None).is_err() {
+                    // A signal has interrupted the wait.
+                }
 
                 let text =
                     "it exited; how is unknown, because an earlier agent started it".to_owned();
@@ -161,7 +170,7 @@ impl ChildProcesses {
                 drop(events.send(AgentEvent::Agent(event)));
             });
             if is_watched {
-                self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
+                self.running.insert(dbid, RunningChild { pid, phase: ChildPhase::Running });
                 found.push((dbid, pid.as_raw_nonzero().get().unsigned_abs()));
             }
         }
@@ -262,10 +271,10 @@ impl ChildProcesses {
         });
         command.arg("--config").arg(config);
 
+        let is_own_program = self.program.is_empty() && spec.program.is_empty();
+        let is_catalog = spec.shard.0 < 0;
         match spec.desired_state {
-            DesiredState::New
-                if (self.program.is_empty() && spec.program.is_empty()) || spec.shard.0 < 0 =>
-            {
+            DesiredState::New if is_own_program || is_catalog => {
                 command.env(crate::daemon::INIT_VARIABLE, "true");
             }
             DesiredState::New => {
@@ -366,14 +375,16 @@ impl ChildProcesses {
             );
         }
 
-        self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
+        self.running.insert(dbid, RunningChild { pid, phase: ChildPhase::Running });
         Ok(id)
     }
 
     /// Tells a process to stop cleanly.
     pub(super) fn stop(&mut self, dbid: Dbid) {
         if let Some(running) = self.running.get_mut(&dbid) {
-            running.stopping.get_or_insert_with(Instant::now);
+            if running.phase == ChildPhase::Running {
+                running.phase = ChildPhase::Stopping { since: Instant::now() };
+            }
             signal(running.pid, Signal::TERM);
             // A process that was suspended with SIGSTOP could not exit otherwise.
             signal(running.pid, Signal::CONT);
@@ -384,11 +395,13 @@ impl ChildProcesses {
     pub(super) fn on_event(&mut self, event: AgentInput) -> AgentInput {
         if let AgentInput::Exited { dbid, cause, text } = &event {
             let was_stopped =
-                self.running.remove(dbid).is_some_and(|child| child.stopping.is_some());
+                self.running.remove(dbid).is_some_and(|child| child.phase != ChildPhase::Running);
             if !was_stopped && *cause != ExitCause::Completed {
                 let log = self.log_path(*dbid);
                 tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
             }
+
+            // A file that remains does no harm, because it also has the start time of its process.
             drop(fs::remove_file(self.pid_path(*dbid)));
         }
         event
@@ -396,34 +409,38 @@ impl ChildProcesses {
 
     /// Returns the time until the next process has to be killed.
     pub(super) fn next_kill(&self) -> Duration {
-        let stopping = self.running.values().filter(|running| !running.killed);
-        let due = stopping.filter_map(|running| running.stopping);
-        let due = due.map(|since| self.stop_timeout.saturating_sub(since.elapsed())).min();
-        due.unwrap_or(Duration::from_secs(3600))
+        let remaining = self.running.values().filter_map(|running| match running.phase {
+            ChildPhase::Stopping { since } => {
+                Some(self.stop_timeout.saturating_sub(since.elapsed()))
+            }
+            ChildPhase::Running | ChildPhase::Killed => None,
+        });
+        remaining.min().unwrap_or(Duration::from_secs(3600))
     }
 
     /// Kills the processes that did not stop in time.
     pub(super) fn kill_overdue(&mut self) {
         for (dbid, running) in &mut self.running {
-            let late = running.stopping.is_some_and(|since| since.elapsed() >= self.stop_timeout);
-            if late && !running.killed {
+            if let ChildPhase::Stopping { since } = running.phase
+                && since.elapsed() >= self.stop_timeout
+            {
                 tracing::warn!(%dbid, "an instance did not stop in time; killing it");
-                running.killed = true;
+                running.phase = ChildPhase::Killed;
                 signal(running.pid, Signal::KILL);
             }
         }
     }
 
     /// Stops all processes and waits until they have exited.
-    pub(super) async fn stop_all(&mut self, stop_timeout: u64) {
+    pub(super) async fn stop_all(&mut self) {
         let all: Vec<_> = self.running.keys().copied().collect();
         for dbid in all {
             self.stop(dbid);
         }
 
-        let until = Instant::now() + Duration::from_millis(stop_timeout);
+        let began = Instant::now();
         while self.running.values().any(|running| is_alive(running.pid)) {
-            if Instant::now() >= until {
+            if began.elapsed() >= self.stop_timeout {
                 self.kill_overdue();
             }
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
@@ -530,6 +547,7 @@ fn process_with_config(config: &Path) -> Option<Pid> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
     let ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let found = ids.filter_map(Pid::from_raw).find(|pid| {
+        // A process that has exited meanwhile has no command line.
         let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
         let arguments: Vec<_> = line.split(|byte| *byte == 0).collect();
         let config = config.as_os_str().as_encoded_bytes();

@@ -138,7 +138,7 @@ pub fn run_agent(
             return Ok(Stop::Terminated);
         };
 
-        agent_loop.children.stop_all(outrigger_node::settings::millis(config.stop_timeout)).await;
+        agent_loop.children.stop_all().await;
         Ok(stop)
     })
 }
@@ -185,7 +185,9 @@ impl AgentLoop {
         addresses: &mut KnownAddresses,
     ) -> Result<Option<Stop>, Error> {
         // Without a handler, the signal would be ignored under `nohup` and in a container.
-        let mut hangup = signal(SignalKind::hangup()).ok();
+        let mut hangup = signal(SignalKind::hangup())
+            .inspect_err(|error| tracing::warn!(%error, "the agent cannot handle SIGHUP"))
+            .ok();
         let mut last_watch = Instant::now();
         let mut stays_out = self.machine.stays_out().is_some();
         let restarts = metrics::counter!("outrigger_agent_restarts_total");

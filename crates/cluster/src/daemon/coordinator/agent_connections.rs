@@ -89,6 +89,8 @@ impl AgentConnections {
     pub(super) fn log_event(&self, host: &str, text: &str) {
         if let Some(connection) = self.connections.get(host) {
             let time = humantime::format_rfc3339_seconds(SystemTime::now());
+            // The queue is full if the agent has been away for long. Its log then lacks this line,
+            // because the coordinator must not wait for it.
             drop(connection.log_lines.try_send(format!("{text} at={time}")));
         }
     }
@@ -114,7 +116,8 @@ impl ConnectionTask {
         loop {
             match agent.connect().await {
                 Ok(connection) => {
-                    // The coordinator repeats requests that were meant for an earlier connection.
+                    // Requests that were meant for an earlier connection are discarded, because the
+                    // coordinator repeats them.
                     while requests.try_recv().is_ok() {}
 
                     self.send_event(Input::AgentConnection {
@@ -175,7 +178,9 @@ impl ConnectionTask {
     ) -> RpcError {
         let call = async |request| {
             let response = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
-            response.unwrap_or_else(|_| Err(RpcError("it does not answer".to_owned())))
+            response.unwrap_or_else(|_| {
+                Err(RpcError(format!("it does not answer within {RESPONSE_TIMEOUT:?}")))
+            })
         };
         let report =
             |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });

@@ -18,7 +18,7 @@ mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use outrigger_net::rpc::Services;
 use outrigger_net::{Tls, TransportConfig};
@@ -44,7 +44,7 @@ use crate::daemon::heartbeat_prober::HeartbeatProber;
 use crate::daemon::monitoring::ReplicaReporter;
 use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
-use crate::daemon::{StartMode, own_directory};
+use crate::daemon::{StartMode, own_directory, random_u64};
 use crate::service::application::{ClientRouter, OnListening, StartRouter};
 use crate::service::client_port::ClientPort;
 use crate::service::partition_map_writer::PartitionMapWriter;
@@ -101,16 +101,16 @@ pub fn run_coordinator(
     let catalog_replica = host.replica().clone();
     on_listening(catalog_replica.local_addr());
 
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let options = CoordinatorOptions {
         copied_from: crate::archive::load(&copied_from_path(dir)).map(ClusterId),
-        utc_micros: u64::try_from(since.as_micros()).unwrap_or_default(),
+        utc_micros: Micros::from_elapsed(event_log::since_unix_epoch()).0,
         ..CoordinatorOptions::default()
     };
 
     let mut queue = event_queue::EventQueue::new(receiver);
+    let seed = random_u64()?;
     let coordinator =
-        Coordinator::new(coordinator_identity, Arc::clone(&catalog), random()?, options, Micros(0))
+        Coordinator::new(coordinator_identity, Arc::clone(&catalog), seed, options, Micros(0))
             .with_voters(config.voters.clone());
 
     // With a single address, heartbeats are sent from it. Otherwise the system chooses one for each
@@ -126,8 +126,9 @@ pub fn run_coordinator(
     // A standby hears no configuration while its coordinator is down, so it starts from the one in
     // its control file.
     let mut event_log = EventLog::new(coordinator_identity.instance);
-    if let Ok(control) = Replica::read_control(dir) {
-        event_log.set_config(control.config.as_ref());
+    match Replica::read_control(dir) {
+        Ok(control) => event_log.set_config(control.config.as_ref()),
+        Err(error) => tracing::debug!(%error, "the control file cannot be read for the event log"),
     }
 
     let archive_events = events.clone();

@@ -44,8 +44,14 @@ struct ProbeRequest {
     ping: HeartbeatRequest,
 }
 
-/// An address as it is configured, and one of its IP addresses if any is known.
-type Target = (String, Option<SocketAddr>);
+/// One address at which an instance is probed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Target {
+    /// The address as it is configured, `host:port`.
+    name: String,
+    /// One of its IP addresses; `None` if none is known.
+    resolved: Option<SocketAddr>,
+}
 
 /// An instance that is being probed.
 struct ProbedInstance {
@@ -155,6 +161,7 @@ impl ProberTask {
 fn targets(addresses: Vec<String>) -> Vec<Target> {
     let mut targets = Vec::new();
     for address in addresses {
+        // A name that cannot be resolved becomes a target without an IP address, which is silent.
         let mut known = Resolver::system().last_known(&address).unwrap_or_default();
         if Resolver::system().is_retired(&address) {
             known.clear();
@@ -162,9 +169,11 @@ fn targets(addresses: Vec<String>) -> Vec<Target> {
 
         // A name service may rotate its answers.
         known.sort_unstable();
-        targets.extend(known.iter().map(|resolved| (address.clone(), Some(*resolved))));
+        for resolved in &known {
+            targets.push(Target { name: address.clone(), resolved: Some(*resolved) });
+        }
         if known.is_empty() {
-            targets.push((address, None));
+            targets.push(Target { name: address, resolved: None });
         }
     }
 
@@ -191,6 +200,14 @@ mod tests {
 
     fn identity(cluster: ClusterId) -> Identity {
         Identity { cluster, shard: SHARD, instance: A, log: LogId(4), segment_bytes: 1 << 20 }
+    }
+
+    fn start_unsigned() -> (HeartbeatProber, mpsc::Receiver<Input>) {
+        start(false)
+    }
+
+    fn start_signed() -> (HeartbeatProber, mpsc::Receiver<Input>) {
+        start(true)
     }
 
     fn start(is_signed: bool) -> (HeartbeatProber, mpsc::Receiver<Input>) {
@@ -234,7 +251,7 @@ mod tests {
             None,
         )
         .unwrap();
-        let (prober, received) = start(false);
+        let (prober, received) = start_unsigned();
         prober.probe(vec![address.clone()], &ping(1));
 
         let Input::Heartbeat { from, heartbeat } = received.recv().unwrap() else { panic!() };
@@ -256,7 +273,7 @@ mod tests {
             None,
         )
         .unwrap();
-        let (prober, received) = start(false);
+        let (prober, received) = start_unsigned();
 
         // One refuses, the other does not resolve.
         let silent = vec![unused_address(), "no.such.host.invalid:1".to_owned()];
@@ -293,7 +310,7 @@ mod tests {
         let ips = sockets.iter().map(|socket| socket.local_addr().unwrap().ip());
         Resolver::system().remember("two.invalid", ips.collect());
 
-        let (prober, _heard) = start(false);
+        let (prober, _heard) = start_unsigned();
         prober.probe(vec![format!("two.invalid:{port}")], &ping(1));
         for socket in sockets {
             socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -304,7 +321,7 @@ mod tests {
     #[test]
     fn with_tls_only_requests_signed_with_a_known_key_are_answered() {
         let address = unused_address();
-        let (prober, received) = start(true);
+        let (prober, received) = start_signed();
         let prober = Arc::new(prober);
 
         // Replaces the TLS connection over which keys are sent.

@@ -6,6 +6,8 @@
 
 mod world;
 
+use std::time::Duration;
+
 use self::world::{Fault, World};
 use super::MigrationAction;
 
@@ -108,13 +110,13 @@ fn write_during_migrations(seeds: u64) {
     }
 
     // Make sure that the races happened.
-    assert!(
-        committed > 25 * seeds
-            && settled > 5 * seeds / 4
-            && redirected > seeds / 4
-            && faults > 5 * seeds / 2,
+    let counts = format!(
         "{committed} committed, {settled} settled, {redirected} redirected, {faults} faults"
     );
+    assert!(committed > 25 * seeds, "{counts}");
+    assert!(settled > 5 * seeds / 4, "{counts}");
+    assert!(redirected > seeds / 4, "{counts}");
+    assert!(faults > 5 * seeds / 2, "{counts}");
 }
 
 #[test]
@@ -126,6 +128,6 @@ fn a_migration_waits_until_its_target_is_in_sync() {
     assert!(world.migration_deadline().is_some(), "it checks again by itself");
 
     world.ready = true;
-    world.pass(1_000_000);
+    world.pass(Duration::from_secs(1));
     assert!(matches!(world.next_action(), Some(MigrationAction::Send(..))));
 }
