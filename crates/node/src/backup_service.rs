@@ -142,11 +142,15 @@ fn serve(
                 let connection = reply.caller().id();
                 clients.entry(connection).or_insert_with(|| reply.caller().clone());
 
-                while let wait @ 1.. = server.not_before(&request).since(now()) {
+                loop {
+                    let wait = server.not_before(&request).span_since(now());
+                    if wait.is_zero() {
+                        break;
+                    }
                     if stopping.load(Ordering::Acquire) {
                         return;
                     }
-                    std::thread::park_timeout(Duration::from_micros(wait));
+                    std::thread::park_timeout(wait);
                 }
                 let response = server.answer(now(), connection, &mut source, &request);
                 if let Some(block) = response.unreadable() {

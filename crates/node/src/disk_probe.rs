@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use outrigger_wal::Micros;
 use outrigger_wal::disk::Probe;
 
 use crate::error::Error;
@@ -65,21 +66,21 @@ impl DiskProbe {
 impl ProbeAge {
     /// Returns for how long the next success is overdue.
     pub fn delay(&self) -> Duration {
-        Duration::from_micros(self.micros()).saturating_sub(self.interval)
+        self.since_success().saturating_sub(self.interval)
     }
 
-    fn now(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
+    fn now(&self) -> Micros {
+        Micros::from_elapsed(self.started.elapsed())
     }
 
     fn record_success(&self) {
-        self.last_success.store(self.now(), Ordering::Relaxed);
+        self.last_success.store(self.now().0, Ordering::Relaxed);
     }
 
-    /// Returns the age in microseconds. Before the first success it counts from the start.
-    fn micros(&self) -> u64 {
-        let last = self.last_success.load(Ordering::Relaxed);
-        self.now().saturating_sub(last)
+    /// Returns the time since the last success, or since the start if there has been none.
+    fn since_success(&self) -> Duration {
+        let last = Micros(self.last_success.load(Ordering::Relaxed));
+        self.now().span_since(last)
     }
 }
 
@@ -169,10 +170,10 @@ mod tests {
             interval: Duration::ZERO,
             last_success: Arc::new(AtomicU64::new(0)),
         };
-        assert!(age.micros() >= 5_000_000);
+        assert!(age.since_success() >= Duration::from_secs(5));
 
         age.record_success();
-        assert!(age.micros() < 5_000_000);
+        assert!(age.since_success() < Duration::from_secs(5));
     }
 
     #[test]

@@ -147,7 +147,7 @@ impl RepairLoop {
     }
 
     fn now(&self) -> Micros {
-        Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Micros::from_elapsed(self.started.elapsed())
     }
 
     /// Returns the range of the sealed segments.
@@ -167,7 +167,7 @@ impl RepairLoop {
 
         let now = self.now();
         let due = match self.scrub.next_step(now, &sealed) {
-            ScrubStep::Wait { until } => Duration::from_micros(until.since(now)),
+            ScrubStep::Wait { until } => until.span_since(now),
             ScrubStep::Read { file, at, len } => {
                 let device = self.disk.blocking().read_device(file, at, len);
                 let read = device.or_else(|_| self.disk.blocking().read(file, at, len));

@@ -29,7 +29,7 @@ use crate::voter_host::VoterHost;
 /// Time limit of one answer from a voter, including the connection.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Longest time between two steps of the quorum client.
-const MAX_IDLE_MICROS: u64 = 500_000;
+const MAX_IDLE: Duration = Duration::from_millis(500);
 
 /// What the process has to know of the voters.
 pub enum VoterEvent {
@@ -247,9 +247,8 @@ impl VoterTask {
     async fn run(mut self, mut queue: UnboundedReceiver<TaskCommand>) {
         loop {
             let now = self.now();
-            let due =
-                self.quorum.deadline().map_or(MAX_IDLE_MICROS, |deadline| deadline.since(now));
-            let pause = Duration::from_micros(due.min(MAX_IDLE_MICROS));
+            let due = self.quorum.deadline().map_or(MAX_IDLE, |deadline| deadline.span_since(now));
+            let pause = due.min(MAX_IDLE);
             let input = tokio::select! {
                 biased;
                 command = queue.recv() => match command {

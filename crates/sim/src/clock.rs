@@ -3,6 +3,8 @@
 //! A node's clock never moves back unless a test makes it jump. A paused node does not run; the
 //! kind of pause decides whether its clock advances meanwhile. No safety rule may depend on clocks.
 
+use std::time::Duration;
+
 use outrigger_wal::Micros;
 
 const MILLION: i128 = 1_000_000;
@@ -48,9 +50,9 @@ impl NodeClock {
         if self.paused == Some(Pause::Machine) {
             return self.shown;
         }
-        let passed = i128::from(global.since(self.since));
+        let passed = global.span_since(self.since).as_micros().cast_signed();
         let passed = passed * (MILLION + i128::from(self.drift_ppm)) / MILLION;
-        self.shown.plus(u64::try_from(passed.max(0)).unwrap_or(u64::MAX))
+        self.shown.plus_span(saturating_duration(passed))
     }
 
     /// Returns the first global time, not before `global`, at which the clock shows `node` or
@@ -69,9 +71,9 @@ impl NodeClock {
             return None;
         }
 
-        let needed = i128::from(node.since(self.shown)) * MILLION;
-        let passed = u64::try_from((needed + pace - 1) / pace).unwrap_or(u64::MAX);
-        Some(self.since.plus(passed).max(global))
+        let needed = node.span_since(self.shown).as_micros().cast_signed() * MILLION;
+        let passed = saturating_duration((needed + pace - 1) / pace);
+        Some(self.since.plus_span(passed).max(global))
     }
 
     /// Returns whether the node is paused. A paused node must not be stepped.
@@ -109,6 +111,10 @@ impl NodeClock {
         self.shown = self.node_now(global);
         self.since = self.since.max(global);
     }
+}
+
+fn saturating_duration(micros: i128) -> Duration {
+    Duration::from_micros(u64::try_from(micros.max(0)).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ fn explore_all(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCo
         };
         print_exploration(out, &name, &exploration, arguments)?;
         unique_states += exploration.unique_states;
-        seconds += exploration.seconds;
+        seconds += exploration.elapsed.as_secs_f64();
         has_violation |= exploration.violation.is_some();
 
         for (event, times) in exploration.coverage.counts() {
@@ -141,7 +141,8 @@ fn print_exploration(
     exploration: &Exploration,
     arguments: &Arguments,
 ) -> io::Result<()> {
-    let Exploration { unique_states, steps, depth, seconds, exhaustive, .. } = exploration;
+    let Exploration { unique_states, steps, depth, elapsed, exhaustive, .. } = exploration;
+    let seconds = elapsed.as_secs_f64();
     let extent = if *exhaustive { "exhausted" } else { "limited" };
     writeln!(
         out,

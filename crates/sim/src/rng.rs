@@ -5,6 +5,7 @@
 //! changing another part. The numbers are not suitable for secrets.
 
 use std::ops::Range;
+use std::time::Duration;
 
 /// A deterministic random number generator.
 #[derive(Clone, Debug)]
@@ -57,6 +58,11 @@ impl Rng {
     /// Returns a number in the range, or its start if the range is empty.
     pub fn range(&mut self, range: Range<u64>) -> u64 {
         range.start.saturating_add(self.below(range.end.saturating_sub(range.start)))
+    }
+
+    /// Returns a duration whose number of microseconds is in the range.
+    pub fn micros(&mut self, range: Range<u64>) -> Duration {
+        Duration::from_micros(self.range(range))
     }
 
     /// Returns `true` with a probability of `per_mille` in a thousand.

@@ -1,5 +1,7 @@
 //! Scripted runs of excluded replicas and of losses that an operator accepts (S10).
 
+use std::time::Duration;
+
 use outrigger_replica::{Role, Rule, Rules, SwitchoverRequest};
 use outrigger_sim::ShardSim;
 use outrigger_wal::Epoch;
@@ -13,10 +15,10 @@ fn primary_lost_with_newer_commits(seed: u64) -> ShardSim {
     let mut shard = in_sync_pair(seed);
     append_records(&mut shard, 0, 5);
     shard.kill(1);
-    shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
-    shard.run_millis(50);
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+    shard.run_for(Duration::from_millis(50));
     append_records(&mut shard, 0, 5);
-    shard.run_millis(50);
+    shard.run_for(Duration::from_millis(50));
 
     if seed.is_multiple_of(2) {
         shard.kill(0);
@@ -25,7 +27,7 @@ fn primary_lost_with_newer_commits(seed: u64) -> ShardSim {
     }
 
     shard.restart(1);
-    shard.run_millis(300);
+    shard.run_for(Duration::from_millis(300));
     assert!(shard.log_end(1) < shard.committed_end(), "nothing would be lost");
     shard
 }
@@ -35,7 +37,7 @@ fn accept_loss_and_serve(shard: &mut ShardSim, to: usize) {
     let serves_in_epoch = |shard: &ShardSim| {
         shard.core(to).and_then(|core| core.serving_epoch()) == Some(shard.config().epoch)
     };
-    let serves = shard.run_while(5_000, |shard| !serves_in_epoch(shard));
+    let serves = shard.run_while(Duration::from_secs(5), |shard| !serves_in_epoch(shard));
     assert!(serves, "n{to} does not serve: {:?}", shard.violation());
 }
 
@@ -43,12 +45,12 @@ fn accept_loss_and_serve(shard: &mut ShardSim, to: usize) {
 /// if it is not excluded.
 fn assert_stays_out(mut shard: ShardSim, seed: u64) {
     shard.restart(0);
-    shard.run_millis(2_000);
+    shard.run_for(Duration::from_secs(2));
     assert!(!shard.is_in_sync(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
 
     shard.set_excluded(0, false);
     for _ in 0..40 {
-        shard.run_millis(100);
+        shard.run_for(Duration::from_millis(100));
         assert!(!shard.is_in_sync(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
     }
 
@@ -85,7 +87,7 @@ fn an_accepted_loss_survives_a_crash_before_the_new_epoch_begins() {
     for seed in 0..20 {
         let mut shard = primary_lost_with_newer_commits(seed);
         shard.accept_loss(1);
-        let until = shard.now().plus(300 + seed * 150);
+        let until = shard.now().plus_span(Duration::from_micros(300 + seed * 150));
         shard.run_until(until);
 
         if seed % 2 == 0 {
@@ -94,15 +96,15 @@ fn an_accepted_loss_survives_a_crash_before_the_new_epoch_begins() {
             shard.cut_power(1);
         }
 
-        shard.run_millis(20);
+        shard.run_for(Duration::from_millis(20));
         shard.restart(1);
-        let serves = shard.run_while(5_000, |shard| !shard.is_serving(1));
+        let serves = shard.run_while(Duration::from_secs(5), |shard| !shard.is_serving(1));
         assert!(serves, "seed {seed}: {:?}", shard.violation());
 
         append_records(&mut shard, 1, 5);
         shard.cut_power(1);
         shard.restart(1);
-        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
         assert_stays_out(shard, seed);
     }
 }
@@ -115,9 +117,9 @@ fn accepting_a_loss_twice_loses_nothing_more() {
         let mut shard = primary_lost_with_newer_commits(seed);
         shard.accept_loss(1);
         if seed % 2 == 0 {
-            shard.wait_until(5_000, |shard| shard.is_serving(1));
+            shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
             append_records(&mut shard, 1, 5);
-            shard.run_millis(20);
+            shard.run_for(Duration::from_millis(20));
         }
 
         let epoch = shard.config().epoch.number;
@@ -140,19 +142,19 @@ fn a_primary_stops_serving_when_it_learns_of_an_accepted_loss() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         shard.kill(1);
-        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
         append_records(&mut shard, 0, 5);
         shard.block(1, 0);
         shard.block(0, 1);
         shard.restart(1);
-        shard.run_millis(300);
+        shard.run_for(Duration::from_millis(300));
         shard.pause_node(0);
         accept_loss_and_serve(&mut shard, 1);
         shard.resume(0);
         shard.unblock(1, 0);
         shard.unblock(0, 1);
         assert!(
-            shard.run_while(1_000, |shard| shard.is_serving(0)),
+            shard.run_while(Duration::from_secs(1), |shard| shard.is_serving(0)),
             "seed {seed}: node 0 still serves"
         );
         assert!(!shard.append(0, 100));
@@ -169,10 +171,10 @@ fn an_excluded_replica_stays_out_until_it_is_included() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
         if seed % 2 == 0 {
             shard.set_excluded(1, true);
-            shard.run_millis(50);
+            shard.run_for(Duration::from_millis(50));
             shard.restart(1);
         } else {
             // The replica is already streaming, but not recorded as in sync, because the
@@ -181,25 +183,25 @@ fn an_excluded_replica_stays_out_until_it_is_included() {
             shard.restart(1);
 
             let streams = |shard: &ShardSim| shard.last_ack(1, 0).is_some();
-            shard.wait_until(5_000, |shard| streams(shard));
-            shard.run_millis(100);
+            shard.wait_until(Duration::from_secs(5), |shard| streams(shard));
+            shard.run_for(Duration::from_millis(100));
             shard.set_excluded(1, true);
             shard.unblock(0, CONFIG_STORE);
         }
 
         for _ in 0..20 {
             shard.append(0, 2_000);
-            shard.run_millis(100);
+            shard.run_for(Duration::from_millis(100));
             assert!(!shard.is_in_sync(1), "seed {seed}: the replica returned by itself");
         }
 
         let mirror_end = shard.log_end(1);
-        shard.run_millis(200);
+        shard.run_for(Duration::from_millis(200));
         assert_eq!(shard.log_end(1), mirror_end, "seed {seed}: the primary still streams to it");
         assert!(shard.log_end(0) > mirror_end);
 
         shard.set_excluded(1, false);
-        shard.wait_until(5_000, |shard| shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_in_sync(1));
         assert_converges(shard);
     }
 }
@@ -215,9 +217,9 @@ fn partitioned_pair_with_rules(rules: Rules, seed: u64) -> ShardSim {
     append_records(&mut shard, 0, 5);
     shard.block(0, 1);
     shard.block(1, 0);
-    shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
     append_records(&mut shard, 0, 5);
-    shard.run_millis(50);
+    shard.run_for(Duration::from_millis(50));
     assert!(shard.log_end(1) < shard.committed_end(), "nothing would be lost");
     shard
 }
@@ -236,12 +238,13 @@ fn a_live_primary_steps_down_before_a_loss_is_recorded() {
         assert!(shard.append(0, 9_000));
 
         shard.request_step_down(1, 500);
-        let lost = shard.run_while(2_000, |shard| shard.config().accepted_loss.is_none());
+        let lost =
+            shard.run_while(Duration::from_secs(2), |shard| shard.config().accepted_loss.is_none());
         assert!(lost, "seed {seed}: {:?}", shard.violation());
         assert_eq!(stepped_down_epoch(&shard), epoch, "seed {seed}");
         assert!(!shard.is_serving(0) && !shard.append(0, 100));
 
-        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
         append_records(&mut shard, 1, 5);
         shard.unblock(0, 1);
         shard.unblock(1, 0);
@@ -255,7 +258,7 @@ fn a_live_primary_steps_down_before_a_loss_is_recorded() {
 fn serving_after_an_unrecorded_step_down_is_detected() {
     let mut shard = partitioned_pair_with_rules(Rules::without(Rule::S9StepDown), 1);
     shard.request_step_down(1, 500);
-    shard.run_millis(500);
+    shard.run_for(Duration::from_millis(500));
     assert!(shard.violation().is_some_and(|text| text.contains("after it stepped down")
         || text.contains("after the primary stepped down")));
 }
@@ -270,21 +273,23 @@ fn a_primary_starts_a_new_epoch_when_its_step_down_is_not_used() {
         let asked = shard.request_step_down(1, 100);
 
         // The coordinator does not receive the step-down report.
-        shard.run_while(100, |shard| stepped_down_epoch(shard) != epoch && shard.is_serving(0));
+        shard.run_while(Duration::from_millis(100), |shard| {
+            stepped_down_epoch(shard) != epoch && shard.is_serving(0)
+        });
         shard.block(0, CONFIG_STORE);
-        shard.run_millis(150);
+        shard.run_for(Duration::from_millis(150));
         assert!(!shard.is_serving(0), "seed {seed}");
 
         shard.restart_coordinator();
         shard.unblock(0, CONFIG_STORE);
-        shard.wait_until(3_000, |shard| shard.is_serving(0));
+        shard.wait_until(Duration::from_secs(3), |shard| shard.is_serving(0));
         assert!(
             shard.config().accepted_loss.is_none() && shard.config().epoch.number > epoch.number
         );
 
         for _ in 0..2 {
             shard.deliver_step_down(0, asked);
-            shard.run_millis(20);
+            shard.run_for(Duration::from_millis(20));
             assert!(shard.is_serving(0), "seed {seed}: a late request ended another epoch");
         }
 
@@ -309,7 +314,7 @@ fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
             SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
 
         shard.restart_coordinator();
-        shard.run_millis(400);
+        shard.run_for(Duration::from_millis(400));
         let coordinator_epoch = shard.core(0).map_or(0, |core| core.control().coordinator_epoch);
         assert!(coordinator_epoch > 1, "seed {seed}");
 
@@ -317,7 +322,7 @@ fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
         let earlier = SwitchoverRequest { coordinator_epoch, epoch: Epoch::NONE, ..old };
         for asked in [old, other, earlier] {
             shard.deliver_step_down(0, asked);
-            shard.run_millis(20);
+            shard.run_for(Duration::from_millis(20));
             assert!(shard.is_serving(0), "seed {seed}: {asked:?}");
         }
 
@@ -342,7 +347,7 @@ fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
         assert!(shard.append(0, 9_000));
 
         shard.request_step_down(1, 200);
-        let until = shard.now().plus(100 + seed * 150);
+        let until = shard.now().plus_span(Duration::from_micros(100 + seed * 150));
         shard.run_until(until);
         if seed % 2 == 0 {
             shard.kill(0);
@@ -350,13 +355,13 @@ fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
             shard.cut_power(0);
         }
 
-        shard.run_millis(20);
+        shard.run_for(Duration::from_millis(20));
         shard.restart(0);
         let has_taken_over = |shard: &ShardSim| {
             let of = usize::from(shard.config().primary != shard.config().replicas[0].instance);
             shard.core(of).and_then(|core| core.serving_epoch()) == Some(shard.config().epoch)
         };
-        let serves = shard.run_while(6_000, |shard| !has_taken_over(shard));
+        let serves = shard.run_while(Duration::from_secs(6), |shard| !has_taken_over(shard));
         assert!(serves, "seed {seed}: {:?}", shard.violation());
 
         shard.unblock(0, 1);
@@ -397,27 +402,28 @@ fn a_paused_old_primary_acknowledges_nothing_after_a_loss() {
 
             shard.request_step_down(1, 200);
             shard.block(0, CONFIG_STORE);
-            let has_stepped_down =
-                shard.run_while(400, |shard| shard.stats().forced_step_downs == 0);
+            let has_stepped_down = shard.run_while(Duration::from_millis(400), |shard| {
+                shard.stats().forced_step_downs == 0
+            });
             assert!(has_stepped_down, "seed {seed}: {:?}", shard.violation());
 
             shard.pause_node(0);
             shard.unblock(0, CONFIG_STORE);
         }
 
-        shard.run_millis(30_000);
+        shard.run_for(Duration::from_secs(30));
         if shard.config().accepted_loss.is_none() {
             shard.accept_loss(1);
         }
 
-        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
         append_records(&mut shard, 1, 5);
         shard.resume(0);
 
-        let steps_down = shard.run_while(2_000, |shard| shard.is_serving(0));
+        let steps_down = shard.run_while(Duration::from_secs(2), |shard| shard.is_serving(0));
         assert!(steps_down, "seed {seed}: node 0 still serves: {:?}", shard.violation());
         for _ in 0..20 {
-            shard.run_millis(100);
+            shard.run_for(Duration::from_millis(100));
             assert!(!shard.is_serving(0), "seed {seed}: node 0 serves again");
         }
 
@@ -450,41 +456,46 @@ fn old_primary_commits_late(seed: u64, at_once: bool) -> bool {
     let mut shard = replicas_with_rules(Rules::all(), seed, 3);
     append_records(&mut shard, 0, 5);
     shard.kill(2);
-    shard.wait_until(5_000, |shard| !shard.is_in_sync(2));
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(2));
     shard.set_excluded(2, true);
     append_records(&mut shard, 0, 5);
-    shard.run_millis(50);
+    shard.run_for(Duration::from_millis(50));
     assert!(shard.append(0, 9_000));
 
-    shard.run_until(shard.now().plus(seed * 40));
+    shard.run_until(shard.now().plus_span(Duration::from_micros(seed * 40)));
     shard.pause_node(0);
     let committed = shard.core(0).map(|core| core.commit());
     shard.restart(2);
-    shard.run_millis(20);
+    shard.run_for(Duration::from_millis(20));
     shard.promote_to(1);
 
     if at_once {
         let epoch = |shard: &ShardSim| shard.core(1).map(|core| core.epoch());
         let before = epoch(&shard);
-        assert!(shard.run_while(5_000, |shard| epoch(shard) == before), "{:?}", shard.violation());
+        assert!(
+            shard.run_while(Duration::from_secs(5), |shard| epoch(shard) == before),
+            "{:?}",
+            shard.violation()
+        );
     } else {
-        shard.wait_until(10_000, |shard| shard.is_serving(1));
+        shard.wait_until(Duration::from_secs(10), |shard| shard.is_serving(1));
     }
 
     shard.request_step_down(2, 500);
-    let lost = shard.run_while(2_000, |shard| shard.config().accepted_loss.is_none());
+    let lost =
+        shard.run_while(Duration::from_secs(2), |shard| shard.config().accepted_loss.is_none());
     assert!(lost, "seed {seed}: {:?}", shard.violation());
 
-    shard.wait_until(5_000, |shard| shard.is_serving(2));
+    shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(2));
     shard.resume(0);
-    shard.run_millis(100);
+    shard.run_for(Duration::from_millis(100));
 
     let is_late = shard.core(0).map(|core| core.commit()) > committed;
 
     // Starts another epoch of the promoted replica.
     shard.kill(2);
     shard.restart(2);
-    shard.wait_until(5_000, |shard| shard.is_serving(2));
+    shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(2));
     append_records(&mut shard, 2, 5);
     assert_eq!(shard.violation(), None, "seed {seed}, at once: {at_once}");
     is_late

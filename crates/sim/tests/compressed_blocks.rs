@@ -1,6 +1,8 @@
 //! Replicas of a primary that compresses its log: blocks are sent and stored exactly as the primary
 //! sealed them.
 
+use std::time::Duration;
+
 use outrigger_sim::{Plan, ShardSim};
 use outrigger_wal::Compress;
 
@@ -17,17 +19,17 @@ fn a_mirror_stores_compressed_blocks_unchanged() {
         let mut cluster = ShardSim::new(plan);
         cluster.start();
         assert!(
-            cluster.run_while(5_000, |shard| !shard.is_serving(0)),
+            cluster.run_while(Duration::from_secs(5), |shard| !shard.is_serving(0)),
             "{:?}",
             cluster.violation()
         );
 
         for n in 0..30 {
             assert!(cluster.append(0, if n % 3 == 0 { 60_000 } else { 700 }));
-            cluster.run_millis(3);
+            cluster.run_for(Duration::from_millis(3));
         }
 
-        cluster.run_millis(500);
+        cluster.run_for(Duration::from_millis(500));
         let compressed = cluster.compressed_blocks(0);
         assert!(compressed >= 10, "{compressed}");
         assert_eq!(cluster.compressed_blocks(1), compressed);

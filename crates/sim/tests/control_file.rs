@@ -1,5 +1,7 @@
 //! Scripted runs in which a slot of the control file is corrupt.
 
+use std::time::Duration;
+
 use outrigger_replica::{ControlError, ControlFile};
 use outrigger_sim::{ShardSim, SimDisk};
 use outrigger_wal::disk::{DiskError, DiskExt, FileId};
@@ -27,11 +29,11 @@ fn durable_marks_survive_the_loss_of_either_slot() {
     for seed in 0..20 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
         shard.kill(0);
         shard.restart(0);
         shard.restart(1);
-        shard.wait_until(9_000, |shard| shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(9), |shard| shard.is_in_sync(1));
 
         for slot in [0, 1] {
             let mut disk = disk_after_power_cut(&shard, 1, seed);
@@ -54,18 +56,18 @@ fn a_replica_continues_with_either_slot() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 3);
         shard.kill(1);
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
         assert!(shard.flip_control_bit(1, slot));
         assert!(!shard.flip_control_bit(1, 1 - slot), "the last good slot was corrupted");
 
         shard.restart(1);
-        shard.wait_until(9_000, |shard| shard.is_in_sync(1));
-        shard.run_millis(300);
+        shard.wait_until(Duration::from_secs(9), |shard| shard.is_in_sync(1));
+        shard.run_for(Duration::from_millis(300));
         shard.cut_power(0);
         assert!(shard.flip_control_bit(0, slot));
 
         shard.promote_to(1);
-        shard.wait_until(9_000, |shard| shard.is_serving(1));
+        shard.wait_until(Duration::from_secs(9), |shard| shard.is_serving(1));
         shard.restart(0);
         assert_converges(shard);
     }
@@ -79,7 +81,7 @@ fn after_a_kill_both_slots_are_rewritten_before_the_file_is_used() {
         let mut shard = in_sync_pair(seed);
         assert!(shard.append(0, 3_000));
         shard.promote_to(1);
-        shard.run_millis(seed % 13);
+        shard.run_for(Duration::from_millis(seed % 13));
         shard.kill(1);
 
         let mut disk = shard.disk(1).duplicate(seed).reopen();

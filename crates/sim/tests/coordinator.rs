@@ -1,6 +1,8 @@
 //! Scripted runs with coordinator restarts, in which replicas receive messages of a deposed
 //! coordinator.
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
 use outrigger_sim::ShardSim;
 use outrigger_wal::{Epoch, InstanceId};
@@ -26,7 +28,7 @@ fn a_replica_that_knows_the_successor_refuses_a_deposed_coordinator() {
         let mut shard = in_sync_pair(seed);
         let alone = deposed_promotion(&shard);
         shard.restart_coordinator();
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
 
         if seed % 2 == 1 {
             shard.kill(1);
@@ -34,7 +36,7 @@ fn a_replica_that_knows_the_successor_refuses_a_deposed_coordinator() {
         }
 
         shard.deliver_config_from(1, 1, alone);
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
         let version = shard.core(1).map(|core| core.control().version);
         assert_eq!(
             version,
@@ -56,13 +58,13 @@ fn durable_floors_survive_a_coordinator_restart() {
         let mut shard = in_sync_replicas(seed, 3);
         shard.snapshot_disk(1);
         append_records(&mut shard, 0, 5);
-        shard.run_millis(2_500);
+        shard.run_for(Duration::from_millis(2_500));
 
         let committed = shard.committed_end();
 
         // One replica leaves, and the record of that change contains all reports so far.
         shard.kill(2);
-        shard.wait_until(5_000, |shard| !shard.is_in_sync(2));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(2));
         if seed % 2 == 1 {
             shard.checkpoint_coordinator();
         }
@@ -74,7 +76,7 @@ fn durable_floors_survive_a_coordinator_restart() {
         shard.restart(1);
         shard.kill(0);
         shard.promote_to(1);
-        shard.run_millis(3_000);
+        shard.run_for(Duration::from_secs(3));
         assert!(
             !shard.is_serving(1),
             "seed {seed}: node 1 serves without records that it had reported as durable"
@@ -82,7 +84,10 @@ fn durable_floors_survive_a_coordinator_restart() {
 
         shard.restart(0);
         shard.promote_to(0);
-        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert!(
+            shard.run_while(Duration::from_secs(9), |shard| !shard.is_serving(0)),
+            "seed {seed}"
+        );
         assert!(shard.committed_end() >= committed);
     }
 }

@@ -1,5 +1,7 @@
 //! Scripted runs in which a durable block of one replica is corrupt.
 
+use std::time::Duration;
+
 use outrigger_replica::{Rule, Rules};
 use outrigger_sim::ShardSim;
 
@@ -10,13 +12,13 @@ use crate::scripted::{append_records, replicas_with_rules};
 fn restart_with_corrupt_block(rules: Rules, seed: u64) -> ShardSim {
     let mut shard = replicas_with_rules(rules, seed, 2);
     append_records(&mut shard, 0, 30);
-    shard.run_millis(2_500);
+    shard.run_for(Duration::from_millis(2_500));
     shard.corrupt_block(1);
     assert_eq!(shard.stats().corrupted_blocks, 1, "there was no durable block to corrupt");
 
     shard.kill(1);
     shard.restart(1);
-    shard.run_millis(500);
+    shard.run_for(Duration::from_millis(500));
     shard
 }
 
@@ -28,9 +30,12 @@ fn a_replica_with_a_corrupt_durable_block_refuses_to_open() {
         let mut shard = restart_with_corrupt_block(Rules::all(), seed);
         assert_eq!(shard.violation(), None, "seed {seed}");
         assert_eq!(shard.stats().refused_logs, 1, "seed {seed}: the mirror did not refuse to open");
-        assert!(shard.run_while(5_000, |shard| shard.is_in_sync(1)), "seed {seed}");
+        assert!(
+            shard.run_while(Duration::from_secs(5), |shard| shard.is_in_sync(1)),
+            "seed {seed}"
+        );
         assert!(shard.append(0, 3_000));
-        shard.run_millis(100);
+        shard.run_for(Duration::from_millis(100));
         assert_eq!(shard.violation(), None, "seed {seed}");
     }
 }
@@ -53,12 +58,13 @@ fn a_corrupt_block_is_repaired_from_the_other_replica() {
         shard.restart(1);
         assert!(shard.append(0, 3_000));
         assert!(
-            shard.run_while(5_000, |shard| !shard.is_in_sync(1) || shard.core(1).is_none()),
+            shard.run_while(Duration::from_secs(5), |shard| !shard.is_in_sync(1)
+                || shard.core(1).is_none()),
             "seed {seed}"
         );
         assert!(shard.append(0, 3_000));
 
-        shard.run_millis(500);
+        shard.run_for(Duration::from_millis(500));
         let ends = [0, 1].map(|node| shard.core(node).map(|at| (at.log().end(), at.log().hash())));
         assert_eq!(ends[0], ends[1], "seed {seed}");
         assert_eq!((shard.violation(), shard.stats().refused_logs), (None, 1), "seed {seed}");

@@ -1,6 +1,8 @@
 //! Scripted runs of failovers, restarts and truncations whose order a review of the safety rules
 //! found critical.
 
+use std::time::Duration;
+
 use outrigger_sim::{Latency, ShardSim};
 
 use crate::scripted::{CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair};
@@ -12,18 +14,18 @@ fn deposed_primary_with_longer_log(seed: u64) -> ShardSim {
     append_records(&mut shard, 0, 3);
 
     // Varies the moment relative to the next report to the configuration store.
-    shard.run_millis(seed % 20 * 50);
+    shard.run_for(Duration::from_millis(seed % 20 * 50));
     shard.block(0, 1);
     shard.block(1, 0);
 
     // Long enough for the connection to fail, but not for the mirror to leave the in-sync set.
-    shard.run_millis(520);
+    shard.run_for(Duration::from_millis(520));
     for _ in 0..4 {
         assert!(shard.append(0, 9_000));
-        shard.run_millis(1);
+        shard.run_for(Duration::from_millis(1));
     }
 
-    shard.run_millis(70);
+    shard.run_for(Duration::from_millis(70));
     assert!(shard.is_in_sync(1));
     let end = shard.core(0).map(|core| core.log().end());
     shard.block(1, CONFIG_STORE);
@@ -32,8 +34,8 @@ fn deposed_primary_with_longer_log(seed: u64) -> ShardSim {
 
     let has_taken_over =
         |shard: &ShardSim| shard.core(1).is_some_and(|core| core.counters().promotions == 1);
-    shard.wait_until(5_000, |shard| has_taken_over(shard));
-    shard.run_millis(300);
+    shard.wait_until(Duration::from_secs(5), |shard| has_taken_over(shard));
+    shard.run_for(Duration::from_millis(300));
 
     let other = shard.core(1).map(|core| core.log().end());
     assert!(other < end, "{other:?} {end:?}");
@@ -45,7 +47,7 @@ fn deposed_primary_with_longer_log(seed: u64) -> ShardSim {
 fn diverged_histories(seed: u64) -> ShardSim {
     let mut shard = deposed_primary_with_longer_log(seed);
     shard.promote_to(0);
-    shard.run_millis(50);
+    shard.run_for(Duration::from_millis(50));
     for (from, to) in [(0, 1), (1, 0), (1, CONFIG_STORE)] {
         shard.unblock(from, to);
     }
@@ -65,15 +67,18 @@ fn a_primary_deposed_and_promoted_again_without_noticing_serves() {
         }
 
         shard.promote_to(1);
-        shard.run_millis(5);
+        shard.run_for(Duration::from_millis(5));
         shard.unblock(CONFIG_STORE, 0);
         shard.promote_to(0);
-        shard.run_millis(5);
+        shard.run_for(Duration::from_millis(5));
 
         for (from, to) in cut_off.iter() {
             shard.unblock(*from, *to);
         }
-        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert!(
+            shard.run_while(Duration::from_secs(9), |shard| !shard.is_serving(0)),
+            "seed {seed}"
+        );
         assert_converges(shard);
     }
 }
@@ -91,7 +96,10 @@ fn a_primary_that_adopted_a_shorter_log_of_a_later_epoch_serves() {
         }
 
         shard.restart(0);
-        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert!(
+            shard.run_while(Duration::from_secs(9), |shard| !shard.is_serving(0)),
+            "seed {seed}"
+        );
         assert_converges(shard);
     }
 
@@ -118,11 +126,11 @@ fn check_adopted_blocks(seeds: u64) {
         let mut shard = diverged_histories(seed);
         shard.disk(0).set_latency(Latency { sync_micros: 100..60_000, ..Latency::default() });
         shard.restart(0);
-        shard.wait_until(9_000, |shard| shard.is_serving(0));
+        shard.wait_until(Duration::from_secs(9), |shard| shard.is_serving(0));
         shard.kill(1);
         shard.cut_power(0);
         shard.restart(0);
-        shard.wait_until(9_000, |shard| shard.is_serving(0));
+        shard.wait_until(Duration::from_secs(9), |shard| shard.is_serving(0));
         shard.restart(1);
         assert_converges(shard);
     }
@@ -136,7 +144,7 @@ fn a_primary_below_its_durable_floor_keeps_the_complete_replica_in_sync() {
         let mut shard = in_sync_pair(seed);
         shard.snapshot_disk(0);
         append_records(&mut shard, 0, 5);
-        shard.run_millis(3_000);
+        shard.run_for(Duration::from_secs(3));
 
         let committed = shard.committed_end();
         shard.kill(0);
@@ -144,11 +152,14 @@ fn a_primary_below_its_durable_floor_keeps_the_complete_replica_in_sync() {
 
         shard.kill(1);
         shard.restart(0);
-        shard.run_millis(4_000);
+        shard.run_for(Duration::from_secs(4));
         assert!(shard.is_in_sync(1), "seed {seed}: no replica can become primary");
 
         shard.restart(1);
-        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert!(
+            shard.run_while(Duration::from_secs(9), |shard| !shard.is_serving(0)),
+            "seed {seed}"
+        );
         assert!(shard.committed_end() >= committed);
         assert_converges(shard);
     }
@@ -177,16 +188,16 @@ fn check_durable_mark_after_leaving(seeds: u64) {
         shard.block(CONFIG_STORE, 0);
         shard.block(CONFIG_STORE, 1);
 
-        let asked = shard.run_while(5_000, |shard| shard.is_in_sync(1));
+        let asked = shard.run_while(Duration::from_secs(5), |shard| shard.is_in_sync(1));
         assert!(asked, "{:?}", shard.violation());
         shard.unblock(0, 1);
         shard.unblock(1, 0);
-        shard.run_millis(3_000);
+        shard.run_for(Duration::from_secs(3));
         shard.disk(1).set_latency(Latency { sync_micros: 100..30_000, ..Latency::default() });
 
         for _ in 0..20 {
             shard.append(0, 3_000);
-            shard.run_millis(1);
+            shard.run_for(Duration::from_millis(1));
         }
 
         shard.unblock(CONFIG_STORE, 0);
@@ -199,7 +210,7 @@ fn check_durable_mark_after_leaving(seeds: u64) {
 
         for _ in 0..600 {
             shard.append(0, 3_000);
-            shard.run_millis(1);
+            shard.run_for(Duration::from_millis(1));
             if knows(&shard) {
                 break;
             }
@@ -208,7 +219,7 @@ fn check_durable_mark_after_leaving(seeds: u64) {
         assert!(knows(&shard), "{:?}", shard.violation());
         for _ in 0..seed % 40 + 1 {
             shard.append(0, 3_000);
-            shard.run_millis(1);
+            shard.run_for(Duration::from_millis(1));
         }
 
         shard.cut_power(1);
@@ -224,7 +235,7 @@ fn check_durable_mark_after_leaving(seeds: u64) {
 /// floor, because the replica is in sync and can be promoted (S6).
 #[test]
 fn a_truncation_finished_by_recovery_lowers_the_recorded_durable_floor() {
-    promote_after_finished_truncation(|shard| shard.run_millis(2_500));
+    promote_after_finished_truncation(|shard| shard.run_for(Duration::from_millis(2_500)));
 }
 
 /// As before, but the promotion precedes the first report of the replica. The configuration carries
@@ -234,10 +245,10 @@ fn an_unreported_truncation_does_not_block_a_promotion() {
     promote_after_finished_truncation(|shard| {
         let follows = |shard: &ShardSim| shard.core(0).is_some_and(|core| core.config().is_some());
         assert!(
-            shard.run_while(900, |shard| !follows(shard)),
+            shard.run_while(Duration::from_millis(900), |shard| !follows(shard)),
             "the replica receives no configuration"
         );
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
     });
 }
 
@@ -253,10 +264,10 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
 
         let is_truncated =
             |shard: &ShardSim| shard.core(0).is_some_and(|core| core.counters().truncations == 1);
-        shard.wait_until(9_000, |shard| is_truncated(shard));
+        shard.wait_until(Duration::from_secs(9), |shard| is_truncated(shard));
         shard.kill(0);
         shard.kill(1);
-        shard.run_millis(5);
+        shard.run_for(Duration::from_millis(5));
         shard.unblock(0, CONFIG_STORE);
         shard.unblock(1, CONFIG_STORE);
         shard.restart(0);
@@ -268,7 +279,10 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
 
         wait(&mut shard);
         shard.promote_to(0);
-        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert!(
+            shard.run_while(Duration::from_secs(9), |shard| !shard.is_serving(0)),
+            "seed {seed}"
+        );
 
         shard.restart(1);
         assert_converges(shard);
@@ -303,10 +317,10 @@ fn promote_before_truncation_report(seeds: u64) {
 
         let is_truncated =
             |shard: &ShardSim| shard.core(0).is_some_and(|core| core.counters().truncations == 1);
-        shard.wait_until(9_000, |shard| is_truncated(shard));
+        shard.wait_until(Duration::from_secs(9), |shard| is_truncated(shard));
 
         // Before or after the first block of the new epoch.
-        shard.run_millis(seed % 2 * 100);
+        shard.run_for(Duration::from_millis(seed % 2 * 100));
         assert!(shard.is_in_sync(0), "seed {seed}");
 
         let end = shard.core(0).map(|core| core.log().end());
@@ -317,7 +331,10 @@ fn promote_before_truncation_report(seeds: u64) {
 
         shard.unblock(0, CONFIG_STORE);
         shard.unblock(1, CONFIG_STORE);
-        assert!(shard.run_while(9_000, |shard| !shard.is_serving(0)), "seed {seed}");
+        assert!(
+            shard.run_while(Duration::from_secs(9), |shard| !shard.is_serving(0)),
+            "seed {seed}"
+        );
         assert_converges(shard);
     }
 
@@ -335,15 +352,15 @@ fn a_deposed_primary_that_streams_again_has_the_ordinary_grace() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 3);
         shard.promote_to(1);
-        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
         append_records(&mut shard, 1, 3);
         assert!(shard.is_in_sync(0), "the old primary left the in-sync set");
 
         shard.kill(0);
-        shard.run_millis(150);
+        shard.run_for(Duration::from_millis(150));
         assert!(shard.is_in_sync(0), "seed {seed}: the replica had no grace");
 
-        shard.wait_until(2_000, |shard| !shard.is_in_sync(0));
+        shard.wait_until(Duration::from_secs(2), |shard| !shard.is_in_sync(0));
         shard.restart(0);
         assert_converges(shard);
     }

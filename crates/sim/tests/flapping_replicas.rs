@@ -1,63 +1,68 @@
 //! Scripted runs with in-sync replicas that disconnect repeatedly, or stay connected without
 //! progress: how long commits wait for them.
 
+use std::time::Duration;
+
 use outrigger_sim::{Latency, ShardSim};
 use outrigger_wal::InstanceId;
 
 use crate::scripted::{append_records, assert_converges, in_sync_pair};
 
-/// The default options, in milliseconds.
-const GRACE: u64 = 200;
-const STALL: u64 = 5_000;
+/// The default options.
+const GRACE: Duration = Duration::from_millis(200);
+const STALL: Duration = Duration::from_secs(5);
 
 /// Hangs the disk of node 1 after all earlier writes are committed.
 fn hang_mirror_disk(shard: &mut ShardSim) {
-    shard.run_millis(50);
+    shard.run_for(Duration::from_millis(50));
     let long = 3_600_000_000..3_600_000_001;
     let hanging = Latency { sync_micros: long.clone(), write_micros: long, ..Latency::default() };
     shard.disk(1).set_latency(hanging);
 }
 
-/// Returns how long a write waited, in milliseconds, while `act` was called every `every`
-/// milliseconds.
-fn measure_commit_millis(
+/// Returns how long a write waited, while `act` was called once per `interval`.
+fn measure_commit(
     shard: &mut ShardSim,
-    most: u64,
-    every: u64,
+    most: Duration,
+    interval: Duration,
     mut act: impl FnMut(&mut ShardSim),
-) -> u64 {
-    let began = shard.now().0;
+) -> Duration {
+    let began = shard.now();
     let commits = shard.stats().commits;
     assert!(shard.append(0, 3_000));
 
     while shard.stats().commits == commits {
         assert!(shard.violation().is_none(), "{:?}", shard.violation());
-        let waited = (shard.now().0 - began) / 1_000;
-        assert!(waited <= most, "a commit waits for {waited} ms");
+        let waited = shard.now().span_since(began);
+        assert!(waited <= most, "a commit waits for {waited:?}");
 
-        for _ in 0..every / 10 {
+        for _ in 0..interval.as_millis() / 10 {
             if shard.stats().commits == commits {
-                shard.run_millis(10);
+                shard.run_for(Duration::from_millis(10));
             }
         }
         act(shard);
     }
 
-    (shard.now().0 - began) / 1_000
+    shard.now().span_since(began)
 }
 
 /// The mirror's disk hangs, and its connection breaks again and again, each time for less than the
 /// grace. The grace is counted from the first break, so the wait for it is limited.
 #[test]
 fn a_flapping_replica_that_never_catches_up_delays_a_commit_by_its_grace_and_one_flap_at_most() {
-    for (seed, flap) in [(0, 30), (1, 60), (2, 100), (3, 150), (4, 190), (5, 400)] {
+    for (seed, flap_millis) in [(0, 30), (1, 60), (2, 100), (3, 150), (4, 190), (5, 400)] {
+        let flap = Duration::from_millis(flap_millis);
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         hang_mirror_disk(&mut shard);
 
-        let waited = measure_commit_millis(&mut shard, 2 * flap + GRACE + 100, flap, |shard| {
-            shard.cut_all_connections(2_000)
-        });
+        let waited = measure_commit(
+            &mut shard,
+            2 * flap + GRACE + Duration::from_millis(100),
+            flap,
+            |shard| shard.cut_all_connections(Duration::from_millis(2)),
+        );
         assert!(waited >= flap, "seed {seed}: the commit did not wait for the replica");
         assert!(!shard.is_in_sync(1), "seed {seed}: the replica was still in sync");
     }
@@ -70,9 +75,14 @@ fn a_flapping_replica_that_catches_up_stays_in_sync() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         for _ in 0..20 {
-            measure_commit_millis(&mut shard, 150, 100, |_| ());
-            shard.cut_all_connections(2_000);
-            shard.run_millis(60);
+            measure_commit(
+                &mut shard,
+                Duration::from_millis(150),
+                Duration::from_millis(100),
+                |_| (),
+            );
+            shard.cut_all_connections(Duration::from_millis(2));
+            shard.run_for(Duration::from_millis(60));
             assert!(shard.is_in_sync(1), "seed {seed}: the replica left the in-sync set");
         }
         assert_converges(shard);
@@ -86,8 +96,13 @@ fn a_connected_replica_that_makes_no_progress_leaves_the_in_sync_set() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         hang_mirror_disk(&mut shard);
-        let waited = measure_commit_millis(&mut shard, 2 * STALL + GRACE + 1_000, 50, |_| ());
-        assert!(waited >= STALL, "seed {seed}: {waited} ms");
+        let waited = measure_commit(
+            &mut shard,
+            2 * STALL + GRACE + Duration::from_secs(1),
+            Duration::from_millis(50),
+            |_| (),
+        );
+        assert!(waited >= STALL, "seed {seed}: {waited:?}");
         assert!(!shard.is_in_sync(1), "seed {seed}");
     }
 }
@@ -98,10 +113,15 @@ fn after_the_verdict_on_its_disk_a_mirror_delays_a_commit_like_a_dead_one() {
     for seed in 0..5 {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
-        measure_commit_millis(&mut shard, 100, 10, verdict);
+        measure_commit(&mut shard, Duration::from_millis(100), Duration::from_millis(10), verdict);
         hang_mirror_disk(&mut shard);
         assert!(shard.is_in_sync(1), "seed {seed}: a mirror that keeps up stays");
-        measure_commit_millis(&mut shard, GRACE + 200, 50, verdict);
+        measure_commit(
+            &mut shard,
+            GRACE + Duration::from_millis(200),
+            Duration::from_millis(50),
+            verdict,
+        );
         assert!(!shard.is_in_sync(1), "seed {seed}");
     }
 }
@@ -113,9 +133,14 @@ fn an_idle_replica_stays_in_sync() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         for _ in 0..10 {
-            shard.run_millis(2 * STALL);
+            shard.run_for(2 * STALL);
             assert!(shard.is_in_sync(1), "seed {seed}");
-            measure_commit_millis(&mut shard, 100, 10, |_| ());
+            measure_commit(
+                &mut shard,
+                Duration::from_millis(100),
+                Duration::from_millis(10),
+                |_| (),
+            );
         }
         assert_converges(shard);
     }

@@ -1,5 +1,7 @@
 //! Scripted runs of the interleavings from which the safety rules were derived.
 
+use std::time::Duration;
+
 use outrigger_replica::{Rule, Rules};
 use outrigger_sim::{Latency, ShardSim};
 
@@ -20,13 +22,14 @@ fn a_primary_restarts_while_its_last_block_is_on_its_way_to_the_mirrors_disk() {
         assert!(shard.append(0, 9_000));
 
         // Runs until the mirror has received the block, but not written it.
-        let arrived =
-            shard.run_while(100, |shard| shard.core(1).map(|core| core.log().end()) == before);
+        let arrived = shard.run_while(Duration::from_millis(100), |shard| {
+            shard.core(1).map(|core| core.log().end()) == before
+        });
         assert!(arrived, "{:?}", shard.violation());
 
         shard.cut_power(0);
         shard.restart(0);
-        shard.wait_until(5_000, |shard| shard.is_serving(0));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(0));
         append_records(&mut shard, 0, 5);
         assert_converges(shard);
     }
@@ -40,27 +43,27 @@ fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
-        shard.run_millis(50);
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.run_for(Duration::from_millis(50));
         shard.restart(1);
 
         // The configuration store records the replica, but the primary does not learn of it.
         let config_store = 2;
         shard.block(config_store, 0);
-        shard.wait_until(5_000, |shard| shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_in_sync(1));
         shard.kill(1);
 
         let committed = shard.committed_end();
         assert!(shard.append(0, 5_000));
-        shard.run_millis(3_000);
+        shard.run_for(Duration::from_secs(3));
         assert!(
             shard.committed_end() <= committed.saturating_add(4096),
             "the primary committed alone"
         );
 
         shard.unblock(config_store, 0);
-        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
-        shard.run_millis(100);
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.run_for(Duration::from_millis(100));
         assert!(shard.committed_end() > committed);
 
         shard.restart(1);
@@ -75,12 +78,12 @@ fn a_delayed_older_configuration_removes_no_replica() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
 
         let release = shard.config().clone();
         shard.restart(1);
-        shard.wait_until(5_000, |shard| shard.is_in_sync(1));
-        shard.run_millis(100);
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_in_sync(1));
+        shard.run_for(Duration::from_millis(100));
         shard.block(0, 1);
         shard.block(1, 0);
         shard.block(0, CONFIG_STORE);
@@ -88,7 +91,7 @@ fn a_delayed_older_configuration_removes_no_replica() {
         let committed = shard.committed_end();
         assert!(shard.append(0, 5_000));
         shard.deliver_config(0, release);
-        shard.run_millis(2_000);
+        shard.run_for(Duration::from_secs(2));
         assert!(
             shard.committed_end() <= committed.saturating_add(4096),
             "the primary committed alone"
@@ -115,16 +118,16 @@ fn an_aborted_power_up_of_both_replicas_in_either_order_loses_nothing() {
         let (first, second) = if seed % 2 == 0 { (0, 1) } else { (1, 0) };
         shard.cut_power(0);
         shard.cut_power(1);
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
         shard.restart(first);
-        shard.run_millis(seed * 17);
+        shard.run_for(Duration::from_millis(seed * 17));
         shard.cut_power(first);
         shard.restart(second);
-        shard.run_millis(seed * 17);
+        shard.run_for(Duration::from_millis(seed * 17));
         shard.cut_power(second);
         shard.restart(first);
         shard.restart(second);
-        shard.wait_until(10_000, |shard| shard.is_serving(0));
+        shard.wait_until(Duration::from_secs(10), |shard| shard.is_serving(0));
         assert!(shard.committed_end() >= committed);
 
         append_records(&mut shard, 0, 3);
@@ -148,17 +151,17 @@ fn a_truncation_lowers_the_durable_floor_in_the_configuration_store() {
         assert!(shard.append(0, 9_000));
     }
 
-    shard.run_millis(300);
+    shard.run_for(Duration::from_millis(300));
     shard.promote_to(1);
     shard.kill(0);
     shard.unblock(0, 1);
-    shard.wait_until(5_000, |shard| shard.is_serving(1));
+    shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
     shard.restart(0);
-    shard.wait_until(9_000, |shard| shard.is_in_sync(0));
-    shard.run_millis(500);
+    shard.wait_until(Duration::from_secs(9), |shard| shard.is_in_sync(0));
+    shard.run_for(Duration::from_millis(500));
     shard.promote_to(0);
     shard.kill(1);
-    shard.wait_until(9_000, |shard| shard.is_serving(0));
+    shard.wait_until(Duration::from_secs(9), |shard| shard.is_serving(0));
     shard.restart(1);
     assert_converges(shard);
 }
@@ -174,7 +177,7 @@ fn two_swaps_on_one_base_record_one() {
     shard.restart(0);
     shard.promote_to(1);
     shard.promote_to(2);
-    shard.wait_until(9_000, |shard| shard.is_serving(2));
+    shard.wait_until(Duration::from_secs(9), |shard| shard.is_serving(2));
 
     let versions: Vec<u64> = shard.config_history().map(|config| config.version.0).collect();
     assert!(versions.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{versions:?}");
@@ -188,8 +191,8 @@ fn a_replica_that_just_joined_has_all_commits() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
-        shard.run_millis(20);
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.run_for(Duration::from_millis(20));
         shard.restart(1);
 
         for _ in 0..4_000 {
@@ -197,13 +200,13 @@ fn a_replica_that_just_joined_has_all_commits() {
                 break;
             }
             shard.append(0, 2_000);
-            shard.run_millis(1);
+            shard.run_for(Duration::from_millis(1));
         }
 
         assert!(shard.is_in_sync(1), "{:?}", shard.violation());
         shard.kill(0);
         shard.promote_to(1);
-        shard.wait_until(5_000, |shard| shard.is_serving(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
         shard.restart(0);
         assert_converges(shard);
     }
@@ -220,8 +223,8 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
     // device.
     let mut shard = replicas_with_rules(rules, 2, 2);
     shard.kill(1);
-    shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
-    shard.run_millis(100);
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+    shard.run_for(Duration::from_millis(100));
     shard.restart(1);
 
     // The mirror streams, but is not recorded as in sync, because the configuration store does not
@@ -229,8 +232,8 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
     shard.block(0, CONFIG_STORE);
 
     let streams = |shard: &ShardSim| shard.last_ack(1, 0).is_some();
-    shard.wait_until(5_000, |shard| streams(shard));
-    shard.run_millis(400);
+    shard.wait_until(Duration::from_secs(5), |shard| streams(shard));
+    shard.run_for(Duration::from_millis(400));
 
     // From now on the mirror's disk completes writes, and the primary's does not.
     shard.disk(0).set_latency(slow());
@@ -238,7 +241,7 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
         assert!(shard.append(0, 30_000));
     }
 
-    shard.run_millis(100);
+    shard.run_for(Duration::from_millis(100));
     let ack = shard.last_ack(1, 0)?;
     let held = shard.core(1).map(|core| core.log().durable());
     shard.cut_power(0);
@@ -246,21 +249,22 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
     shard.unblock(0, CONFIG_STORE);
     shard.restart(0);
     assert!(
-        shard.run_while(9_000, |shard| !(shard.is_serving(0) && shard.is_in_sync(1))),
+        shard.run_while(Duration::from_secs(9), |shard| !(shard.is_serving(0)
+            && shard.is_in_sync(1))),
         "{:?}",
         shard.violation()
     );
 
-    shard.run_millis(300);
+    shard.run_for(Duration::from_millis(300));
     assert!(shard.core(0).map(|core| core.log().end()) < held, "nothing was lost");
 
     // Now the mirror's disk is slow, and the old acknowledgement arrives.
     shard.disk(1).set_latency(slow());
     assert!(shard.append(0, 30_000));
 
-    shard.run_millis(20);
+    shard.run_for(Duration::from_millis(20));
     assert!(shard.deliver_stale_ack(1, 0, ack));
-    shard.run_millis(20);
+    shard.run_for(Duration::from_millis(20));
     if shard.violation().is_none() {
         shard.disk(1).set_latency(Latency::default());
         shard.converge();

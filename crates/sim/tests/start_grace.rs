@@ -1,13 +1,15 @@
 //! Replicas that start together: how long a restarted primary waits for a mirror that is not
 //! connected yet.
 
+use std::time::Duration;
+
 use outrigger_sim::ShardSim;
 
 use crate::scripted::{append_records, assert_converges, in_sync_pair};
 
-/// The default options, in milliseconds.
-const GRACE: u64 = 200;
-const START_GRACE: u64 = 3_000;
+/// The default options.
+const GRACE: Duration = Duration::from_millis(200);
+const START_GRACE: Duration = Duration::from_secs(3);
 
 /// Returns a shard whose two in-sync replicas are down.
 fn both_replicas_down(seed: u64) -> ShardSim {
@@ -17,16 +19,16 @@ fn both_replicas_down(seed: u64) -> ShardSim {
         shard.kill(node);
     }
 
-    shard.run_millis(500);
+    shard.run_for(Duration::from_millis(500));
     assert!(shard.is_in_sync(1));
     shard
 }
 
-/// Runs while the condition holds, and returns the duration in milliseconds.
-fn measure_millis(shard: &mut ShardSim, most: u64, wait: impl FnMut(&ShardSim) -> bool) -> u64 {
-    let began = shard.now().0;
-    assert!(shard.run_while(most, wait), "after {most} ms; {:?}", shard.violation());
-    (shard.now().0 - began) / 1_000
+/// Runs while the condition holds, and returns how long that took.
+fn measure(shard: &mut ShardSim, most: Duration, wait: impl FnMut(&ShardSim) -> bool) -> Duration {
+    let began = shard.now();
+    assert!(shard.run_while(most, wait), "after {most:?}; {:?}", shard.violation());
+    shard.now().span_since(began)
 }
 
 /// A shard starts on a busy machine. The mirror starts one second after its primary, five times
@@ -36,13 +38,13 @@ fn a_mirror_that_starts_a_second_after_its_primary_stays_in_sync() {
     for seed in 0..20 {
         let mut shard = both_replicas_down(seed);
         shard.restart(0);
-        shard.run_millis(1_000);
+        shard.run_for(Duration::from_secs(1));
         assert!(shard.is_in_sync(1), "seed {seed}: the mirror left the in-sync set");
 
         shard.restart(1);
-        measure_millis(&mut shard, 2_000, |shard| !shard.is_serving(0));
+        measure(&mut shard, Duration::from_secs(2), |shard| !shard.is_serving(0));
         append_records(&mut shard, 0, 5);
-        shard.run_millis(START_GRACE);
+        shard.run_for(START_GRACE);
         assert!(shard.is_in_sync(1), "seed {seed}: the mirror left the in-sync set later");
         assert!(
             shard.config_history().all(|config| config.in_sync_set().count() == 2),
@@ -57,8 +59,12 @@ fn a_missing_mirror_leaves_the_in_sync_set_after_the_start_grace() {
     for seed in 0..20 {
         let mut shard = both_replicas_down(seed);
         shard.restart(0);
-        let waited = measure_millis(&mut shard, START_GRACE + 1_000, |shard| !shard.is_serving(0));
-        assert!(waited >= START_GRACE - 100, "seed {seed}: after {waited} ms");
+        let waited =
+            measure(&mut shard, START_GRACE + Duration::from_secs(1), |shard| !shard.is_serving(0));
+        assert!(
+            waited >= START_GRACE - Duration::from_millis(100),
+            "seed {seed}: after {waited:?}"
+        );
         assert!(!shard.is_in_sync(1));
         shard.restart(1);
         assert_converges(shard);
@@ -73,16 +79,17 @@ fn a_mirror_that_connected_once_has_only_the_ordinary_grace() {
         let mut shard = both_replicas_down(seed);
         shard.restart(0);
         shard.restart(1);
-        measure_millis(&mut shard, 1_500, |shard| !shard.is_serving(0));
+        measure(&mut shard, Duration::from_millis(1_500), |shard| !shard.is_serving(0));
         append_records(&mut shard, 0, 5);
-        shard.run_millis(100);
+        shard.run_for(Duration::from_millis(100));
         shard.kill(1);
 
         let commits = shard.stats().commits;
         assert!(shard.append(0, 3_000));
-        let waited =
-            measure_millis(&mut shard, GRACE + 400, |shard| shard.stats().commits == commits);
-        assert!(waited < START_GRACE / 2, "seed {seed}: {waited} ms");
+        let waited = measure(&mut shard, GRACE + Duration::from_millis(400), |shard| {
+            shard.stats().commits == commits
+        });
+        assert!(waited < START_GRACE / 2, "seed {seed}: {waited:?}");
 
         shard.restart(1);
         assert_converges(shard);
@@ -99,17 +106,20 @@ fn a_deposed_primary_has_no_start_grace() {
         append_records(&mut shard, 0, 5);
         shard.kill(1);
         shard.restart(1);
-        measure_millis(&mut shard, 5_000, |shard| !shard.is_in_sync(1));
-        shard.run_millis(100);
+        measure(&mut shard, Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.run_for(Duration::from_millis(100));
         shard.kill(0);
         shard.promote_to(1);
 
-        let waited = measure_millis(&mut shard, GRACE + 600, |shard| !shard.is_serving(1));
-        assert!(waited < START_GRACE / 2, "seed {seed}: {waited} ms");
+        let waited =
+            measure(&mut shard, GRACE + Duration::from_millis(600), |shard| !shard.is_serving(1));
+        assert!(waited < START_GRACE / 2, "seed {seed}: {waited:?}");
         let commits = shard.stats().commits;
         assert!(shard.append(1, 3_000));
 
-        measure_millis(&mut shard, GRACE + 600, |shard| shard.stats().commits == commits);
+        measure(&mut shard, GRACE + Duration::from_millis(600), |shard| {
+            shard.stats().commits == commits
+        });
         shard.restart(0);
         assert_converges(shard);
     }

@@ -1,5 +1,7 @@
 //! Scripted runs of switchovers (S9) with a fault at each step.
 
+use std::time::Duration;
+
 use outrigger_replica::{Rule, Rules, SwitchoverRequest};
 use outrigger_sim::{Latency, ShardSim};
 use outrigger_wal::Epoch;
@@ -9,8 +11,8 @@ use crate::scripted::{
     replicas_with_rules,
 };
 
-fn wait_serving(shard: &mut ShardSim, node: usize, millis: u64) {
-    let serves = shard.run_while(millis, |shard| !shard.is_serving(node));
+fn wait_serving(shard: &mut ShardSim, node: usize, limit: Duration) {
+    let serves = shard.run_while(limit, |shard| !shard.is_serving(node));
     assert!(serves, "n{node} does not serve: {:?}", shard.violation());
 }
 
@@ -40,14 +42,14 @@ fn switchover_works_through_the_primary_and_through_the_mirror() {
         }
 
         shard.request_switchover(through, 1, 500);
-        wait_serving(&mut shard, 1, 400);
+        wait_serving(&mut shard, 1, Duration::from_millis(400));
         assert_eq!(shard.stats().in_doubt, 0, "seed {seed}: a write is in doubt");
         assert_eq!(shard.stats().switchovers, 1);
         assert!(shard.is_in_sync(0), "seed {seed}: the old primary left the in-sync set");
 
         if through == 1 {
             // The old primary learns of the new configuration only now, from its former mirror.
-            shard.run_millis(100);
+            shard.run_for(Duration::from_millis(100));
             shard.unblock(0, CONFIG_STORE);
             shard.unblock(CONFIG_STORE, 0);
         }
@@ -66,9 +68,9 @@ fn both_replicas_report_a_new_epoch_at_once() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         shard.request_switchover(0, 1, 500);
-        wait_serving(&mut shard, 1, 400);
+        wait_serving(&mut shard, 1, Duration::from_millis(400));
         let epoch = shard.config().epoch.number;
-        shard.run_millis(60);
+        shard.run_for(Duration::from_millis(60));
         assert_eq!([0, 1].map(|node| shard.reported_epoch(node)), [epoch; 2], "seed {seed}");
     }
 }
@@ -84,7 +86,8 @@ fn a_lost_step_down_report_is_sent_again() {
 
         let asked = shard.request_switchover(0, 1, 500);
         let epoch = shard.config().epoch;
-        let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
+        let has_stepped_down =
+            shard.run_while(Duration::from_millis(400), |shard| shard.stats().step_downs == 0);
         assert!(has_stepped_down, "{:?}", shard.violation());
         assert_eq!(stepped_down_epoch(&shard, 0), epoch);
         assert!(
@@ -92,7 +95,7 @@ fn a_lost_step_down_report_is_sent_again() {
             "seed {seed}: a write was accepted"
         );
 
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
         assert_eq!(shard.stats().switchovers, 0);
         shard.unblock(0, CONFIG_STORE);
 
@@ -103,7 +106,7 @@ fn a_lost_step_down_report_is_sent_again() {
         }
 
         shard.deliver_switchover(other, asked);
-        wait_serving(&mut shard, 1, 400);
+        wait_serving(&mut shard, 1, Duration::from_millis(400));
         shard.unblock(0, CONFIG_STORE);
         append_records(&mut shard, 1, 5);
         assert_converges(shard);
@@ -122,14 +125,15 @@ fn a_primary_starts_a_new_epoch_when_its_switchover_is_not_recorded() {
         shard.block(0, CONFIG_STORE);
         shard.request_switchover(0, 1, 100);
 
-        let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
+        let has_stepped_down =
+            shard.run_while(Duration::from_millis(400), |shard| shard.stats().step_downs == 0);
         assert!(has_stepped_down, "{:?}", shard.violation());
-        shard.run_millis(100);
+        shard.run_for(Duration::from_millis(100));
         assert!(!shard.is_serving(0));
 
-        shard.run_millis(150);
+        shard.run_for(Duration::from_millis(150));
         shard.unblock(0, CONFIG_STORE);
-        wait_serving(&mut shard, 0, 2_000);
+        wait_serving(&mut shard, 0, Duration::from_secs(2));
         assert!(
             shard.config().epoch.number > epoch.number,
             "seed {seed}: the primary returned to its old epoch"
@@ -155,7 +159,8 @@ fn a_primary_that_dies_after_stepping_down_leaves_one_primary() {
         }
 
         shard.request_switchover(0, 1, 500);
-        let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
+        let has_stepped_down =
+            shard.run_while(Duration::from_millis(400), |shard| shard.stats().step_downs == 0);
         assert!(has_stepped_down, "{:?}", shard.violation());
 
         if seed % 4 < 2 {
@@ -165,11 +170,13 @@ fn a_primary_that_dies_after_stepping_down_leaves_one_primary() {
         }
 
         shard.unblock(0, CONFIG_STORE);
-        shard.run_millis(20);
+        shard.run_for(Duration::from_millis(20));
         shard.restart(0);
         assert_eq!(stepped_down_epoch(&shard, 0), epoch, "seed {seed}");
 
-        let served = shard.run_while(5_000, |shard| !shard.is_serving(0) && !shard.is_serving(1));
+        let served = shard.run_while(Duration::from_secs(5), |shard| {
+            !shard.is_serving(0) && !shard.is_serving(1)
+        });
         assert!(served, "seed {seed}: {:?}", shard.violation());
         assert_converges(shard);
     }
@@ -186,12 +193,12 @@ fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
         assert!(shard.append(0, 9_000));
 
         let slow = if seed % 3 == 0 { 8_000 } else { 1_500 };
-        let most = seed * 170;
+        let most = Duration::from_micros(seed * 170);
         let latency = Latency { sync_micros: 100..slow, slow_per_mille: 0, ..Latency::default() };
         shard.disk(0).set_latency(latency);
         shard.request_switchover(usize::from(seed % 2 == 1), 1, 300);
 
-        let until = shard.now().plus(most);
+        let until = shard.now().plus_span(most);
         shard.run_until(until);
         let dies = usize::from(seed % 5 == 4);
         if seed % 2 == 0 {
@@ -201,10 +208,12 @@ fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
         }
 
         shard.disk(0).set_latency(Latency::default());
-        shard.run_millis(30);
+        shard.run_for(Duration::from_millis(30));
         shard.restart(dies);
 
-        let served = shard.run_while(5_000, |shard| !shard.is_serving(0) && !shard.is_serving(1));
+        let served = shard.run_while(Duration::from_secs(5), |shard| {
+            !shard.is_serving(0) && !shard.is_serving(1)
+        });
         assert!(served, "seed {seed}: {:?}", shard.violation());
         assert_converges(shard);
     }
@@ -226,18 +235,18 @@ fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
         assert!(shard.append(0, 9_000));
 
         shard.request_switchover(usize::from(seed % 2 == 1), 1, 5_000);
-        shard.wait_until(100, |shard| is_switching_over(shard, 0));
+        shard.wait_until(Duration::from_millis(100), |shard| is_switching_over(shard, 0));
         assert!(!shard.append(0, 100), "seed {seed}: writes are not stopped");
 
         shard.kill(1);
         assert!(
-            shard.run_while(1_500, |shard| is_switching_over(shard, 0)),
+            shard.run_while(Duration::from_millis(1_500), |shard| is_switching_over(shard, 0)),
             "seed {seed}: writes stay stopped"
         );
         assert!(shard.is_serving(0) && shard.config().epoch == epoch);
         assert!(shard.append(0, 100));
 
-        shard.wait_until(3_000, |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(3), |shard| !shard.is_in_sync(1));
         shard.disk(1).set_latency(Latency::default());
         shard.restart(1);
         append_records(&mut shard, 0, 3);
@@ -255,12 +264,13 @@ fn the_primary_starts_a_new_epoch_when_the_mirror_dies_after_the_step_down() {
         shard.block(0, CONFIG_STORE);
         shard.request_switchover(0, 1, 100);
 
-        let has_stepped_down = shard.run_while(400, |shard| shard.stats().step_downs == 0);
+        let has_stepped_down =
+            shard.run_while(Duration::from_millis(400), |shard| shard.stats().step_downs == 0);
         assert!(has_stepped_down, "{:?}", shard.violation());
         shard.kill(1);
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
         shard.unblock(0, CONFIG_STORE);
-        wait_serving(&mut shard, 0, 5_000);
+        wait_serving(&mut shard, 0, Duration::from_secs(5));
         assert!(!shard.is_in_sync(1));
 
         append_records(&mut shard, 0, 3);
@@ -285,19 +295,19 @@ fn switchover_requests_for_older_versions_are_ignored() {
         if seed % 2 == 0 {
             // The epoch is current, but the version is old.
             shard.kill(1);
-            shard.wait_until(5_000, |shard| !shard.is_in_sync(1));
+            shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
             shard.restart(1);
-            shard.wait_until(9_000, |shard| shard.is_in_sync(1));
+            shard.wait_until(Duration::from_secs(9), |shard| shard.is_in_sync(1));
         } else {
             shard.kill(0);
             shard.restart(0);
-            wait_serving(&mut shard, 0, 5_000);
+            wait_serving(&mut shard, 0, Duration::from_secs(5));
         }
 
-        shard.run_millis(300);
+        shard.run_for(Duration::from_millis(300));
         for node in [0, 1] {
             shard.deliver_switchover(node, old);
-            shard.run_millis(5);
+            shard.run_for(Duration::from_millis(5));
             assert!(!is_switching_over(&shard, 0), "seed {seed}: n{node} accepted the request");
             assert!(shard.append(0, 100));
         }
@@ -318,11 +328,11 @@ fn switchover_requests_of_a_deposed_coordinator_are_ignored() {
         let to = config.replicas[1].instance;
 
         shard.restart_coordinator();
-        shard.run_millis(500);
+        shard.run_for(Duration::from_millis(500));
         let old =
             SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
         shard.deliver_switchover(usize::from(seed % 2 == 1), old);
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
         assert_eq!(shard.stats().step_downs, 0, "seed {seed}");
         assert!(shard.append(0, 100));
         assert_converges(shard);
@@ -341,22 +351,22 @@ fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
         assert!(shard.append(0, 9_000));
 
         shard.request_switchover(usize::from(seed % 2 == 1), 1, 300);
-        let until = shard.now().plus(seed * 150);
+        let until = shard.now().plus_span(Duration::from_micros(seed * 150));
         shard.run_until(until);
         shard.pause_node(0);
-        shard.run_millis(3_000);
+        shard.run_for(Duration::from_secs(3));
 
         if !shard.is_serving(1) {
             shard.promote_to(1);
-            wait_serving(&mut shard, 1, 5_000);
+            wait_serving(&mut shard, 1, Duration::from_secs(5));
         }
 
         append_records(&mut shard, 1, 5);
-        shard.run_millis(27_000);
+        shard.run_for(Duration::from_secs(27));
         shard.resume(0);
-        shard.run_millis(5);
+        shard.run_for(Duration::from_millis(5));
         shard.append(0, 3_000);
-        shard.run_millis(3_000);
+        shard.run_for(Duration::from_secs(3));
         assert!(shard.is_serving(1) && !shard.is_serving(0), "seed {seed}");
 
         // Four writes preceded the pause and may be on both replicas, and five went to the new
@@ -383,10 +393,10 @@ fn a_dead_third_replica_only_delays_a_switchover() {
         let patient = seed % 2 == 0;
         shard.request_switchover(0, 1, if patient { 5_000 } else { 100 });
         if patient {
-            wait_serving(&mut shard, 1, 4_000);
+            wait_serving(&mut shard, 1, Duration::from_secs(4));
             assert!(!shard.is_in_sync(2));
         } else {
-            shard.run_millis(200);
+            shard.run_for(Duration::from_millis(200));
             assert!(
                 shard.is_serving(0) && shard.append(0, 100),
                 "seed {seed}: writes are still stopped"
@@ -405,12 +415,12 @@ fn a_dead_third_replica_only_delays_a_switchover() {
 fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
     let mut shard = in_sync_replicas(3, 3);
     shard.kill(2);
-    shard.wait_until(5_000, |shard| !shard.is_in_sync(2));
-    shard.run_millis(300);
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(2));
+    shard.run_for(Duration::from_millis(300));
 
     for (refused, to) in [(1, 0), (2, 2)] {
         shard.request_switchover(0, to, 500);
-        shard.run_millis(50);
+        shard.run_for(Duration::from_millis(50));
         assert_eq!(shard.stats().switchovers_refused, refused);
         assert!(!is_switching_over(&shard, 0));
     }
@@ -426,7 +436,7 @@ fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
 fn serving_after_a_step_down_is_detected() {
     let mut shard = replicas_with_rules(Rules::without(Rule::S9StepDown), 1, 2);
     shard.request_switchover(0, 1, 500);
-    shard.run_millis(100);
+    shard.run_for(Duration::from_millis(100));
     let found = shard.violation().is_some_and(|text| text.contains("stepped down"));
     assert!(found, "{:?}", shard.violation());
 }
@@ -436,12 +446,12 @@ fn serving_after_a_step_down_is_detected() {
 fn an_idle_primary_wakes_up_when_its_keepalive_is_due() {
     let mut shard = in_sync_pair(1);
     append_records(&mut shard, 0, 5);
-    shard.run_millis(30);
+    shard.run_for(Duration::from_millis(30));
 
     let mut deadlines = std::collections::BTreeSet::new();
     for _ in 0..10 {
         shard.deliver_config(0, shard.config().clone());
-        shard.run_millis(10);
+        shard.run_for(Duration::from_millis(10));
         deadlines.extend(shard.core(0).and_then(|core| core.deadline()));
     }
     assert!((1..=3).contains(&deadlines.len()), "{deadlines:?}");
@@ -451,28 +461,31 @@ fn an_idle_primary_wakes_up_when_its_keepalive_is_due() {
 /// late by less than the grace period must not cost the shard its second copy.
 #[test]
 fn a_late_keepalive_during_a_switchover_leaves_the_old_primary_in_sync() {
-    let keeps_both_copies = |seed, silent_millis| {
+    let keeps_both_copies = |seed, silence| {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         shard.block(0, CONFIG_STORE);
 
         let asked = shard.request_switchover(0, 1, 500);
-        assert!(shard.run_while(400, |shard| shard.stats().step_downs == 0));
+        assert!(shard.run_while(Duration::from_millis(400), |shard| shard.stats().step_downs == 0));
         shard.block(0, 1);
-        shard.run_millis(silent_millis);
+        shard.run_for(silence);
         shard.unblock(0, CONFIG_STORE);
         shard.deliver_switchover(0, asked);
 
         let is_mirror =
             |shard: &ShardSim| shard.core(1).is_some_and(|core| core.primary_heard_at().is_some());
-        assert!(shard.run_while(400, is_mirror));
+        assert!(shard.run_while(Duration::from_millis(400), is_mirror));
 
         shard.unblock(0, 1);
-        wait_serving(&mut shard, 1, 400);
-        shard.run_millis(100);
+        wait_serving(&mut shard, 1, Duration::from_millis(400));
+        shard.run_for(Duration::from_millis(100));
         let mut later = shard.config_history().filter(|config| config.version > asked.version);
         later.all(|config| config.copies() == 2)
     };
-    assert!((0..20).all(|seed| keeps_both_copies(seed, 220)));
-    assert!(!(0..20).all(|seed| keeps_both_copies(seed, 320)), "silence has no effect here");
+    assert!((0..20).all(|seed| keeps_both_copies(seed, Duration::from_millis(220))));
+    assert!(
+        !(0..20).all(|seed| keeps_both_copies(seed, Duration::from_millis(320))),
+        "silence has no effect here"
+    );
 }

@@ -35,18 +35,18 @@ pub(super) struct Timeouts {
     /// Time limit in seconds: for an answer [default: 10], or without progress of a longer
     /// operation [default: 60]
     #[arg(long, value_name = "SECONDS", global = true, value_parser = parse_seconds)]
-    timeout: Option<f64>,
+    timeout: Option<Duration>,
 }
 
 impl Timeouts {
     /// Returns the time limit of an answer.
     pub(super) fn response(&self) -> Duration {
-        self.timeout.map_or(RESPONSE_TIMEOUT, Duration::from_secs_f64)
+        self.timeout.unwrap_or(RESPONSE_TIMEOUT)
     }
 
     /// Returns how long an operation may go without progress.
     pub(super) fn stall(&self) -> Duration {
-        self.timeout.map_or(STALL_TIMEOUT, Duration::from_secs_f64)
+        self.timeout.unwrap_or(STALL_TIMEOUT)
     }
 }
 
@@ -54,9 +54,9 @@ impl Timeouts {
 ///
 /// # Errors
 /// The text is no number in this range.
-pub fn parse_seconds(text: &str) -> Result<f64, String> {
+pub fn parse_seconds(text: &str) -> Result<Duration, String> {
     match text.parse() {
-        Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(seconds),
+        Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
         _ => Err("0.1 to 3600".to_owned()),
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! Both forms hold the same values, and nothing is shortened.
 
+use std::time::Duration;
+
 use anstyle::Style;
 use comfy_table::{Table as Grid, presets};
 use outrigger_wal::Lsn;
@@ -65,7 +67,7 @@ impl Cell {
             Self::Number(number) => number.to_string(),
             Self::Signed(number) => number.to_string(),
             Self::Flag(flag) => if *flag { "yes" } else { "no" }.to_owned(),
-            Self::Seconds(seconds) => rough_duration(*seconds),
+            Self::Seconds(seconds) => rough_duration(Duration::from_secs(*seconds)),
             Self::Lsn(lsn) => lsn.to_string(),
             Self::Missing(word) => (*word).to_owned(),
         }

@@ -1,5 +1,7 @@
 //! Timestamps for messages and for file names, in UTC.
 
+use std::time::Duration;
+
 /// Formats microseconds since 1970 as `2026-11-23 18:08:02.123456+00`.
 pub(super) fn utc(micros: u64) -> String {
     outrigger_archive::Time(micros).to_string().replace('T', " ").replace('Z', "+00")
@@ -11,7 +13,8 @@ pub(super) fn stamp(micros: u64) -> String {
 }
 
 /// Formats a duration in one unit, rounded down: `90 s`, `5 min`, `3 days`.
-pub(super) fn rough_duration(seconds: u64) -> String {
+pub(super) fn rough_duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
     let units = [(365 * 86_400, "years"), (86_400, "days"), (3600, "hours"), (60, "min")];
     let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, "s"));
     format!("{} {unit}", seconds / size)
@@ -33,7 +36,7 @@ mod tests {
 
     #[test]
     fn durations_have_a_unit_that_people_can_read() {
-        let shown = [61, 247_345, 17_179_867_136].map(rough_duration);
+        let shown = [61, 247_345, 17_179_867_136].map(Duration::from_secs).map(rough_duration);
         assert_eq!(shown, ["61 s", "2 days", "544 years"]);
     }
 

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_archive::{
-    Archive, ArchiveOptions, Cut, Layout, Maintenance, RestorePoint, Rule, Source, Uploader,
+    Archive, ArchiveOptions, Cut, Layout, Maintenance, RestorePoint, Rule, Source, Time, Uploader,
 };
 use parking_lot::Mutex;
 
 use self::checks::Checker;
 use self::object_store::{Bucket, Client};
 use self::replicas::{CLUSTER, REPLICAS, Shard};
-use self::scheduler::{SECOND, Scheduler};
+use self::scheduler::Scheduler;
 use crate::panics::catch_panic;
 
 /// The rules that can be disabled.
@@ -52,8 +52,8 @@ pub const ARCHIVE_EVENTS: [&str; 16] = [
     "writes to a full bucket",
 ];
 /// Faults and commits end at this time. The archive must be complete by the end of the run.
-const FAULTS_END: u64 = 300 * SECOND;
-const RUN_END: u64 = 420 * SECOND;
+const FAULTS_END: Time = Time(300 * 1_000_000);
+const RUN_END: Time = Time(420 * 1_000_000);
 const KEEP: Duration = Duration::from_secs(60);
 
 /// The result of a run.
@@ -104,17 +104,17 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
     let mut result = open(false).claim(CLUSTER, 0).map_err(|error| error.to_string());
     let points = Mutex::new(Vec::new());
 
-    let mut tasks: Vec<Box<dyn FnMut() -> u64 + Send>> = vec![
+    let mut tasks: Vec<Box<dyn FnMut() -> Duration + Send>> = vec![
         Box::new(|| {
             bucket.lock().step(sim);
             shard.lock().step(sim);
-            sim.below(2 * SECOND)
+            sim.duration_below(Duration::from_secs(2))
         }),
         Box::new(|| {
             if result.is_ok() {
                 result = checker.check(sim, &shard.lock(), &points.lock());
             }
-            sim.below(12 * SECOND)
+            sim.duration_below(Duration::from_secs(12))
         }),
         Box::new(|| administer(sim, &archive, &shard, &points)),
     ];
@@ -134,9 +134,9 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
 
             let replica = shard.lock().replica(slot);
             if matches!(uploader.round(&*replica, sim.chance(150)), Ok(true)) {
-                0
+                Duration::ZERO
             } else {
-                5 * SECOND
+                Duration::from_secs(5)
             }
         }));
 
@@ -146,7 +146,7 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
             }
             let replica = shard.lock().replica(slot);
             drop(maintenance.round(&*replica));
-            sim.below(12 * SECOND)
+            sim.duration_below(Duration::from_secs(12))
         }));
     }
 
@@ -161,7 +161,7 @@ fn administer(
     archive: &Archive,
     shard: &Mutex<Shard>,
     points: &Mutex<Vec<RestorePoint>>,
-) -> u64 {
+) -> Duration {
     let position = shard.lock().primary().confirm();
     if sim.chance(100) {
         drop(archive.request_snapshot(0));
@@ -174,11 +174,11 @@ fn administer(
         let cut = Cut { began: sim.now(), ended: sim.now(), positions: [(0, position)].into() };
         let point =
             RestorePoint { name: format!("p{}", sim.now().0), layout: Layout::default(), cut };
-        sim.wait(sim.below(90 * SECOND));
+        sim.wait(sim.duration_below(Duration::from_secs(90)));
         if archive.try_create_point(CLUSTER, &point).is_ok() {
             points.lock().push(point);
         }
     }
 
-    sim.below(20 * SECOND)
+    sim.duration_below(Duration::from_secs(20))
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_archive::{ArchiveError, Condition, Objects, Version};
+use outrigger_archive::{ArchiveError, Condition, Objects, Time, Version};
 use parking_lot::Mutex;
 
 use super::FAULTS_END;
-use super::scheduler::{SECOND, Scheduler};
+use super::scheduler::Scheduler;
 
 #[derive(Clone)]
 enum Change {
@@ -22,9 +23,9 @@ pub(super) struct Bucket {
     writes: u64,
     /// The names and sizes as listings show them.
     listed: BTreeMap<String, u64>,
-    late: Vec<(u64, Change)>,
-    fails_until: u64,
-    full_until: u64,
+    late: Vec<(Time, Change)>,
+    fails_until: Time,
+    full_until: Time,
     /// The rate of each fault of a request in this run, per mille.
     fault_rate: u32,
 }
@@ -39,7 +40,7 @@ impl Bucket {
 
     /// Delivers late requests, and begins faults that last.
     pub(super) fn step(&mut self, sim: &Scheduler) {
-        let now = sim.now().0;
+        let now = sim.now();
         for (_, change) in Vec::from_iter(self.late.extract_if(.., |(at, _)| *at <= now)) {
             sim.count("late requests");
             self.apply(sim, change);
@@ -52,7 +53,7 @@ impl Bucket {
             }
         }
 
-        let until = FAULTS_END.min(now + sim.below(180 * SECOND));
+        let until = FAULTS_END.min(sim.time_within(Duration::from_secs(180)));
         if now < until && sim.chance(2) {
             sim.count("outages");
             self.fails_until = until;
@@ -108,7 +109,7 @@ fn unavailable<T>(cause: &str) -> Result<T, ArchiveError> {
 impl Client {
     fn draws_fault(&self) -> bool {
         self.is_faulty
-            && self.sim.now().0 < FAULTS_END
+            && self.sim.now() < FAULTS_END
             && self.sim.chance(self.bucket.lock().fault_rate)
     }
 
@@ -117,15 +118,16 @@ impl Client {
         if !self.is_faulty {
             return Ok(());
         }
-        let longest = if self.draws_fault() { 40 * SECOND } else { SECOND / 10 };
-        self.sim.wait(self.sim.below(longest));
-        let is_down = self.sim.now().0 < self.bucket.lock().fails_until;
+        let longest =
+            if self.draws_fault() { Duration::from_secs(40) } else { Duration::from_millis(100) };
+        self.sim.wait(self.sim.duration_below(longest));
+        let is_down = self.sim.now() < self.bucket.lock().fails_until;
         if is_down || self.draws_fault() { unavailable("503") } else { Ok(()) }
     }
 
     fn change(&self, change: Change) -> Result<bool, ArchiveError> {
         let sim = &*self.sim;
-        let now = self.sim.now().0;
+        let now = self.sim.now();
         let is_late = self.draws_fault();
         let is_doubled = self.draws_fault();
         let is_unanswered = self.draws_fault();
@@ -136,7 +138,7 @@ impl Client {
         }
 
         if is_late {
-            bucket.late.push((now + sim.below(60 * SECOND), change.clone()));
+            bucket.late.push((sim.time_within(Duration::from_secs(60)), change.clone()));
             // Either the client gives up, or its retry overtakes the late request.
             if sim.chance(500) {
                 return unavailable("timeout");

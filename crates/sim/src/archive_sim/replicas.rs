@@ -173,7 +173,7 @@ impl Shard {
 
     pub(super) fn step(&mut self, sim: &Arc<Scheduler>) {
         let other = 1 - self.primary;
-        let is_calm = sim.now().0 >= FAULTS_END;
+        let is_calm = sim.now() >= FAULTS_END;
         match self.deposed {
             Some(_) if is_calm || sim.chance(60) => {
                 if std::mem::take(&mut self.is_forked) {

@@ -1,20 +1,19 @@
 //! Simulated time for tasks that block. A task runs until it waits; then the earliest one is next.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use outrigger_archive::Time;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::rng::Rng;
 
-pub(super) const SECOND: u64 = 1_000_000;
-
 struct State {
-    now: u64,
+    now: Time,
     rng: Rng,
     running: usize,
     /// The tasks that wait, by their times.
-    waiting: BTreeSet<(u64, usize)>,
+    waiting: BTreeSet<(Time, usize)>,
     counts: BTreeMap<&'static str, u64>,
     trace: String,
 }
@@ -35,9 +34,9 @@ impl Drop for LastTurn<'_> {
 
 impl Scheduler {
     pub(super) fn new(seed: u64, tasks: usize) -> Self {
-        let waiting = (1..tasks).map(|task| (0, task)).collect();
+        let waiting = (1..tasks).map(|task| (Time(0), task)).collect();
         let state = State {
-            now: 1,
+            now: Time(1),
             rng: Rng::new(seed),
             running: 0,
             waiting,
@@ -47,14 +46,14 @@ impl Scheduler {
         Self { state: Mutex::new(state), turns: (0..tasks).map(|_| Condvar::new()).collect() }
     }
 
-    /// Repeats each task until `end`. A task returns its pause, in microseconds.
-    pub(super) fn run(&self, tasks: Vec<Box<dyn FnMut() -> u64 + Send + '_>>, end: u64) {
+    /// Repeats each task until `end`. A task returns its pause.
+    pub(super) fn run(&self, tasks: Vec<Box<dyn FnMut() -> Duration + Send + '_>>, end: Time) {
         std::thread::scope(|scope| {
             for (number, mut task) in tasks.into_iter().enumerate() {
                 scope.spawn(move || {
                     self.wait_for_turn(&mut self.state.lock(), number);
                     let _last = LastTurn(self);
-                    while self.now().0 < end {
+                    while self.now() < end {
                         self.wait(task());
                     }
                 });
@@ -62,10 +61,10 @@ impl Scheduler {
         });
     }
 
-    /// Lets other tasks run for this many microseconds.
-    pub(super) fn wait(&self, micros: u64) {
+    /// Lets other tasks run for this long.
+    pub(super) fn wait(&self, pause: Duration) {
         let mut state = self.state.lock();
-        let until = state.now + micros;
+        let until = Time(state.now.0 + whole_micros(pause));
         let task = state.running;
         state.waiting.insert((until, task));
         self.pass_turn(&mut state);
@@ -74,7 +73,7 @@ impl Scheduler {
 
     fn pass_turn(&self, state: &mut State) {
         if let Some((time, task)) = state.waiting.pop_first() {
-            state.now = time.max(state.now + 1);
+            state.now = time.max(Time(state.now.0 + 1));
             state.running = task;
             self.turns[task].notify_one();
         }
@@ -85,11 +84,21 @@ impl Scheduler {
     }
 
     pub(super) fn now(&self) -> Time {
-        Time(self.state.lock().now)
+        self.state.lock().now
     }
 
     pub(super) fn below(&self, limit: u64) -> u64 {
         self.state.lock().rng.below(limit)
+    }
+
+    /// Draws a duration that is shorter than `limit`.
+    pub(super) fn duration_below(&self, limit: Duration) -> Duration {
+        Duration::from_micros(self.below(whole_micros(limit)))
+    }
+
+    /// Draws a time that is less than `limit` from now.
+    pub(super) fn time_within(&self, limit: Duration) -> Time {
+        Time(self.now().0 + self.below(whole_micros(limit)))
     }
 
     pub(super) fn chance(&self, per_mille: u32) -> bool {
@@ -103,7 +112,7 @@ impl Scheduler {
 
     pub(super) fn trace(&self, text: &str) {
         let mut state = self.state.lock();
-        let line = format!("{:>10} task {}: {text}\n", state.now, state.running);
+        let line = format!("{:>10} task {}: {text}\n", state.now.0, state.running);
         state.trace.push_str(&line);
     }
 
@@ -111,4 +120,8 @@ impl Scheduler {
         let mut state = self.state.lock();
         (std::mem::take(&mut state.counts), std::mem::take(&mut state.trace))
     }
+}
+
+fn whole_micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

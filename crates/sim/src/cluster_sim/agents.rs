@@ -4,6 +4,7 @@
 //! module checks that an agent that has accepted a coordinator obeys none of a lower epoch.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::{
@@ -105,21 +106,21 @@ impl ClusterSim {
         started.is_catching_up = true;
         started.agent.insert(Agent::new(state)).start(&running, &mut actions);
 
-        let micros = self.network.delay();
-        self.after_if_agent_runs(micros, host, move |world| world.catch_up_voter(host));
-        self.after_if_agent_runs(1_000_000, host, move |world| world.tick_agent(host));
+        let delay = self.network.delay();
+        self.after_if_agent_runs(delay, host, move |world| world.catch_up_voter(host));
+        self.after_if_agent_runs(Duration::from_secs(1), host, move |world| world.tick_agent(host));
         self.perform_agent_actions(host, actions);
     }
 
     /// Schedules an event that is dropped if the agent of a host has exited by then.
     pub(super) fn after_if_agent_runs(
         &mut self,
-        micros: u64,
+        delay: Duration,
         host: usize,
         event: impl FnOnce(&mut Self) + 'static,
     ) {
         let life = self.control.hosts[host].life;
-        self.after(micros, move |world| {
+        self.after(delay, move |world| {
             if world.control.hosts[host].life == life {
                 event(world);
             }
@@ -140,8 +141,8 @@ impl ClusterSim {
 
         if killed.is_up {
             self.stats.killed_agents += 1;
-            let micros = self.faults.range(10_000..1_500_000);
-            self.after(micros, move |world| world.start_agent(host));
+            let delay = self.faults.micros(10_000..1_500_000);
+            self.after(delay, move |world| world.start_agent(host));
         }
         self.trace(|| format!("the agent of h{host} crashes"));
     }
@@ -157,13 +158,13 @@ impl ClusterSim {
         if self.control.dead_host != Some(host) && !self.control.hosts[host].is_up {
             self.trace(|| format!("h{host} is up"));
             self.control.hosts[host].is_up = true;
-            let micros = self.faults.range(5_000..200_000);
-            self.after(micros, move |world| world.start_agent(host));
+            let delay = self.faults.micros(5_000..200_000);
+            self.after(delay, move |world| world.start_agent(host));
         }
     }
 
     fn tick_agent(&mut self, host: usize) {
-        self.after_if_agent_runs(1_000_000, host, move |world| world.tick_agent(host));
+        self.after_if_agent_runs(Duration::from_secs(1), host, move |world| world.tick_agent(host));
         if let Host { agent: Some(agent), is_paused: false, .. } = &mut self.control.hosts[host] {
             let mut actions = Vec::new();
             agent.notify_all_watchers(&mut actions);
@@ -171,10 +172,10 @@ impl ClusterSim {
         }
     }
 
-    fn start_again_after(&mut self, micros: u64, host: usize, dbid: Dbid) {
-        self.after_if_agent_runs(micros, host, move |world| {
+    fn start_again_after(&mut self, delay: Duration, host: usize, dbid: Dbid) {
+        self.after_if_agent_runs(delay, host, move |world| {
             if world.control.hosts[host].is_paused {
-                return world.start_again_after(100_000, host, dbid);
+                return world.start_again_after(Duration::from_millis(100), host, dbid);
             }
             world.step_agent(host, AgentInput::StartAgain { dbid });
         });
@@ -218,8 +219,8 @@ impl ClusterSim {
             }
             AgentAction::Start { dbid, spec } => Some(self.start_process(node_of(dbid)?, &spec)),
             AgentAction::StartAgain { dbid } => {
-                let micros = self.faults.range(1_000_000..3_000_000);
-                self.start_again_after(micros, host, dbid);
+                let delay = self.faults.micros(1_000_000..3_000_000);
+                self.start_again_after(delay, host, dbid);
                 None
             }
             AgentAction::Stop { dbid } => {
@@ -250,7 +251,7 @@ impl ClusterSim {
 
     /// Sends a request over a coordinator's connection to an agent, if there is one.
     pub(super) fn send_to_agent(&mut self, node: usize, host: usize, request: AgentRequest) {
-        let arrival = self.now.plus(self.network.delay());
+        let arrival = self.now.plus_span(self.network.delay());
         let Some(runtime) = &mut self.control.instances[node].runtime else { return };
         let Some(connection) = runtime.agents.get_mut(&host) else { return };
         connection.last_arrival = connection.last_arrival.max(arrival);
@@ -259,8 +260,8 @@ impl ClusterSim {
     }
 
     /// Sends a request that reaches whichever agent runs then, and whose response nobody reads.
-    pub(super) fn post_to_agent(&mut self, micros: u64, host: usize, request: AgentRequest) {
-        self.after(micros, move |world| world.handle_agent_request(host, None, request));
+    pub(super) fn post_to_agent(&mut self, delay: Duration, host: usize, request: AgentRequest) {
+        self.after(delay, move |world| world.handle_agent_request(host, None, request));
     }
 
     fn deliver_agent_request(&mut self, host: usize, client: AgentClient, request: AgentRequest) {
@@ -271,8 +272,8 @@ impl ClusterSim {
             return self.handle_agent_request(host, Some(client), request);
         }
 
-        let micros = self.network.rng.range(10_000..40_000);
-        self.after(micros, move |world| world.deliver_agent_request(host, client, request));
+        let delay = self.network.rng.micros(10_000..40_000);
+        self.after(delay, move |world| world.deliver_agent_request(host, client, request));
     }
 
     fn handle_agent_request(
@@ -328,23 +329,23 @@ impl ClusterSim {
         }
 
         if let Some(client) = pending.client {
-            let micros = self.network.delay();
-            self.deliver_agent_response(micros, host, client, response);
+            let delay = self.network.delay();
+            self.deliver_agent_response(delay, host, client, response);
         }
     }
 
     fn deliver_agent_response(
         &mut self,
-        micros: u64,
+        delay: Duration,
         host: usize,
         client: AgentClient,
         response: AgentResponse,
     ) {
         let node = client.coordinator.node;
-        self.after_if_alive(micros, client.coordinator, move |world| {
+        self.after_if_alive(delay, client.coordinator, move |world| {
             if !world.can_reach(host, world.nodes[node].host) {
-                let micros = world.network.rng.range(10_000..40_000);
-                return world.deliver_agent_response(micros, host, client, response);
+                let delay = world.network.rng.micros(10_000..40_000);
+                return world.deliver_agent_response(delay, host, client, response);
             }
             let Some(runtime) = &world.control.instances[node].runtime else { return };
             if runtime.agents.get(&host).is_none_or(|connection| connection.client != client) {

@@ -4,6 +4,8 @@
 //! current connection. It repeats the report of a truncation on each new connection until the next
 //! epoch begins. The replica core decides on requests, the coordinator on responses.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outrigger_cluster::{DiskVerdict, HeartbeatRequest};
 use outrigger_net::rpc::{Encoding, Service};
@@ -18,10 +20,10 @@ use super::{Bug, CATALOG_NODES, ClusterSim};
 use crate::world::{FIRST_CONTROL_LINK, Packet, instance};
 
 /// How long a coordinator may take to answer `Hello`.
-const HANDSHAKE_TIMEOUT_MICROS: u64 = 1_000_000;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Both ends send a message at this interval.
-const KEEPALIVE_MICROS: u64 = 500_000;
-const MAX_SILENCE_MICROS: u64 = 2_000_000;
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_SILENCE: Duration = Duration::from_secs(2);
 
 /// What an instance knows of the coordinator. It outlives the connections.
 #[derive(Default)]
@@ -53,9 +55,9 @@ impl ClusterSim {
     /// Periodically connects an instance to the next coordinator, or closes a silent connection.
     pub(super) fn update_coordinator_link(&mut self, node: usize) {
         let now = self.now;
-        let micros = self.rng.range(20_000..60_000);
+        let delay = self.rng.micros(20_000..60_000);
         let process = self.process_id(node);
-        self.after_if_alive(micros, process, move |world| world.update_coordinator_link(node));
+        self.after_if_alive(delay, process, move |world| world.update_coordinator_link(node));
 
         if self.is_paused(node) {
             return;
@@ -66,14 +68,14 @@ impl ClusterSim {
 
         let Connection { link, is_open, last_sent, last_received, .. } = *connection;
         let has_timed_out = if is_open {
-            now.since(last_received) > MAX_SILENCE_MICROS
+            now.span_since(last_received) > MAX_SILENCE
         } else {
-            now.since(last_sent) > HANDSHAKE_TIMEOUT_MICROS
+            now.span_since(last_sent) > HANDSHAKE_TIMEOUT
         };
 
         if has_timed_out {
             self.close_coordinator_link(node, link);
-        } else if is_open && now.since(last_sent) > KEEPALIVE_MICROS {
+        } else if is_open && now.span_since(last_sent) > KEEPALIVE_INTERVAL {
             connection.last_sent = now;
             self.send_to_coordinator(node, Epoch::NONE, Message::Keepalive);
         }
@@ -225,9 +227,9 @@ impl ClusterSim {
     fn deliver_and_repeat(&mut self, node: usize, request: Input) {
         if self.happens(300) {
             self.stats.late_orders += 1;
-            let micros = self.faults.range(1_000..4_000_000);
+            let delay = self.faults.micros(1_000..4_000_000);
             let late = request.clone();
-            self.after(micros, move |world| world.deliver(node, late));
+            self.after(delay, move |world| world.deliver(node, late));
         }
         self.deliver(node, request);
     }

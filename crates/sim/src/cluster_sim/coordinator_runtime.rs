@@ -6,6 +6,7 @@
 //! coordinator.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use outrigger_cluster::{
     AgentRequest, AgentState, AlarmKind, Coordinator, CoordinatorIdentity, CoordinatorOptions,
@@ -85,13 +86,15 @@ impl ClusterSim {
             agent_hosts: Vec::new(),
             agents: BTreeMap::new(),
         });
-        self.after_if_alive(10_000, self.process_id(node), move |world| world.watch_peers(node));
+        self.after_if_alive(Duration::from_millis(10), self.process_id(node), move |world| {
+            world.watch_peers(node)
+        });
     }
 
     /// Periodically checks the other replica of the catalog, and the connections to agents.
     fn watch_peers(&mut self, node: usize) {
-        let micros = self.rng.range(50_000..120_000);
-        self.after_if_alive(micros, self.process_id(node), move |world| world.watch_peers(node));
+        let delay = self.rng.micros(50_000..120_000);
+        self.after_if_alive(delay, self.process_id(node), move |world| world.watch_peers(node));
         if self.is_paused(node) {
             return;
         }
@@ -213,11 +216,13 @@ impl ClusterSim {
 
         let due = [runtime.quorum.deadline(), runtime.coordinator.deadline()];
         let due = due.into_iter().flatten().min().and_then(|due| clock.global_at(due, now));
-        if let Some(due) = due.map(|due| due.max(now.plus(500)))
+        if let Some(due) = due.map(|due| due.max(now.plus_span(Duration::from_micros(500))))
             && runtime.next_deadline.is_none_or(|known| due < known || known < now)
         {
             runtime.next_deadline = Some(due);
-            self.after_if_alive(due.since(now), process, move |world| world.tick_coordinator(node));
+            self.after_if_alive(due.span_since(now), process, move |world| {
+                world.tick_coordinator(node)
+            });
         }
     }
 
@@ -347,8 +352,8 @@ impl ClusterSim {
         let may_be_late = !matches!(request, AgentRequest::CreateVoter { .. });
         if may_be_late && self.happens(self.control.plan.faults.late_order) {
             self.stats.late_orders += 1;
-            let micros = self.faults.range(1_000..5_000_000);
-            self.post_to_agent(micros, host, request.clone());
+            let delay = self.faults.micros(1_000..5_000_000);
+            self.post_to_agent(delay, host, request.clone());
         }
         self.send_to_agent(node, host, request);
     }
@@ -364,8 +369,8 @@ impl ClusterSim {
                         Some(promoted) if self.faults.chance(600) => promoted,
                         _ => node,
                     };
-                    let micros = self.faults.range(0..30_000);
-                    self.kill_later(victim, micros);
+                    let delay = self.faults.micros(0..30_000);
+                    self.kill_later(victim, delay);
                 }
             }
             Event::OperationStep { .. } => self.on_operation_step(node),

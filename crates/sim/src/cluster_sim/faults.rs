@@ -1,14 +1,16 @@
 //! The faults that only a cluster has: those of its coordinators, agents and voter files, and those
 //! that are meant to mislead its failure detector.
 
+use std::time::Duration;
+
 use outrigger_wal::Micros;
 
 use super::agents::Host;
 use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS};
 use crate::clock::Pause;
 
-/// The longest pause: 30 s, as of a suspended process.
-const LONG_PAUSE_MICROS: u64 = 30_000_000;
+/// The longest pause, which stands for a suspended process.
+const LONG_PAUSE: Duration = Duration::from_secs(30);
 const HANGING_SYNC_MICROS: u64 = 3_000_000;
 
 /// How far the scenario of a forced activation has come, and the shard that it concerns.
@@ -38,14 +40,14 @@ impl ClusterSim {
         if self.happens(faults.long_pause) {
             let kind = if self.faults.chance(700) { Pause::Process } else { Pause::Machine };
             let node = self.random_node();
-            self.pause(node, kind, LONG_PAUSE_MICROS);
+            self.pause(node, kind, LONG_PAUSE);
         }
 
         if self.happens(faults.freeze) {
             let node = self.random_data_node();
-            let micros = self.faults.range(20_000..4_000_000);
-            let micros = if self.faults.chance(100) { LONG_PAUSE_MICROS } else { micros };
-            if self.pause(node, Pause::Process, micros) {
+            let duration = self.faults.micros(20_000..4_000_000);
+            let duration = if self.faults.chance(100) { LONG_PAUSE } else { duration };
+            if self.pause(node, Pause::Process, duration) {
                 self.stats.frozen_processes += 1;
                 let frozen = &mut self.control.instances[node];
                 frozen.frozen_liveness = Some(frozen.liveness_counter(self.now));
@@ -55,11 +57,13 @@ impl ClusterSim {
         if self.happens(faults.disk_hang) {
             self.stats.hanging_disks += 1;
             let node = self.random_node();
-            let micros = self.faults.range(200_000..4_000_000);
-            self.slow_down_disk(node, HANGING_SYNC_MICROS / 2..HANGING_SYNC_MICROS, micros);
-            self.slow_down_voter(self.nodes[node].host, micros, micros);
+            let duration = self.faults.micros(200_000..4_000_000);
+            self.slow_down_disk(node, HANGING_SYNC_MICROS / 2..HANGING_SYNC_MICROS, duration);
+            self.slow_down_voter(self.nodes[node].host, duration, duration);
             self.control.instances[node].disk_hangs_since = Some(self.now);
-            self.after(micros, move |world| world.control.instances[node].disk_hangs_since = None);
+            self.after(duration, move |world| {
+                world.control.instances[node].disk_hangs_since = None
+            });
         }
 
         if self.happens(faults.duplicate_process) {
@@ -84,11 +88,11 @@ impl ClusterSim {
 
         if self.happens(faults.pause_agent) {
             let host = self.random_host();
-            let micros = self.faults.range(50_000..3_000_000);
+            let duration = self.faults.micros(50_000..3_000_000);
             if let Host { agent: Some(_), is_paused, .. } = &mut self.control.hosts[host] {
                 *is_paused = true;
                 self.stats.paused_agents += 1;
-                self.after_if_agent_runs(micros, host, move |world| world.resume_agent(host));
+                self.after_if_agent_runs(duration, host, move |world| world.resume_agent(host));
             }
         }
 
@@ -101,27 +105,27 @@ impl ClusterSim {
         if self.happens(faults.isolate) {
             self.stats.partitions += 1;
             let host = self.random_host();
-            let micros = self.faults.range(100_000..6_000_000);
+            let duration = self.faults.micros(100_000..6_000_000);
             match self.faults.below(20) {
-                0..4 => self.block_outgoing(host, micros),
-                4..7 => self.block_incoming(host, micros),
-                _ => self.isolate(host, micros),
+                0..4 => self.block_outgoing(host, duration),
+                4..7 => self.block_incoming(host, duration),
+                _ => self.isolate(host, duration),
             }
         }
 
         if self.happens(faults.close_channel) {
             self.stats.closed_channels += 1;
             let host = self.random_host();
-            let micros = self.faults.range(500_000..8_000_000);
+            let duration = self.faults.micros(500_000..8_000_000);
             let closed = &mut self.control.hosts[host];
-            let until = self.now.plus(micros);
+            let until = self.now.plus_span(duration);
 
             match self.faults.below(10) {
                 0..4 => closed.datagrams_closed_until = until,
                 4..7 => closed.agent_port_closed_until = until,
                 _ => {
                     closed.only_datagrams_until = until;
-                    self.block_incoming(host, micros);
+                    self.block_incoming(host, duration);
                 }
             }
         }
@@ -134,43 +138,43 @@ impl ClusterSim {
         }
     }
 
-    fn block_outgoing(&mut self, host: usize, micros: u64) {
+    fn block_outgoing(&mut self, host: usize, duration: Duration) {
         let others = (0..self.host_count).filter(|other| *other != host);
         for other in others {
-            self.block_for(host, other, micros);
+            self.block_for(host, other, duration);
         }
     }
 
-    fn block_incoming(&mut self, host: usize, micros: u64) {
+    fn block_incoming(&mut self, host: usize, duration: Duration) {
         let others = (0..self.host_count).filter(|other| *other != host);
         for other in others {
-            self.block_for(other, host, micros);
+            self.block_for(other, host, duration);
         }
     }
 
-    pub(super) fn isolate(&mut self, host: usize, micros: u64) {
-        self.block_outgoing(host, micros);
-        self.block_incoming(host, micros);
+    pub(super) fn isolate(&mut self, host: usize, duration: Duration) {
+        self.block_outgoing(host, duration);
+        self.block_incoming(host, duration);
     }
 
     /// Interrupts the traffic between two hosts for 100 ms, several times.
     fn flap(&mut self, host: usize, other: usize, times: u64) {
         if times > 0 && !self.healed {
-            self.block_for(host, other, 100_000);
-            self.block_for(other, host, 100_000);
-            self.after(200_000, move |world| world.flap(host, other, times - 1));
+            self.block_for(host, other, Duration::from_millis(100));
+            self.block_for(other, host, Duration::from_millis(100));
+            self.after(Duration::from_millis(200), move |world| world.flap(host, other, times - 1));
         }
     }
 
     /// Cuts the power of a host and everything on it, for this time.
-    pub(super) fn cut_host_power(&mut self, host: usize, micros: u64) {
+    pub(super) fn cut_host_power(&mut self, host: usize, duration: Duration) {
         if std::mem::take(&mut self.control.hosts[host].is_up) {
             self.trace(|| format!("h{host} loses power"));
             self.kill_agent(host);
             for node in self.nodes_on(host) {
                 self.cut_power(node);
             }
-            self.after(micros, move |world| world.start_host(host));
+            self.after(duration, move |world| world.start_host(host));
         }
     }
 
@@ -193,14 +197,14 @@ impl ClusterSim {
     /// tell the standby that its catalog is old.
     pub(super) fn advance_forced_scenario(&mut self) {
         let Some(began) = self.control.plan.forced_at else { return };
-        let elapsed = self.now.since(began);
+        let elapsed = self.now.span_since(began);
         let has_witnesses = self.plan.seed % 2 == 1;
         let coordinator_host = 0;
         let standby_host = 1;
 
         match self.control.forced_scenario {
-            ForcedScenario::Waiting if elapsed > 0 => {
-                self.isolate(standby_host, 5_000_000);
+            ForcedScenario::Waiting if !elapsed.is_zero() => {
+                self.isolate(standby_host, Duration::from_secs(5));
                 let avoids_standby = |shard: &usize| {
                     self.shards[*shard]
                         .nodes
@@ -212,7 +216,7 @@ impl ClusterSim {
                     DATA_SHARDS.into_iter().find(avoids_standby).unwrap_or(DATA_SHARDS.start);
                 self.control.forced_scenario = ForcedScenario::StandbyIsolated(shard);
             }
-            ForcedScenario::StandbyIsolated(shard) if elapsed > 1_500_000 => {
+            ForcedScenario::StandbyIsolated(shard) if elapsed > Duration::from_millis(1_500) => {
                 self.control.forced_scenario = ForcedScenario::MirrorKilled(shard);
                 let primary = self.primary(shard);
                 let mirror = self.shards[shard].nodes.clone().find(|node| Some(*node) != primary);
@@ -222,12 +226,12 @@ impl ClusterSim {
                     self.kill(mirror);
                 }
             }
-            ForcedScenario::MirrorKilled(shard) if elapsed > 4_500_000 => {
+            ForcedScenario::MirrorKilled(shard) if elapsed > Duration::from_millis(4_500) => {
                 self.control.forced_scenario = ForcedScenario::CoordinatorLost(shard);
-                self.cut_host_power(coordinator_host, 14_000_000);
+                self.cut_host_power(coordinator_host, Duration::from_secs(14));
                 for node in CATALOG_NODES.end..self.nodes.len() {
                     if !has_witnesses && self.nodes[node].host != standby_host {
-                        self.pause(node, Pause::Process, 14_000_000);
+                        self.pause(node, Pause::Process, Duration::from_secs(14));
                     }
                 }
             }

@@ -6,7 +6,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::ConfigVersion;
 use outrigger_replica::Role;
-use outrigger_wal::Lsn;
+use outrigger_wal::{Lsn, Micros};
 
 use super::ClusterSim;
 use crate::world::{ProcessId, instance};
@@ -20,8 +20,8 @@ impl ClusterSim {
     ) {
         if self.control.instances.iter().any(|instance| instance.address == address) {
             let from = self.process_id(coordinator);
-            for micros in self.network.datagram_arrivals() {
-                self.after(micros, move |world| world.deliver_heartbeat_request(from, request));
+            for delay in self.network.datagram_arrivals() {
+                self.after(delay, move |world| world.deliver_heartbeat_request(from, request));
             }
         }
     }
@@ -44,8 +44,8 @@ impl ClusterSim {
         } else if self.can_reach(host, from_host) {
             // The host reports that no process listens on the port.
             let refused = Input::ConnectionRefused { instance: request.to };
-            let micros = self.network.delay();
-            self.after_if_alive(micros, from, move |world| {
+            let delay = self.network.delay();
+            self.after_if_alive(delay, from, move |world| {
                 world.deliver_to_coordinator(from.node, refused);
             });
         }
@@ -81,11 +81,12 @@ impl ClusterSim {
                 applied: core.applied(),
             }),
             oldest_write_micros: None,
-            stream_age_micros: heard_at.map(|heard_at| clock.node_now(self.now).since(heard_at)),
+            stream_age_micros: heard_at
+                .map(|heard_at| micros_between(heard_at, clock.node_now(self.now))),
             probe_age_micros: Some(
-                own.disk_hangs_since.map_or(1_000, |since| self.now.since(since)),
+                own.disk_hangs_since.map_or(1_000, |since| micros_between(since, self.now)),
             ),
-            recovering_at: own.opening_since.map(|since| Lsn(self.now.since(since) / 10)),
+            recovering_at: own.opening_since.map(|since| Lsn(micros_between(since, self.now) / 10)),
             flapping: flapping.map(|(replica, attempts)| FlappingReplica { replica, attempts }),
             liveness_counter: own.liveness_counter(self.now),
             free_mib: None,
@@ -108,8 +109,8 @@ impl ClusterSim {
             return;
         }
 
-        for micros in self.network.datagram_arrivals() {
-            self.after_if_alive(micros, to, move |world| {
+        for delay in self.network.datagram_arrivals() {
+            self.after_if_alive(delay, to, move |world| {
                 if world.can_reach(host, to_host) {
                     let input = Input::Heartbeat { from: instance(node), heartbeat };
                     world.deliver_to_coordinator(to.node, input);
@@ -117,4 +118,9 @@ impl ClusterSim {
             });
         }
     }
+}
+
+/// Returns an age in the unit in which a heartbeat carries it.
+fn micros_between(earlier: Micros, later: Micros) -> u64 {
+    u64::try_from(later.span_since(earlier).as_micros()).unwrap_or(u64::MAX)
 }

@@ -5,6 +5,7 @@
 //! replica that is in sync.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_cluster::{AgentInput, Dbid, DesiredState, ExitCause, InstanceSpec};
 use outrigger_replica::Input as CoreInput;
@@ -114,21 +115,21 @@ impl ClusterSim {
         }
 
         self.control.instances[node].opening_since = Some(self.now);
-        let micros = if self.happens(100) { 200_000..1_500_000 } else { 3_000..80_000 };
-        let micros = self.rng.range(micros);
-        self.run_process(node, micros, Self::open_replica);
+        let opening_micros = if self.happens(100) { 200_000..1_500_000 } else { 3_000..80_000 };
+        let delay = self.rng.micros(opening_micros);
+        self.run_process(node, delay, Self::open_replica);
         AgentInput::Started { dbid: dbid(node), pid }
     }
 
     /// Lets a new process reach the end of its first task after a while, unless it exits before.
-    fn run_process(&mut self, node: usize, micros: u64, finish: fn(&mut Self, usize)) {
+    fn run_process(&mut self, node: usize, delay: Duration, finish: fn(&mut Self, usize)) {
         let started = &mut self.control.instances[node];
         started.duplicate_incarnation = None;
         started.had_duplicate = false;
         self.nodes[node].state = NodeState::Up;
 
         let process = self.process_id(node);
-        self.after(micros, move |world| {
+        self.after(delay, move |world| {
             if world.process_id(node) == process {
                 finish(world, node);
             }
@@ -172,10 +173,10 @@ impl ClusterSim {
         rebuilt.is_rebuilding = true;
         rebuilt.is_partly_rebuilt = true;
 
-        let micros = self.rng.range(20_000..600_000);
-        self.run_process(node, micros, Self::finish_rebuild);
+        let delay = self.rng.micros(20_000..600_000);
+        self.run_process(node, delay, Self::finish_rebuild);
         if self.happens(self.control.plan.faults.kill_rebuild) {
-            self.kill_later(node, micros / 2);
+            self.kill_later(node, delay / 2);
         }
         true
     }
@@ -219,8 +220,8 @@ impl ClusterSim {
         exited.coordinator_link = CoordinatorLink::default();
 
         if exit != Exit::PowerCut {
-            let micros = self.rng.range(100..3_000);
-            self.after(micros, move |world| world.notify_agent(node, exit));
+            let delay = self.rng.micros(100..3_000);
+            self.after(delay, move |world| world.notify_agent(node, exit));
         }
     }
 
@@ -229,7 +230,8 @@ impl ClusterSim {
         // An agent that starts later finds the running processes itself.
         let Some(agent) = &self.control.hosts[host].agent else { return };
         if self.control.hosts[host].is_paused {
-            return self.after(100_000, move |world| world.notify_agent(node, exit));
+            return self
+                .after(Duration::from_millis(100), move |world| world.notify_agent(node, exit));
         }
         if self.is_up(node) {
             return;

@@ -22,6 +22,7 @@ mod votes;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use outrigger_cluster::{DesiredState, Input};
 use outrigger_replica::{Action, Event as CoreEvent, LinkId, Role};
@@ -48,12 +49,12 @@ const SPARE_NODE: usize = 6;
 pub fn run_cluster(plan: ClusterPlan) -> Outcome {
     let mut world = ClusterSim::new(plan);
     for host in 0..world.host_count {
-        let micros = world.rng.range(0..50_000);
-        world.after(micros, move |world| world.start_agent(host));
+        let delay = world.rng.micros(0..50_000);
+        world.after(delay, move |world| world.start_agent(host));
     }
 
-    world.after(300_000, ClusterSim::run_operator);
-    world.run_with_faults(2_000_000);
+    world.after(Duration::from_millis(300), ClusterSim::run_operator);
+    world.run_with_faults(Duration::from_secs(2));
     world.survive_dead_host();
     world.heal();
     world.converge();
@@ -63,7 +64,7 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
 
     if !Cluster::must_converge(&world) {
         // The safety properties still hold, and a forced activation may finish only now.
-        world.run_millis(8_000);
+        world.run_for(Duration::from_secs(8));
     }
     world.finish()
 }
@@ -103,7 +104,7 @@ impl Cluster {
 }
 
 impl ControlPlane for Cluster {
-    const CONVERGE_MICROS: u64 = 90_000_000;
+    const CONVERGE_TIMEOUT: Duration = Duration::from_secs(90);
 
     fn request(world: &mut ClusterSim, node: usize, request: Action) {
         if CATALOG_NODES.contains(&node) {
@@ -153,8 +154,8 @@ impl ControlPlane for Cluster {
     }
 
     fn cut_power(world: &mut ClusterSim, host: usize) {
-        let micros = world.faults.range(100_000..4_000_000);
-        world.cut_host_power(host, micros);
+        let duration = world.faults.micros(100_000..4_000_000);
+        world.cut_host_power(host, duration);
     }
 
     fn heal(world: &mut ClusterSim) {
@@ -167,7 +168,9 @@ impl ControlPlane for Cluster {
             world.create_runtime(node);
         } else {
             let process = world.process_id(node);
-            world.after_if_alive(1_000, process, move |world| world.update_coordinator_link(node));
+            world.after_if_alive(Duration::from_millis(1), process, move |world| {
+                world.update_coordinator_link(node)
+            });
         }
     }
 

@@ -74,8 +74,8 @@ impl ClusterSim {
             self.stats.operation_kills += 1;
             // The short delays fall between the records of the step, the long ones into its wait.
             let longest = if self.faults.chance(700) { 10_000 } else { 500_000 };
-            let micros = self.faults.range(0..longest);
-            self.kill_later(coordinator, micros);
+            let delay = self.faults.micros(0..longest);
+            self.kill_later(coordinator, delay);
         }
     }
 

@@ -5,6 +5,7 @@
 //! quorum client in the standby's process, and the start of a coordinator to its agent.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_cluster::admin::{
     Answer, ClusterSpec, LossPolicy, RecoverMode, ReplicaPlan, Request, Task,
@@ -56,17 +57,20 @@ pub(super) struct Operator {
 
 impl ClusterSim {
     pub(super) fn run_operator(&mut self) {
-        let micros = self.faults.range(150_000..450_000);
-        self.after(micros, Self::run_operator);
+        let delay = self.faults.micros(150_000..450_000);
+        self.after(delay, Self::run_operator);
         if self.control.plan.is_unattended && self.shards[1].commits > 0 {
             return;
         }
         let Some(node) = self.serving_coordinator() else {
             let since = *self.control.operator.no_coordinator_since.get_or_insert(self.now);
-            let timeout =
-                if self.healed { 2_000_000 } else { self.faults.range(500_000..4_000_000) };
-            if self.now.since(since) > timeout {
-                self.restore_coordinator(self.now.since(since));
+            let timeout = if self.healed {
+                Duration::from_secs(2)
+            } else {
+                self.faults.micros(500_000..4_000_000)
+            };
+            if self.now.span_since(since) > timeout {
+                self.restore_coordinator(self.now.span_since(since));
             }
             return;
         };
@@ -103,7 +107,8 @@ impl ClusterSim {
             }
         }
 
-        let due = self.now.since(self.control.operator.last_recovery) > 1_500_000;
+        let due =
+            self.now.span_since(self.control.operator.last_recovery) > Duration::from_millis(1_500);
         if (self.healed && due) || self.faults.chance(150) {
             self.control.operator.last_recovery = self.now;
             let mode = match self.faults.below(10) {
@@ -261,7 +266,7 @@ impl ClusterSim {
     }
 
     /// Restarts the coordinator or activates the standby when no coordinator serves.
-    fn restore_coordinator(&mut self, absent_micros: u64) {
+    fn restore_coordinator(&mut self, absence: Duration) {
         for node in CATALOG_NODES {
             if !self.is_up(node) && (self.healed || self.faults.chance(500)) {
                 self.start_catalog_node(node);
@@ -273,7 +278,7 @@ impl ClusterSim {
             return;
         }
 
-        if (self.healed && absent_micros >= 8_000_000) || self.happens(350) {
+        if (self.healed && absence >= Duration::from_secs(8)) || self.happens(350) {
             self.activate_random();
         }
     }
@@ -283,7 +288,7 @@ impl ClusterSim {
         let host = self.nodes[node].host;
         if self.control.hosts[host].agent.is_some() && !self.control.hosts[host].is_paused {
             self.post_to_agent(
-                1_000,
+                Duration::from_millis(1),
                 host,
                 AgentRequest::SetRunning { dbid: dbid(node), up: true },
             );
@@ -335,8 +340,8 @@ impl ClusterSim {
 
         if self.happens(500) {
             // The coordinator can crash before it has recorded anything.
-            let micros = self.faults.range(0..20_000);
-            self.kill_later(node, micros);
+            let delay = self.faults.micros(0..20_000);
+            self.kill_later(node, delay);
         }
 
         // A log of equal length can have another history, from a coordinator that was forced

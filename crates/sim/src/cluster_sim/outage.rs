@@ -1,6 +1,8 @@
 //! The phase in which one host of a cluster stays dead, the disk of a voter may be slow, and the
 //! rest must commit.
 
+use std::time::Duration;
+
 use outrigger_replica::voters::{Acceptor, VoterFile};
 
 use super::{ClusterSim, DATA_SHARDS};
@@ -29,15 +31,15 @@ impl ClusterSim {
 
         if self.can_have_coordinator() {
             self.stats.dead_hosts += 1;
-            self.cut_host_power(host, 0);
+            self.cut_host_power(host, Duration::ZERO);
             self.heal();
 
             // A slow vote matters most when no operator repeats a takeover that it delays.
             let has_takeover = self.control.plan.takeover_millis.is_some();
             if self.faults.chance(if has_takeover { 800 } else { 400 }) {
                 let slow = (host + 1 + self.faults.index(self.host_count - 1)) % self.host_count;
-                let micros = self.faults.range(100_000..2_500_000);
-                self.slow_down_voter(slow, micros, 5_000_000);
+                let save_time = self.faults.micros(100_000..2_500_000);
+                self.slow_down_voter(slow, save_time, Duration::from_secs(5));
             }
 
             self.demand_progress();

@@ -1,6 +1,8 @@
 //! The parameters of a run of a cluster: hosts, fault rates and scenarios. They are drawn from the
 //! seed.
 
+use std::time::Duration;
+
 use outrigger_replica::Rules;
 use outrigger_wal::Micros;
 
@@ -185,7 +187,7 @@ impl ClusterPlan {
             plan.voters = hosts;
             plan.has_restored_standby = false;
             plan.forced_at = Some(Micros(rng.range(3_000_000..5_000_000)));
-            plan.world.fault_micros = 24_000_000;
+            plan.world.fault_phase = Duration::from_secs(24);
             plan.world.faults.crash_open = 0;
         } else if rng.chance(40) {
             // Nobody helps the cluster back after its reboots.
@@ -197,7 +199,7 @@ impl ClusterPlan {
             plan.hosts = 3;
             plan.voters = 3;
             plan.takeover_millis = Some(300);
-            plan.world.fault_micros = 16_000_000;
+            plan.world.fault_phase = Duration::from_secs(16);
             plan.has_restored_voter = true;
         } else {
             plan.draw_periodic_faults(rng);
@@ -269,7 +271,7 @@ impl ClusterPlan {
 fn draw_world(seed: u64, rng: &mut Rng) -> Plan {
     let mut world = Plan::quiet(seed, 2);
     world.retain_whole_log();
-    world.fault_micros = rng.range(8_000_000..22_000_000);
+    world.fault_phase = rng.micros(8_000_000..22_000_000);
     world.tick_micros = 100_000;
     world.clients = 1 + rng.index(2);
     world.think_micros = 2_000..rng.range(15_000..90_000);

@@ -3,6 +3,8 @@
 //! A snapshot is restored only if something is left that shows its age: another voter, a control
 //! file on the host, or a recorded durable floor. Without any of them no rule can prevent a loss.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outrigger_replica::voters::{Acceptor, VoterFile};
 use outrigger_replica::{ControlFile, MemorySlots};
@@ -73,7 +75,7 @@ impl ClusterSim {
         let Some(snapshot) = &self.control.snapshots.agent else {
             if self.serving_coordinator() == Some(0) && self.shards[1].commits > 0 {
                 self.take_agent_snapshot(2);
-                self.cut_host_power(0, 4_000_000);
+                self.cut_host_power(0, Duration::from_secs(4));
             }
             return;
         };
@@ -81,7 +83,7 @@ impl ClusterSim {
         let epoch = self.shards[0].config.epoch.number;
         let is_known = self.instances_epoch(2) == epoch && epoch > snapshot.vote.promised().number;
         if is_known && self.serving_coordinator() == Some(1) && !self.control.hosts[0].is_up {
-            self.isolate(1, 8_000_000);
+            self.isolate(1, Duration::from_secs(8));
             self.restore_agent();
             self.control.plan.has_restored_voter = false;
         }
@@ -148,15 +150,15 @@ impl ClusterSim {
 
         // The catalog records the progress of the shards, and the voters learn its commit LSN.
         self.start_clients();
-        self.run_millis(4_000);
+        self.run_for(Duration::from_secs(4));
         self.dead.insert(coordinator);
         self.kill(coordinator);
         self.roll_back(snapshot);
         self.stats.restored_standbys += 1;
         self.start_catalog_node(standby);
-        self.run_millis(1_000);
+        self.run_for(Duration::from_secs(1));
         self.activate(standby, false);
-        self.run_millis(1_500);
+        self.run_for(Duration::from_millis(1_500));
         self.dead.clear();
         self.start_catalog_node(coordinator);
         self.converge();

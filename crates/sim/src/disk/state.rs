@@ -4,6 +4,7 @@
 //! exactly what had taken effect when it was submitted. [`super::crash`] handles crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_wal::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId, OpId};
@@ -99,7 +100,7 @@ impl DiskState {
         }
 
         let pending = PendingOp {
-            due: self.now.plus(self.latency(&io)),
+            due: self.now.plus_span(self.latency(&io)),
             stamp: self.next_stamp(),
             fails: self.draw_fault(&io),
             snapshot: self.snapshot_for_sync(&io),
@@ -205,7 +206,7 @@ impl DiskState {
         self.stamp
     }
 
-    fn latency(&mut self, io: &DiskOp) -> u64 {
+    fn latency(&mut self, io: &DiskOp) -> Duration {
         let latency = &self.options.latency;
         let range = match io {
             DiskOp::Write { dsync: true, .. } | DiskOp::Sync(_) | DiskOp::SyncDir(_) => {
@@ -218,11 +219,11 @@ impl DiskState {
             DiskOp::Create(_) | DiskOp::Rename(..) | DiskOp::Remove(_) => &latency.name_micros,
         };
 
-        let micros = self.rng.range(range.clone());
+        let usual = self.rng.micros(range.clone());
         if self.rng.chance(latency.slow_per_mille) {
-            return micros.saturating_add(self.rng.range(latency.slow_micros.clone()));
+            return usual + self.rng.micros(latency.slow_micros.clone());
         }
-        micros
+        usual
     }
 
     fn draw_fault(&mut self, io: &DiskOp) -> bool {

@@ -2,13 +2,15 @@
 //!
 //! Some nodes still hear such a primary, so the group commits again only if it steps down.
 
+use std::time::Duration;
+
 use outrigger_replica::{HostFault, Input};
 
 use super::GroupSim;
 use crate::disk::Latency;
 
-/// The time in which another primary has to commit, in simulated milliseconds.
-const REPLACE_MILLIS: u64 = 15_000;
+/// The time in which another primary has to commit.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl GroupSim {
     /// Impairs the primary of a group that has converged, if all of its voters hold the data.
@@ -20,7 +22,7 @@ impl GroupSim {
         let is_whole =
             voters >= 3 && config.copies() == voters && config.required_copies() * 2 > voters;
         let Some(primary) = self.primary(0).filter(|_| is_whole) else { return };
-        let lasting = 2 * REPLACE_MILLIS * 1_000;
+        let lasting = 2 * REPLACE_TIMEOUT;
         let fault = match self.faults.below(3) {
             0 if voters > 3 => {
                 // Only one mirror still reaches a majority, and that one hears the primary.
@@ -39,7 +41,9 @@ impl GroupSim {
                 "cannot be reached"
             }
             _ => {
-                let latency = Latency { sync_micros: lasting..lasting + 1, ..Latency::default() };
+                let hang_micros = u64::try_from(lasting.as_micros()).unwrap_or(u64::MAX);
+                let latency =
+                    Latency { sync_micros: hang_micros..hang_micros + 1, ..Latency::default() };
                 self.nodes[primary].disk.set_latency(latency);
                 "has a hung disk"
             }
@@ -50,7 +54,7 @@ impl GroupSim {
             sim.primary(0).is_some_and(|new| new != primary && sim.is_serving(new))
                 && !sim.is_serving(primary)
         };
-        if !self.run_while(REPLACE_MILLIS, |sim| !is_replaced(sim)) {
+        if !self.run_while(REPLACE_TIMEOUT, |sim| !is_replaced(sim)) {
             self.record_violation(format!("the primary n{primary} {fault}, and is not replaced"));
         }
     }

@@ -1,6 +1,8 @@
 //! Changes of a group's members. The administrator begins one at a time, and every node that serves
 //! as primary continues it with the production decisions.
 
+use std::time::Duration;
+
 use outrigger_net::ReplicaKind;
 use outrigger_replica::voters::{
     Acceptor, Input, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member,
@@ -33,7 +35,7 @@ pub(super) enum MemberChange {
 
 impl GroupSim {
     pub(super) fn change_members(&mut self) {
-        self.after(50_000, Self::change_members);
+        self.after(Duration::from_millis(50), Self::change_members);
         if self.control.change.is_none() && self.happens(self.control.change_per_mille) {
             let change = self.begin_member_change();
             self.trace(|| format!("the members change: {change:?}"));

@@ -8,6 +8,8 @@ mod lasting_faults;
 mod members;
 mod rollback;
 
+use std::time::Duration;
+
 use outrigger_net::{Copies, MinInSync, ReplicaKind, ShardConfig};
 use outrigger_replica::voters::{
     Acceptor, Action, Event, Input, QuorumClient, QuorumOptions, RegisterValue, Voter, VoterFile,
@@ -23,7 +25,7 @@ use crate::world::{
 };
 
 /// The interval at which a node measures the silence of its primary.
-const WATCH_MICROS: u64 = 20_000;
+const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of nodes that can be added to a group in one run.
 const SPARE_NODES: usize = 3;
 
@@ -76,8 +78,8 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
     let has_rollback = plan.has_rollback;
     let mut world = GroupSim::new(plan);
     world.start_all();
-    world.after(200_000, GroupSim::change_members);
-    world.run_with_faults(200_000);
+    world.after(Duration::from_millis(200), GroupSim::change_members);
+    world.run_with_faults(Duration::from_millis(200));
     let primary = world.node_of(world.newest_config().primary);
     world.survive_dead_nodes(primary, GroupSim::has_live_majority);
     world.heal();
@@ -120,7 +122,7 @@ fn first_address(node: usize) -> String {
 impl ControlPlane for Group {
     fn request(world: &mut GroupSim, node: usize, request: outrigger_replica::Action) {
         if let Some(input) = quorum_input(node, request) {
-            world.send_to_quorum(50, world.process_id(node), input);
+            world.send_to_quorum(Duration::from_micros(50), world.process_id(node), input);
         }
     }
 
@@ -169,8 +171,10 @@ impl ControlPlane for Group {
             QuorumClient::new(CLUSTER, instance(node), &known.voters, options, rules, seed, now);
         world.control.nodes[node].quorum = Some(quorum);
         world.open_voter(node, world.control.nodes[node].acceptor().clone());
-        world.send_to_quorum(0, world.process_id(node), Input::Read);
-        world.after_if_alive(0, world.process_id(node), move |world| world.watch_primary(node));
+        world.send_to_quorum(Duration::ZERO, world.process_id(node), Input::Read);
+        world.after_if_alive(Duration::ZERO, world.process_id(node), move |world| {
+            world.watch_primary(node)
+        });
     }
 
     fn on_exit(world: &mut GroupSim, node: usize, exit: Exit) {
@@ -253,7 +257,7 @@ impl GroupSim {
 
     fn watch_primary(&mut self, node: usize) {
         let process = self.process_id(node);
-        self.after_if_alive(WATCH_MICROS, process, move |world| world.watch_primary(node));
+        self.after_if_alive(WATCH_INTERVAL, process, move |world| world.watch_primary(node));
         if !self.is_paused(node) {
             self.report_primary_silence(node);
             self.step_quorum(node, Input::Tick);
@@ -296,7 +300,9 @@ impl GroupSim {
         let unreachable = Input::Unreachable(request.voter);
         match host {
             Some(host) => self.send_to_voter(node, host, request),
-            None => self.send_to_quorum(1_000, self.process_id(node), unreachable),
+            None => {
+                self.send_to_quorum(Duration::from_millis(1), self.process_id(node), unreachable)
+            }
         }
     }
 

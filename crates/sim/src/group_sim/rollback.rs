@@ -4,11 +4,13 @@
 //! Commits that no voter has saved yet cannot be protected, so this is a scenario after a run and
 //! not one of its random faults.
 
+use std::time::Duration;
+
 use super::GroupSim;
 
-/// The time limit for the voters to save the commit LSN, in simulated milliseconds. A voter whose
-/// disk was slow a moment ago pauses for longer than a second.
-const SAVE_MILLIS: u64 = 12_000;
+/// The time limit for the voters to save the commit LSN. A voter whose disk was slow a moment ago
+/// pauses for longer than a second.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl GroupSim {
     /// Rolls back one replica of a group that has converged. It must not serve, and the group must
@@ -23,7 +25,7 @@ impl GroupSim {
         let vote = self.control.nodes[node].acceptor().clone();
         let before = committed_end(self);
         self.start_clients();
-        self.run_while(5_000, |sim| committed_end(sim) == before);
+        self.run_while(Duration::from_secs(5), |sim| committed_end(sim) == before);
         self.are_clients_stopped = true;
         let is_unsaved = |sim: &Self| {
             let voters = sim.newest_value(sim.present_nodes()).map(|value| &value.voters);
@@ -33,8 +35,8 @@ impl GroupSim {
                     && vote.commit().lsn < committed_end(sim)
             })
         };
-        self.run_millis(200);
-        if !self.run_while(SAVE_MILLIS, is_unsaved) {
+        self.run_for(Duration::from_millis(200));
+        if !self.run_while(SAVE_TIMEOUT, is_unsaved) {
             return self.record_violation("the voters do not save the commit LSN");
         }
         for other in self.present_nodes().collect::<Vec<_>>() {
@@ -51,7 +53,7 @@ impl GroupSim {
                 self.dead.remove(&other);
             }
         }
-        self.run_millis(2_500);
+        self.run_for(Duration::from_millis(2_500));
         self.dead.clear();
         self.heal();
         self.start_clients();

@@ -12,7 +12,7 @@ mod steps;
 mod world;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use outrigger_replica::Rules;
 use stateright::{Checker, HasDiscoveries, Model, Property};
@@ -75,8 +75,8 @@ pub struct Exploration {
     pub depth: usize,
     /// Whether all states within the bounds were explored.
     pub exhaustive: bool,
-    /// The duration in seconds.
-    pub seconds: f64,
+    /// How long the exploration took.
+    pub elapsed: Duration,
     /// The violated property and the steps that lead to it, each with its state.
     pub violation: Option<(String, Vec<String>)>,
     /// The events that happened.
@@ -129,7 +129,7 @@ pub fn explore(
         steps: checker.state_count(),
         depth: checker.max_depth(),
         exhaustive: checker.state_count() < steps && violation.is_none(),
-        seconds: began.elapsed().as_secs_f64(),
+        elapsed: began.elapsed(),
         violation,
         coverage,
     }

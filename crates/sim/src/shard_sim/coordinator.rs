@@ -5,6 +5,8 @@
 //! can still send configurations that only it has recorded. Replicas that know its successor must
 //! refuse them (S0).
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
 use outrigger_replica::Action;
 use outrigger_wal::Lsn;
@@ -50,9 +52,9 @@ impl ShardSim {
 
         if self.control.store.is_busy() && !self.control.is_deciding {
             self.control.is_deciding = true;
-            let micros = self.network.rng.range(200..30_000);
+            let delay = self.network.rng.micros(200..30_000);
             let epoch = self.control.store.epoch;
-            self.after(micros, move |world| {
+            self.after(delay, move |world| {
                 if epoch == world.control.store.epoch && !world.control.is_down {
                     world.control.is_deciding = false;
                     world.decide();
@@ -87,7 +89,7 @@ impl ShardSim {
 
     pub(super) fn repeat_broadcast(&mut self) {
         self.publish([]);
-        self.after(300_000, Self::repeat_broadcast);
+        self.after(Duration::from_millis(300), Self::repeat_broadcast);
     }
 
     fn send_recorded_config(&mut self, node: usize) {
@@ -114,8 +116,8 @@ impl ShardSim {
         if !self.control.is_down {
             self.control.is_down = true;
             self.trace(|| "the coordinator crashes".to_owned());
-            let micros = self.faults.range(5_000..900_000);
-            self.after(micros, Self::restart_coordinator);
+            let delay = self.faults.micros(5_000..900_000);
+            self.after(delay, Self::restart_coordinator);
         }
     }
 
@@ -150,8 +152,8 @@ impl ShardSim {
         let recent = &lost[lost.len().saturating_sub(2)..];
         let Some(deposed) = self.faults.pick(recent).cloned() else { return };
 
-        let micros = self.faults.range(0..20_000);
-        self.after(micros, move |world| {
+        let delay = self.faults.micros(0..20_000);
+        self.after(delay, move |world| {
             let known = world.core(node).map(|core| core.control().coordinator_epoch);
             if known > Some(deposed.coordinator_epoch) {
                 world.stats.deposed_configs += 1;

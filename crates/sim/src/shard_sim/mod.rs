@@ -13,6 +13,7 @@ mod script;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use outrigger_net::ShardConfig;
 use outrigger_replica::{Action, SwitchoverRequest};
@@ -47,9 +48,9 @@ pub struct ScriptedCoordinator {
 impl ControlPlane for ScriptedCoordinator {
     fn request(world: &mut ShardSim, node: usize, request: Action) {
         let request = Rc::new(request);
-        for micros in world.network.datagram_arrivals() {
+        for delay in world.network.datagram_arrivals() {
             let request = Rc::clone(&request);
-            world.after(micros, move |world| world.handle_request(node, &request));
+            world.after(delay, move |world| world.handle_request(node, &request));
         }
     }
 
@@ -121,7 +122,7 @@ impl ShardSim {
     /// Starts all nodes and the coordinator.
     pub fn start(&mut self) {
         self.start_all();
-        self.after(300_000, Self::repeat_broadcast);
+        self.after(Duration::from_millis(300), Self::repeat_broadcast);
     }
 
     /// Runs the plan to its end: a phase with faults, one in which some nodes stay dead, and one
@@ -129,8 +130,8 @@ impl ShardSim {
     #[must_use]
     pub fn run(mut self) -> Outcome {
         self.start();
-        self.after(200_000, Self::check_primary);
-        self.run_with_faults(200_000);
+        self.after(Duration::from_millis(200), Self::check_primary);
+        self.run_with_faults(Duration::from_millis(200));
         self.survive_dead_nodes(self.primary(0), |_| true);
         self.heal();
         self.converge();

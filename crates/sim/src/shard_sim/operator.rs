@@ -1,6 +1,8 @@
 //! The decisions that a failure detector or an operator would take: promotions, switchovers,
 //! excluded replicas and accepted losses.
 
+use std::time::Duration;
+
 use outrigger_replica::{Input, Rule, SwitchoverRequest};
 use outrigger_wal::Epoch;
 
@@ -37,8 +39,8 @@ impl ShardSim {
 
     /// Promotes another replica if the primary does not serve, or sometimes if it is only stalled.
     pub(super) fn check_primary(&mut self) {
-        let micros = self.faults.range(150_000..400_000);
-        self.after(micros, Self::check_primary);
+        let delay = self.faults.micros(150_000..400_000);
+        self.after(delay, Self::check_primary);
         for node in 0..self.nodes.len() {
             if self.healed && self.config().is_excluded(instance(node)) {
                 self.set_excluded(node, false);
@@ -58,8 +60,8 @@ impl ShardSim {
             self.control.last_served = self.now;
         }
 
-        let timeout = if self.healed { 4_000_000 } else { 700_000 };
-        if self.now.since(self.control.last_served) > timeout && !self.happens(300) {
+        let timeout = if self.healed { Duration::from_secs(4) } else { Duration::from_millis(700) };
+        if self.now.span_since(self.control.last_served) > timeout && !self.happens(300) {
             self.promote_random();
         }
     }
@@ -72,9 +74,9 @@ impl ShardSim {
         if let Some((old, new)) = old.zip(new)
             && self.faults.chance(200)
         {
-            let micros = self.faults.range(50_000..1_000_000);
-            self.block_for(self.outside_host(), old, micros);
-            self.block_for(new, old, micros);
+            let duration = self.faults.micros(50_000..1_000_000);
+            self.block_for(self.outside_host(), old, duration);
+            self.block_for(new, old, duration);
         }
     }
 

@@ -1,5 +1,7 @@
 //! What a scripted test can see of a shard, and the steps that only a script takes.
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
 use outrigger_replica::{HostFault, Input, SwitchoverRequest};
 use outrigger_wal::format::{Block, COMPRESSION_NONE};
@@ -157,10 +159,11 @@ impl ShardSim {
         self.network.blocked.remove(&(from, to));
     }
 
-    /// Cuts every connection. Both ends learn of it within `micros` microseconds.
-    pub fn cut_all_connections(&mut self, micros: u64) {
+    /// Cuts every connection. Both ends learn of it within this time.
+    pub fn cut_all_connections(&mut self, notice: Duration) {
+        let longest_micros = u64::try_from(notice.as_micros()).unwrap_or(u64::MAX);
         for connection in self.network.open_connections() {
-            self.cut(connection, 0..micros.max(1));
+            self.cut(connection, 0..longest_micros.max(1));
         }
     }
 }

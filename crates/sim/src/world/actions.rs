@@ -73,8 +73,8 @@ impl<C: ControlPlane> World<C> {
         let per_mille = self.plan.faults.kill_segment_change;
         if per_mille > 0 && activity == Some(DiskActivity::SegmentFiles) && self.happens(per_mille)
         {
-            let micros = self.faults.range(0..150);
-            self.kill_later(node, micros);
+            let delay = self.faults.micros(0..150);
+            self.kill_later(node, delay);
         }
     }
 
@@ -111,16 +111,16 @@ impl<C: ControlPlane> World<C> {
             Err(error) => self.record_violation(format!("node {node}: {error}")),
         }
 
-        let micros = self.rng.range(50..2_000);
-        self.after_if_alive(micros, id, move |world| world.finish_applying(node, end));
+        let delay = self.rng.micros(50..2_000);
+        self.after_if_alive(delay, id, move |world| world.finish_applying(node, end));
         let Some(process) = &mut self.nodes[node].process else { return };
 
         if !process.is_checkpointing {
             process.is_checkpointing = true;
-            let micros = self.rng.range(10_000..1_500_000);
-            self.after_if_alive(micros, id, move |world| {
-                let micros = world.rng.range(1_000..20_000);
-                world.after_if_alive(micros, id, move |world| world.finish_checkpoint(node));
+            let delay = self.rng.micros(10_000..1_500_000);
+            self.after_if_alive(delay, id, move |world| {
+                let delay = world.rng.micros(1_000..20_000);
+                world.after_if_alive(delay, id, move |world| world.finish_checkpoint(node));
             });
         }
     }
@@ -174,8 +174,8 @@ impl<C: ControlPlane> World<C> {
         }
 
         let input = Input::LogTruncated(Box::new(truncated.log));
-        let micros = self.rng.range(100..30_000);
-        self.after_if_alive(micros, self.process_id(node), move |world| world.deliver(node, input));
+        let delay = self.rng.micros(100..30_000);
+        self.after_if_alive(delay, self.process_id(node), move |world| world.deliver(node, input));
 
         for (op, result) in truncated.completions {
             self.deliver(node, Input::Io(op, result));

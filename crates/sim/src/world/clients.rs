@@ -7,6 +7,7 @@
 //! again too. The checker verifies the answers.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_replica::{Input, Role};
@@ -126,7 +127,7 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn start_clients(&mut self) {
         self.are_clients_stopped = false;
         for client in 0..self.clients.len() {
-            self.after(10_000, move |world| world.run_client(client));
+            self.after(Duration::from_millis(10), move |world| world.run_client(client));
         }
     }
 
@@ -144,8 +145,8 @@ impl<C: ControlPlane> World<C> {
             return;
         }
 
-        let micros = self.clients[number].rng.range(self.plan.think_micros.clone());
-        self.after(micros, move |world| world.run_client(number));
+        let delay = self.clients[number].rng.micros(self.plan.think_micros.clone());
+        self.after(delay, move |world| world.run_client(number));
         let client = &mut self.clients[number];
 
         // Now and then a client does not wait for its writes, so that a primary that was cut off

@@ -2,6 +2,7 @@
 //! clocks. Corrupt bytes are in `corruption`.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use outrigger_wal::Micros;
 
@@ -19,18 +20,18 @@ impl<C: ControlPlane> World<C> {
         }
 
         let tick = self.plan.tick_micros;
-        let micros = self.faults.range(tick / 2..tick * 3 / 2);
-        self.after(micros, Self::inject_faults);
+        let delay = self.faults.micros(tick / 2..tick * 3 / 2);
+        self.after(delay, Self::inject_faults);
         self.inject_process_faults();
         self.inject_network_faults();
         self.inject_disk_faults();
         C::inject_faults(self);
     }
 
-    /// Draws a duration in microseconds. It is limited in ticks, so that faults last longer under a
+    /// Draws how long a fault lasts. That is limited in ticks, so that faults last longer under a
     /// control plane that reacts more slowly.
-    fn duration(&mut self, shortest_micros: u64, max_ticks: u64) -> u64 {
-        self.faults.range(shortest_micros..max_ticks * self.plan.tick_micros)
+    fn fault_duration(&mut self, shortest_micros: u64, max_ticks: u64) -> Duration {
+        self.faults.micros(shortest_micros..max_ticks * self.plan.tick_micros)
     }
 
     pub(crate) fn pick_node(
@@ -91,8 +92,8 @@ impl<C: ControlPlane> World<C> {
         if self.happens(faults.pause) {
             let kind = if self.faults.chance(600) { Pause::Process } else { Pause::Machine };
             let node = self.random_node();
-            let micros = self.duration(5_000, 50);
-            self.pause(node, kind, micros);
+            let duration = self.fault_duration(5_000, 50);
+            self.pause(node, kind, duration);
         }
 
         if self.happens(faults.clock) {
@@ -102,8 +103,8 @@ impl<C: ControlPlane> World<C> {
             self.nodes[node].clock.set_drift(self.now, drift_ppm);
 
             if self.faults.chance(500) {
-                let micros = self.faults.range(0..2_000_000).cast_signed() - 1_000_000;
-                self.nodes[node].clock.jump(self.now, micros);
+                let jump_micros = self.faults.range(0..2_000_000).cast_signed() - 1_000_000;
+                self.nodes[node].clock.jump(self.now, jump_micros);
             }
         }
     }
@@ -120,22 +121,22 @@ impl<C: ControlPlane> World<C> {
         if self.happens(faults.partition) {
             self.stats.partitions += 1;
             let (from, to) = self.random_host_pair();
-            let micros = self.duration(20_000, 60);
-            self.block_for(from, to, micros);
+            let duration = self.fault_duration(20_000, 60);
+            self.block_for(from, to, duration);
             if self.faults.chance(500) {
-                self.block_for(to, from, micros);
+                self.block_for(to, from, duration);
             }
         }
 
         if self.happens(faults.split) {
             self.stats.partitions += 1;
             let sides = self.faults.next_u64();
-            let micros = self.duration(20_000, 60);
+            let duration = self.fault_duration(20_000, 60);
             let side_of = |host: usize| (sides >> host) & 1;
 
             for from in 0..self.host_count {
                 for to in (0..self.host_count).filter(|to| side_of(*to) != side_of(from)) {
-                    self.block_for(from, to, micros);
+                    self.block_for(from, to, duration);
                 }
             }
         }
@@ -156,58 +157,59 @@ impl<C: ControlPlane> World<C> {
                 if self.faults.chance(500) {
                     self.stats.stalls += 1;
                     let nodes = self.network.nodes(direction);
-                    let micros = self.duration(5_000, 18);
-                    self.trace(|| format!("the direction {nodes:?} stalls for {micros} us"));
-                    self.network.stall(direction, self.now.plus(micros));
+                    let duration = self.fault_duration(5_000, 18);
+                    self.trace(|| format!("the direction {nodes:?} stalls for {duration:?}"));
+                    self.network.stall(direction, self.now.plus_span(duration));
                 }
             }
         }
     }
 
     /// Blocks all traffic from one host to another for at least this time.
-    pub(crate) fn block_for(&mut self, from: usize, to: usize, micros: u64) {
-        self.trace(|| format!("partition from h{from} to h{to} for {micros} us"));
+    pub(crate) fn block_for(&mut self, from: usize, to: usize, duration: Duration) {
+        self.trace(|| format!("partition from h{from} to h{to} for {duration:?}"));
         let until = self.network.blocked.entry((from, to)).or_default();
-        *until = self.now.plus(micros).max(*until);
+        *until = self.now.plus_span(duration).max(*until);
     }
 
     fn inject_disk_faults(&mut self) {
         let faults = self.plan.faults;
         if self.happens(faults.disk_error) {
             let rate = self.faults.rate(1_000, 1..40);
-            let micros = self.duration(50_000, 50);
+            let duration = self.fault_duration(50_000, 50);
             let rates = FaultRates {
                 read_per_mille: if self.faults.chance(500) { 0 } else { rate },
                 write_per_mille: rate,
                 sync_per_mille: rate,
                 name_per_mille: rate,
             };
-            self.fail_random_disk(rates, micros);
+            self.fail_random_disk(rates, duration);
         }
 
         if self.happens(faults.write_error) {
             let rate = self.faults.rate(1_000, 1..20);
             let rates =
                 FaultRates { write_per_mille: rate, sync_per_mille: rate, ..FaultRates::default() };
-            self.fail_random_disk(rates, 500_000);
+            self.fail_random_disk(rates, Duration::from_millis(500));
         }
 
         if self.happens(faults.disk_full) {
             let node = self.random_node();
-            let micros = self.duration(50_000, 100);
+            let duration = self.fault_duration(50_000, 100);
             let disk = &self.nodes[node].disk;
             disk.set_capacity(Some(disk.used_bytes() + self.faults.range(0..3 << 20)));
-            self.end_disk_fault(node, micros, |disk| disk.set_capacity(None));
+            self.end_disk_fault(node, duration, |disk| disk.set_capacity(None));
         }
 
         if self.happens(faults.disk_slow) {
             let node = self.random_node();
-            let micros = self.duration(200_000, 60);
+            let duration = self.fault_duration(200_000, 60);
             let longest = self.faults.range(1_000..60_000);
-            self.slow_down_disk(node, 100..longest, micros);
+            self.slow_down_disk(node, 100..longest, duration);
             // A vote takes four syncs, and one slow disk in four is far slower than the others.
             let factor = if self.faults.chance(250) { 40 } else { 4 };
-            self.slow_down_voter(self.nodes[node].host, longest * factor, micros);
+            let save_time = Duration::from_micros(longest * factor);
+            self.slow_down_voter(self.nodes[node].host, save_time, duration);
         }
 
         if self.happens(faults.bit_flip) {
@@ -216,23 +218,28 @@ impl<C: ControlPlane> World<C> {
         }
     }
 
-    fn fail_random_disk(&mut self, rates: FaultRates, micros: u64) {
+    fn fail_random_disk(&mut self, rates: FaultRates, duration: Duration) {
         let node = self.random_data_node();
         self.nodes[node].disk.set_faults(rates);
         self.nodes[node].shadow.had_disk_errors = true;
-        self.end_disk_fault(node, micros, |disk| disk.set_faults(FaultRates::default()));
+        self.end_disk_fault(node, duration, |disk| disk.set_faults(FaultRates::default()));
     }
 
-    pub(crate) fn slow_down_disk(&mut self, node: usize, sync_micros: Range<u64>, micros: u64) {
+    pub(crate) fn slow_down_disk(
+        &mut self,
+        node: usize,
+        sync_micros: Range<u64>,
+        duration: Duration,
+    ) {
         self.stats.slow_disks += 1;
         let latency = Latency { sync_micros, slow_per_mille: 50, ..Latency::default() };
         self.nodes[node].disk.set_latency(latency);
-        self.end_disk_fault(node, micros, |disk| disk.set_latency(Latency::default()));
+        self.end_disk_fault(node, duration, |disk| disk.set_latency(Latency::default()));
     }
 
     /// Schedules the end of a fault. Once the faults are healed, a slow disk is meant to stay slow.
-    fn end_disk_fault(&mut self, node: usize, micros: u64, end: fn(&SimDisk)) {
-        self.after(micros, move |world| {
+    fn end_disk_fault(&mut self, node: usize, duration: Duration, end: fn(&SimDisk)) {
+        self.after(duration, move |world| {
             if !world.healed {
                 end(&world.nodes[node].disk);
             }

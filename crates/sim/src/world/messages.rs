@@ -21,8 +21,8 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn send_config(&mut self, node: usize, recorded: RecordedConfig) {
         let is_lost = self.network.rng.chance(self.network.conditions.loss_per_mille);
         if !is_lost && !self.is_blocked(self.outside_host(), node) {
-            let micros = self.network.datagram_delay();
-            self.after(micros, move |world| world.deliver_recorded_config(node, recorded));
+            let delay = self.network.datagram_delay();
+            self.after(delay, move |world| world.deliver_recorded_config(node, recorded));
         }
     }
 
@@ -58,10 +58,10 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn send_request(&mut self, node: usize, request: &Input, repeat_micros: &[u64]) {
         self.trace(|| format!("n{node} is sent {request:?}"));
         let mut delays = vec![self.network.datagram_delay()];
-        delays.extend(repeat_micros.iter().map(|longest| self.faults.range(0..*longest)));
-        for micros in delays {
+        delays.extend(repeat_micros.iter().map(|longest| self.faults.micros(0..*longest)));
+        for delay in delays {
             let request = request.clone();
-            self.after(micros, move |world| world.deliver_request(node, request));
+            self.after(delay, move |world| world.deliver_request(node, request));
         }
     }
 
@@ -81,8 +81,8 @@ impl<C: ControlPlane> World<C> {
         // Some repetitions arrive during the switchover, the last one possibly long after it.
         self.send_request(node, &Input::Switchover(request), &[max_pause_millis * 1000; 3]);
         let node = if self.faults.chance(300) { primary } else { node };
-        let micros = self.faults.range(0..4_000_000);
-        self.after(micros, move |world| world.deliver_request(node, Input::Switchover(request)));
+        let delay = self.faults.micros(0..4_000_000);
+        self.after(delay, move |world| world.deliver_request(node, Input::Switchover(request)));
         Some(request)
     }
 }

@@ -30,6 +30,7 @@ mod voting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
+use std::time::Duration;
 
 use outrigger_replica::{Action, Event as CoreEvent, LinkId};
 use outrigger_wal::Micros;
@@ -58,8 +59,8 @@ use crate::stats::Stats;
 /// What decides the configuration of the shards. The defaults describe one shard whose nodes have a
 /// host each, and whose processes are restarted by a supervisor.
 pub(crate) trait ControlPlane: Sized + 'static {
-    /// How long convergence may take after the last fault, in simulated microseconds.
-    const CONVERGE_MICROS: u64 = 60_000_000;
+    /// How long convergence may take after the last fault.
+    const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Carries out an action that a replica core addresses to its configuration store.
     fn request(world: &mut World<Self>, node: usize, request: Action);
@@ -187,18 +188,18 @@ impl<C: ControlPlane> World<C> {
         self.queue.insert((time, self.scheduled), Box::new(event));
     }
 
-    pub(crate) fn after(&mut self, micros: u64, event: impl FnOnce(&mut Self) + 'static) {
-        self.at(self.now.plus(micros), event);
+    pub(crate) fn after(&mut self, delay: Duration, event: impl FnOnce(&mut Self) + 'static) {
+        self.at(self.now.plus_span(delay), event);
     }
 
     /// Schedules an event that is dropped if the process has exited by then.
     pub(crate) fn after_if_alive(
         &mut self,
-        micros: u64,
+        delay: Duration,
         process: ProcessId,
         event: impl FnOnce(&mut Self) + 'static,
     ) {
-        self.after(micros, move |world| {
+        self.after(delay, move |world| {
             if world.is_alive(process) {
                 event(world);
             }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::{Envelope, Frame, FrameDecoder, FrameLimits, Message, encode_frame};
@@ -178,20 +179,21 @@ impl Network {
         }
     }
 
-    pub(crate) fn delay(&mut self) -> u64 {
-        let micros = self.rng.range(self.conditions.delay_micros.clone());
+    pub(crate) fn delay(&mut self) -> Duration {
+        let usual = self.rng.micros(self.conditions.delay_micros.clone());
         let is_slow = self.rng.chance(self.conditions.slow_per_mille);
-        micros + if is_slow { self.rng.range(SLOW_MICROS) } else { 0 }
+        if is_slow { usual + self.rng.micros(SLOW_MICROS) } else { usual }
     }
 
-    pub(crate) fn datagram_delay(&mut self) -> u64 {
-        let micros = self.rng.range(self.conditions.datagram_micros.clone());
+    pub(crate) fn datagram_delay(&mut self) -> Duration {
+        let usual = self.rng.micros(self.conditions.datagram_micros.clone());
         let slow = self.conditions.slow_per_mille;
-        micros + if slow > 0 && self.rng.chance(slow) { self.rng.range(SLOW_MICROS) } else { 0 }
+        let is_slow = slow > 0 && self.rng.chance(slow);
+        if is_slow { usual + self.rng.micros(SLOW_MICROS) } else { usual }
     }
 
     /// Returns the delay of each arrival of a datagram, which may be lost or duplicated.
-    pub(crate) fn datagram_arrivals(&mut self) -> Vec<u64> {
+    pub(crate) fn datagram_arrivals(&mut self) -> Vec<Duration> {
         let mut delays = Vec::new();
         if !self.rng.chance(self.conditions.loss_per_mille) {
             delays.push(self.datagram_delay());
@@ -199,7 +201,7 @@ impl Network {
 
         let duplicates = self.conditions.duplicate_per_mille;
         if duplicates > 0 && self.rng.chance(duplicates) {
-            delays.push(self.rng.range(self.conditions.duplicate_micros.clone()));
+            delays.push(self.rng.micros(self.conditions.duplicate_micros.clone()));
         }
         delays
     }
@@ -320,7 +322,7 @@ impl<C: ControlPlane> World<C> {
             self.network.last_acks.insert(self.network.nodes(direction), packet.clone());
         }
 
-        let arrival = self.now.plus(self.network.delay());
+        let arrival = self.now.plus_span(self.network.delay());
         let sending = &mut self.network.directions[direction];
         if sending.is_cut {
             return self.keep_stale(direction, packet);
@@ -342,7 +344,7 @@ impl<C: ControlPlane> World<C> {
         let Direction { is_cut, stalled_until, .. } = self.network.directions[direction];
         if !is_cut && self.is_blocked(self.nodes[from].host, self.nodes[to].host) {
             // As in TCP, the packet waits until the path works again or the connection is closed.
-            let retry = self.now.plus(self.network.rng.range(5_000..30_000));
+            let retry = self.now.plus_span(self.network.rng.micros(5_000..30_000));
             return self.schedule_arrival(direction, retry);
         }
         if !is_cut && self.now < stalled_until {
@@ -408,8 +410,8 @@ impl<C: ControlPlane> World<C> {
                 self.keep_stale(direction, packet);
             }
 
-            let notice = self.network.rng.range(notice_micros.clone());
-            self.announce_close(direction, drained_at.plus(notice));
+            let notice = self.network.rng.micros(notice_micros.clone());
+            self.announce_close(direction, drained_at.plus_span(notice));
         }
     }
 
@@ -424,7 +426,7 @@ impl<C: ControlPlane> World<C> {
         if self.network.mark_cut(direction) {
             let drained_at = self.network.directions[direction].last_arrival.max(self.now);
             let delay = self.network.delay();
-            self.announce_close(direction, drained_at.plus(delay));
+            self.announce_close(direction, drained_at.plus_span(delay));
         }
     }
 }

@@ -4,6 +4,8 @@
 //! Once every node is back, a primary needs no change of its configuration. So only this phase
 //! shows a primary, or a coordinator, that cannot record one.
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
 use outrigger_wal::Lsn;
 
@@ -11,8 +13,8 @@ use super::node::NodeState;
 use super::{ControlPlane, World};
 use crate::disk::Latency;
 
-/// The time limit for each step of the outage, in simulated microseconds.
-const PROGRESS_MICROS: u64 = 60_000_000;
+/// The time limit for each step of the outage.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl<C: ControlPlane> World<C> {
     /// Ends the faults of a single shard except for some dead nodes, and demands commits. Then
@@ -41,8 +43,8 @@ impl<C: ControlPlane> World<C> {
             let node = self.random_node();
             let sync_micros = 100..self.faults.range(1_000..60_000);
             self.nodes[node].disk.set_latency(Latency { sync_micros, ..Latency::default() });
-            let save_micros = self.faults.range(100_000..2_500_000);
-            self.slow_down_voter(node, save_micros, 2 * PROGRESS_MICROS);
+            let save_time = self.faults.micros(100_000..2_500_000);
+            self.slow_down_voter(node, save_time, 2 * PROGRESS_TIMEOUT);
         }
 
         self.demand_progress();
@@ -76,12 +78,12 @@ impl<C: ControlPlane> World<C> {
 
     /// Runs until every shard has failed over and then committed a write, as far as it must.
     pub(crate) fn demand_progress(&mut self) {
-        let deadline = self.now.plus(PROGRESS_MICROS);
+        let deadline = self.now.plus_span(PROGRESS_TIMEOUT);
 
         // By shard: the number of its commits when its failover was seen to be finished.
         let mut commits_before = vec![None; self.shards.len()];
         while self.violation.is_none() {
-            self.run_millis(self.plan.tick_micros / 1_000);
+            self.run_for(Duration::from_micros(self.plan.tick_micros));
             let mut stuck = None;
             for (shard, before) in commits_before.iter_mut().enumerate().rev() {
                 let reason = if let Some(reason) = self.unfinished_failover(shard) {

@@ -5,6 +5,7 @@
 //! what a single kind reveals.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use outrigger_net::{Copies, MinInSync};
 use outrigger_replica::{CoreOptions, Rules};
@@ -86,8 +87,8 @@ pub struct Plan {
     /// The number of addresses of each replica. A stalled connection is replaced by one to another
     /// address.
     pub networks: usize,
-    /// How long faults are injected, in simulated microseconds; 0 in a scripted run.
-    pub fault_micros: u64,
+    /// How long faults are injected; zero in a scripted run.
+    pub fault_phase: Duration,
     /// The mean time between two draws of faults, in microseconds.
     pub tick_micros: u64,
     /// The fault rates.
@@ -129,7 +130,7 @@ impl Plan {
             replicas,
             min_in_sync: MinInSync::ONE,
             networks: 1,
-            fault_micros: 0,
+            fault_phase: Duration::ZERO,
             tick_micros: 50_000,
             faults: Faults::default(),
             quick_restart_per_mille: 500,
@@ -159,7 +160,7 @@ impl Plan {
     pub fn swarm(seed: u64) -> Self {
         let rng = &mut Rng::new(seed).fork("plan");
         let mut plan = Self::quiet(seed, if rng.chance(600) { 2 } else { 3 });
-        plan.fault_micros = rng.range(4_000_000..12_000_000);
+        plan.fault_phase = rng.micros(4_000_000..12_000_000);
         plan.clients = 1 + rng.index(4);
         plan.think_micros = 500..rng.range(4_000..60_000);
         plan.faults = Faults {

@@ -2,6 +2,7 @@
 //! is paused, and exits.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use outrigger_replica::{Action, Event as CoreEvent, Input, ReplicaCore, Role};
 use outrigger_wal::disk::Disk as _;
@@ -239,7 +240,7 @@ impl<C: ControlPlane> World<C> {
 
         // An event is needed only if it comes before the one that is scheduled already.
         let mut new_deadline = None;
-        if let Some(due) = deadline.map(|due| due.max(now.plus(200)))
+        if let Some(due) = deadline.map(|due| due.max(now.plus_span(Duration::from_micros(200))))
             && process.deadline_at.is_none_or(|scheduled| due < scheduled || scheduled < now)
         {
             process.deadline_at = Some(due);
@@ -255,10 +256,12 @@ impl<C: ControlPlane> World<C> {
         }
 
         if let Some(due) = new_deadline {
-            self.after_if_alive(due.since(now), id, move |world| world.on_deadline(node));
+            self.after_if_alive(due.span_since(now), id, move |world| world.on_deadline(node));
         }
         if let Some(due) = new_completion {
-            self.after_if_alive(due.since(now), id, move |world| world.complete_disk_ops(node));
+            self.after_if_alive(due.span_since(now), id, move |world| {
+                world.complete_disk_ops(node)
+            });
         }
     }
 
@@ -287,15 +290,15 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Pauses a process for a while. Returns `false` if there is none, or if it is paused already.
-    pub(crate) fn pause(&mut self, node: usize, kind: Pause, micros: u64) -> bool {
+    pub(crate) fn pause(&mut self, node: usize, kind: Pause, duration: Duration) -> bool {
         if self.is_paused(node) || self.core(node).is_none() {
             return false;
         }
 
-        self.trace(|| format!("n{node} is paused for {micros} us"));
+        self.trace(|| format!("n{node} is paused for {duration:?}"));
         self.stats.pauses += 1;
         self.nodes[node].clock.pause(self.now, kind);
-        self.after_if_alive(micros, self.process_id(node), move |world| world.resume(node));
+        self.after_if_alive(duration, self.process_id(node), move |world| world.resume(node));
         true
     }
 
@@ -330,9 +333,9 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Kills the present process of a node later, unless the faults have ended by then.
-    pub(crate) fn kill_later(&mut self, node: usize, micros: u64) {
+    pub(crate) fn kill_later(&mut self, node: usize, delay: Duration) {
         let id = self.process_id(node);
-        self.after(micros, move |world| {
+        self.after(delay, move |world| {
             if world.process_id(node) == id && !world.healed {
                 world.kill(node);
             }

@@ -4,6 +4,8 @@
 //! end at one LSN with one hash, and everything is committed and applied. The stores are equal and
 //! hold what was acknowledged and took effect. New writes commit.
 
+use std::time::Duration;
+
 use outrigger_wal::Micros;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -45,14 +47,14 @@ impl Outcome {
 impl<C: ControlPlane> World<C> {
     /// Returns whether a test decides about all writes, faults and restarts.
     pub(crate) const fn is_scripted(&self) -> bool {
-        self.plan.fault_micros == 0
+        self.plan.fault_phase.is_zero()
     }
 
     /// Runs the first phase of a run, with clients and faults. The faults begin after a delay.
-    pub(crate) fn run_with_faults(&mut self, delay_micros: u64) {
+    pub(crate) fn run_with_faults(&mut self, delay: Duration) {
         self.start_clients();
-        self.after(delay_micros, Self::inject_faults);
-        self.run_until(self.now.plus(self.plan.fault_micros));
+        self.after(delay, Self::inject_faults);
+        self.run_until(self.now.plus_span(self.plan.fault_phase));
     }
 
     pub(crate) fn finish(mut self) -> Outcome {
@@ -96,15 +98,15 @@ impl<C: ControlPlane> World<C> {
         self.now = self.now.max(until);
     }
 
-    /// Runs for this many simulated milliseconds.
-    pub fn run_millis(&mut self, millis: u64) {
-        self.run_until(self.now.plus(millis * 1000));
+    /// Runs for this much simulated time.
+    pub fn run_for(&mut self, duration: Duration) {
+        self.run_until(self.now.plus_span(duration));
     }
 
     /// Runs while the condition holds, at most for this time. Returns `false` if it still holds
     /// then, or if a property is violated.
-    pub fn run_while(&mut self, millis: u64, mut condition: impl FnMut(&Self) -> bool) -> bool {
-        let until = self.now.plus(millis * 1000);
+    pub fn run_while(&mut self, limit: Duration, mut condition: impl FnMut(&Self) -> bool) -> bool {
+        let until = self.now.plus_span(limit);
         while condition(self) {
             if !self.run_next_event(until) {
                 return false;
@@ -118,7 +120,7 @@ impl<C: ControlPlane> World<C> {
         let began = self.now;
         let before: Vec<u64> = self.shards.iter().map(|shard| shard.commits).collect();
         while self.violation.is_none() {
-            self.run_millis(250);
+            self.run_for(Duration::from_millis(250));
             if !C::must_converge(self) {
                 return;
             }
@@ -126,13 +128,15 @@ impl<C: ControlPlane> World<C> {
             let has_written = |shard: usize| {
                 !self.holds_rows(shard) || self.shards[shard].commits > before[shard] + 2
             };
-            if self.now.since(began) >= 1_000_000 && (0..self.shards.len()).all(has_written) {
+            if self.now.span_since(began) >= Duration::from_secs(1)
+                && (0..self.shards.len()).all(has_written)
+            {
                 self.are_clients_stopped = true;
             }
 
             let is_idle =
                 self.are_clients_stopped && self.clients.iter().all(|client| client.in_flight == 0);
-            let is_late = self.now.since(began) >= C::CONVERGE_MICROS;
+            let is_late = self.now.span_since(began) >= C::CONVERGE_TIMEOUT;
             if !is_idle && !is_late {
                 continue;
             }

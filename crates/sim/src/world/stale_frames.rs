@@ -6,6 +6,7 @@
 //! delivers the frames of open connections.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use outrigger_net::Message;
 
@@ -49,8 +50,8 @@ impl<C: ControlPlane> World<C> {
                 self.network.awaiting_reconnect.push(direction);
                 StaleDelivery::AfterReconnects(if rng.chance(300) { 2 } else { 1 })
             } else {
-                let micros = rng.range(1_000..2_500_000);
-                self.schedule_stale(direction, micros)
+                let delay = rng.micros(1_000..2_500_000);
+                self.schedule_stale(direction, delay)
             };
         }
 
@@ -60,15 +61,15 @@ impl<C: ControlPlane> World<C> {
         {
             stale.packets.push_back(packet);
             if stale.delivery == StaleDelivery::Drained {
-                let micros = self.network.delay();
-                stale.delivery = self.schedule_stale(direction, micros);
+                let delay = self.network.delay();
+                stale.delivery = self.schedule_stale(direction, delay);
             }
         }
         self.network.directions[direction].stale = stale;
     }
 
-    fn schedule_stale(&mut self, direction: usize, micros: u64) -> StaleDelivery {
-        self.after(micros, move |world| world.deliver_stale(direction));
+    fn schedule_stale(&mut self, direction: usize, delay: Duration) -> StaleDelivery {
+        self.after(delay, move |world| world.deliver_stale(direction));
         StaleDelivery::Scheduled
     }
 
@@ -81,8 +82,8 @@ impl<C: ControlPlane> World<C> {
                     // The delay can fall into the handshake, the stream, or the time after the
                     // replica is in sync again.
                     let longest = 1 << self.network.rng.range(7..20);
-                    let micros = self.network.rng.below(longest);
-                    self.schedule_stale(direction, micros)
+                    let delay = self.network.rng.micros(0..longest);
+                    self.schedule_stale(direction, delay)
                 }
                 StaleDelivery::AfterReconnects(times) => {
                     self.network.awaiting_reconnect.push(direction);
@@ -101,8 +102,8 @@ impl<C: ControlPlane> World<C> {
         let delivery = if stale.packets.is_empty() {
             StaleDelivery::Drained
         } else {
-            let micros = self.network.delay();
-            self.schedule_stale(direction, micros)
+            let delay = self.network.delay();
+            self.schedule_stale(direction, delay)
         };
         self.network.directions[direction].stale.delivery = delivery;
 

@@ -31,9 +31,9 @@ impl<C: ControlPlane> World<C> {
 
     pub(crate) fn start_all(&mut self) {
         for node in 0..self.nodes.len() {
-            let micros = self.rng.range(0..50_000);
+            let delay = self.rng.micros(0..50_000);
             self.nodes[node].is_start_scheduled = true;
-            self.after(micros, move |world| world.restart(node));
+            self.after(delay, move |world| world.restart(node));
         }
     }
 
@@ -53,9 +53,9 @@ impl<C: ControlPlane> World<C> {
         if !self.nodes[node].is_start_scheduled {
             self.nodes[node].is_start_scheduled = true;
             let is_quick = self.healed || self.faults.chance(self.plan.quick_restart_per_mille);
-            let micros = if is_quick { 2_000..120_000 } else { 200_000..4_000_000 };
-            let micros = self.faults.range(micros);
-            self.after(micros, move |world| world.restart(node));
+            let delay_micros = if is_quick { 2_000..120_000 } else { 200_000..4_000_000 };
+            let delay = self.faults.micros(delay_micros);
+            self.after(delay, move |world| world.restart(node));
         }
     }
 

@@ -4,6 +4,7 @@
 //! but its voter answers nobody for as long as the save would take.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use outrigger_replica::voters::{Input, PaxosRequest, Voter, VoterReply, VoterRequest};
 use outrigger_replica::{Action, DurableReport, Initiator};
@@ -45,7 +46,7 @@ pub(crate) enum Availability {
 /// The speed of the disk below the voter of a host.
 #[derive(Clone, Default)]
 pub(super) struct VoteDisk {
-    slow_save_micros: u64,
+    slow_save_time: Duration,
     pub(super) slow_until: Micros,
     saving_until: Micros,
 }
@@ -74,11 +75,11 @@ pub(crate) fn quorum_input(node: usize, request: Action) -> Option<Input> {
 }
 
 impl<C: ControlPlane> World<C> {
-    /// Lets each save of a host's voter take `save_micros`, for the next `duration_micros`.
-    pub(crate) fn slow_down_voter(&mut self, host: usize, save_micros: u64, duration_micros: u64) {
+    /// Lets each save of a host's voter take `save_time`, for the next `duration`.
+    pub(crate) fn slow_down_voter(&mut self, host: usize, save_time: Duration, duration: Duration) {
         let disk = &mut self.vote_disks[host];
-        disk.slow_save_micros = save_micros;
-        disk.slow_until = self.now.plus(duration_micros);
+        disk.slow_save_time = save_time;
+        disk.slow_until = self.now.plus_span(duration);
     }
 }
 
@@ -87,30 +88,30 @@ impl<C: Voters> World<C> {
     pub(crate) fn report_primary_silence(&mut self, node: usize) {
         let Some(core) = self.core(node) else { return };
         let now = self.nodes[node].clock.node_now(self.now);
-        let millis = core.primary_heard_at().map_or(u64::MAX, |at| now.since(at) / 1_000);
+        let millis = core.primary_heard_at().map_or(u128::MAX, |at| now.span_since(at).as_millis());
         let has_other = core.config().is_some_and(|config| config.primary != instance(node));
         let silence = has_other.then(|| u32::try_from(millis).unwrap_or(u32::MAX));
         C::step_quorum(self, node, Input::PrimarySilence(silence));
     }
 
-    pub(crate) fn send_to_quorum(&mut self, micros: u64, process: ProcessId, input: Input) {
+    pub(crate) fn send_to_quorum(&mut self, delay: Duration, process: ProcessId, input: Input) {
         let node = process.node;
-        self.after_if_alive(micros, process, move |world| {
+        self.after_if_alive(delay, process, move |world| {
             world.run_in(node, move |world| C::step_quorum(world, node, input));
         });
     }
 
     pub(crate) fn send_to_voter(&mut self, node: usize, host: usize, request: &VoterRequest) {
-        for micros in self.network.datagram_arrivals() {
+        for delay in self.network.datagram_arrivals() {
             let from = self.process_id(node);
-            let timeout = micros + VOTE_TIMEOUT_MICROS;
+            let timeout = delay + Duration::from_micros(VOTE_TIMEOUT_MICROS);
             let sent = SentRequest {
                 from,
                 host,
-                timeout: self.now.plus(timeout),
+                timeout: self.now.plus_span(timeout),
                 request: request.clone(),
             };
-            self.after(micros, move |world| world.vote(sent));
+            self.after(delay, move |world| world.vote(sent));
         }
     }
 
@@ -123,11 +124,15 @@ impl<C: Voters> World<C> {
 
         match C::availability(self, from_host, host) {
             Availability::Unreachable => {
-                let micros = self.network.rng.range(300_000..VOTE_TIMEOUT_MICROS);
-                return self.send_to_quorum(micros, from, unreachable);
+                let delay = self.network.rng.micros(300_000..VOTE_TIMEOUT_MICROS);
+                return self.send_to_quorum(delay, from, unreachable);
             }
-            Availability::Down => return self.send_to_quorum(1_000, from, unreachable),
-            Availability::Busy => return self.after(50_000, move |world| world.vote(sent)),
+            Availability::Down => {
+                return self.send_to_quorum(Duration::from_millis(1), from, unreachable);
+            }
+            Availability::Busy => {
+                return self.after(Duration::from_millis(50), move |world| world.vote(sent));
+            }
             Availability::Ready if now < saving_until => {
                 return self.at(saving_until, move |world| world.vote(sent));
             }
@@ -138,9 +143,9 @@ impl<C: Voters> World<C> {
         let disk = &mut self.vote_disks[host];
 
         let handled = voter.handle(now, request, || {
-            let healthy_micros = self.rng.range(HEALTHY_SAVE_MICROS);
-            let micros = if now < disk.slow_until { disk.slow_save_micros } else { healthy_micros };
-            disk.saving_until = now.plus(micros);
+            let healthy = self.rng.micros(HEALTHY_SAVE_MICROS);
+            let save_time = if now < disk.slow_until { disk.slow_save_time } else { healthy };
+            disk.saving_until = now.plus_span(save_time);
             disk.saving_until
         });
         voter.check_invariants();
@@ -157,11 +162,15 @@ impl<C: Voters> World<C> {
 
         let is_late = timeout < finished && !(C::HAS_OWN_VOTER && host == from_host);
         if is_late || self.is_blocked(host, from_host) {
-            return self.send_to_quorum(timeout.since(now), from, unreachable);
+            return self.send_to_quorum(timeout.span_since(now), from, unreachable);
         }
 
-        for micros in self.network.datagram_arrivals() {
-            self.send_to_quorum(finished.since(now) + micros, from, Input::Reply(reply.clone()));
+        for delay in self.network.datagram_arrivals() {
+            self.send_to_quorum(
+                finished.span_since(now) + delay,
+                from,
+                Input::Reply(reply.clone()),
+            );
         }
     }
 }

@@ -1,6 +1,8 @@
 //! The initial state of scripted runs: replicas in sync, node 0 as primary, and one client that
 //! writes on request.
 
+use std::time::Duration;
+
 use outrigger_replica::Rules;
 use outrigger_sim::{Plan, ShardSim};
 
@@ -8,17 +10,17 @@ use outrigger_sim::{Plan, ShardSim};
 pub(crate) const CONFIG_STORE: usize = 2;
 
 pub(crate) trait WaitUntil {
-    /// Runs until the condition holds. Fails the test after this many simulated milliseconds, or at
-    /// a violation.
-    fn wait_until(&mut self, millis: u64, condition: impl Fn(&Self) -> bool);
+    /// Runs until the condition holds. Fails the test after this much simulated time, or at a
+    /// violation.
+    fn wait_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool);
 }
 
 impl WaitUntil for ShardSim {
     #[track_caller]
-    fn wait_until(&mut self, millis: u64, condition: impl Fn(&Self) -> bool) {
-        let holds = self.run_while(millis, |shard| !condition(shard));
+    fn wait_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) {
+        let holds = self.run_while(limit, |shard| !condition(shard));
         assert_eq!(self.violation(), None);
-        assert!(holds, "the condition does not hold within {millis} ms");
+        assert!(holds, "the condition does not hold within {limit:?}");
     }
 }
 
@@ -44,8 +46,8 @@ pub(crate) fn serving(mut plan: Plan) -> ShardSim {
     plan.clients = 1;
     let mut shard = ShardSim::new(plan);
     shard.start();
-    shard.wait_until(5_000, |shard| shard.is_serving(0));
-    shard.run_millis(200);
+    shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(0));
+    shard.run_for(Duration::from_millis(200));
     shard
 }
 
@@ -53,7 +55,7 @@ pub(crate) fn serving(mut plan: Plan) -> ShardSim {
 pub(crate) fn append_records(shard: &mut ShardSim, node: usize, writes: usize) {
     for _ in 0..writes {
         assert!(shard.append(node, 3_000));
-        shard.run_millis(3);
+        shard.run_for(Duration::from_millis(3));
     }
 }
 

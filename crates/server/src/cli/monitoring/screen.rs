@@ -1,6 +1,6 @@
 //! The screen of `outrigger top`: what it shows, and what the keys do.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use indicatif::HumanBytes;
 use ratatui::Frame;
@@ -20,7 +20,7 @@ const CONTENTS: [&str; 6] = ["Content", "Primary", "Mirrors", "Lag", "Commits/s"
 const HOSTS: [&str; 7] = ["Host", "Agent", "Primaries", "Mirrors", "Out", "Free", "Catalog"];
 const PAGE_LINES: usize = 10;
 /// From this age on, the screen says how old its answer is.
-const OUTDATED_SECONDS: u64 = 3;
+const OUTDATED_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default, Debug)]
 pub(super) struct Screen {
@@ -92,7 +92,7 @@ impl Screen {
         let (level, headline, summary) = match (&self.latest, &self.error) {
             (Some((at, overview)), None) => {
                 let latency = overview.samples.last().and_then(|sample| sample.latency_micros);
-                let summary = if age(at) >= OUTDATED_SECONDS {
+                let summary = if now.duration_since(*at) >= OUTDATED_AFTER {
                     format!("{} s ago, {}", age(at), overview.summary)
                 } else if let Some(micros) = latency {
                     format!("{}, {micros} us per commit", overview.summary)

@@ -34,8 +34,8 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Top {
     /// Seconds between two updates
-    #[arg(long, value_name = "SECONDS", default_value_t = 1.0, value_parser = parse_seconds)]
-    interval: f64,
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_seconds)]
+    interval: Duration,
     #[command(flatten)]
     client: AdminClient,
 }
@@ -84,7 +84,7 @@ impl Top {
             if answers.send(answer).is_err() {
                 return;
             }
-            sleep(Duration::from_secs_f64(self.interval)).await;
+            sleep(self.interval).await;
         }
     }
 
@@ -92,7 +92,7 @@ impl Top {
     async fn print_once(&self) -> Result<(), Error> {
         let mut rates = Rates::default();
         self.ask(&mut rates).await?;
-        sleep(Duration::from_secs_f64(self.interval)).await;
+        sleep(self.interval).await;
 
         let overview = self.ask(&mut rates).await?;
         if self.client.json {

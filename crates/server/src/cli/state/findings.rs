@@ -532,6 +532,6 @@ fn list(items: impl Iterator<Item = impl ToString>) -> String {
 
 /// Formats a time in the past as the logs do, with its age.
 fn moment(at: SystemTime, now: SystemTime) -> String {
-    let age = rough_duration(now.duration_since(at).unwrap_or_default().as_secs());
+    let age = rough_duration(now.duration_since(at).unwrap_or_default());
     format!("{} ({age} ago)", format_rfc3339_seconds(at.min(now)))
 }
