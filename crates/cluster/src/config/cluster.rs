@@ -131,9 +131,9 @@ impl ClusterConfig {
 
     fn check_settings(&self) -> Result<(), InvalidValue> {
         for (name, value) in &self.written_settings {
-            let setting =
-                Setting::find(settings::settings_table(), name).map_err(|cause| (name, cause))?;
-            setting.parse(&text_of(value)).map_err(|cause| (name, cause))?;
+            let setting = Setting::find(settings::settings_table(), name)
+                .map_err(|cause| (name, cause.to_string()))?;
+            setting.parse(&text_of(value)).map_err(|cause| (name, cause.to_string()))?;
         }
 
         let ClusterSettings { coordinator_failover, coordinator_takeover, .. } =

@@ -4,7 +4,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use outrigger_node::setting_words;
-use outrigger_node::settings::{DAY, ReplicaSettings, Setting, SettingValue, Settings, millis};
+use outrigger_node::settings::{
+    DAY, ReplicaSettings, Setting, SettingError, SettingValue, Settings, millis,
+};
 use outrigger_wal::ShardId;
 
 use crate::catalog::CatalogState;
@@ -105,13 +107,13 @@ impl AutoRejoin {
 impl SettingValue for AutoRejoin {
     const UNIT: &'static str = "`manual`, `immediate` or `after 30s`";
 
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, SettingError> {
         match text {
             "manual" => Ok(Self::Manual),
             "immediate" => Ok(Self::After(Duration::ZERO)),
             _ => match text.strip_prefix("after ").map(Duration::parse) {
                 Some(Ok(delay)) if delay <= DAY => Ok(Self::After(delay)),
-                _ => Err(format!("{text:?} is not {}, up to a day", Self::UNIT)),
+                _ => Err(SettingError::malformed(text, format!("{}, up to a day", Self::UNIT))),
             },
         }
     }
@@ -234,7 +236,8 @@ pub(crate) fn is_process_setting(shard: ShardId, name: &str) -> bool {
 
 /// Refuses an unknown name, and a value that is out of range.
 pub(crate) fn check(name: &str, number: u64) -> Result<(), String> {
-    Setting::find(settings_table(), name)?.check(number).map_err(|cause| format!("{name}: {cause}"))
+    let setting = Setting::find(settings_table(), name).map_err(|error| error.to_string())?;
+    setting.check(number).map_err(|cause| format!("{name}: {cause}"))
 }
 
 #[cfg(test)]

@@ -319,7 +319,7 @@ impl NodeConfig {
         crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
         #[cfg(feature = "archive")]
         super::archive::open(self)?;
-        self.settings.check().map_err(invalid)
+        self.settings.check().map_err(|error| invalid(error.to_string()))
     }
 
     /// A snapshot frees many segments at once, and each one that is deleted instead of reused has

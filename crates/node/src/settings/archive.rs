@@ -5,6 +5,8 @@ use std::time::Duration;
 use outrigger_archive::ArchiveOptions;
 use serde::{Deserialize, Deserializer, de};
 
+use super::SettingError;
+
 /// Returns the default pause between two uploads.
 pub fn archive_interval() -> Duration {
     ArchiveOptions::default().interval
@@ -30,11 +32,12 @@ pub fn archive_retention<'de, D: Deserializer<'de>>(from: D) -> Result<Duration,
 /// # Errors
 /// The text is no duration, or has the unit `m`. That means months in other backup tools, and
 /// taking it for minutes would delete the history.
-pub fn parse_retention(text: &str) -> Result<Duration, String> {
+pub fn parse_retention(text: &str) -> Result<Duration, SettingError> {
     if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "m") {
-        return Err(format!("{text:?} is ambiguous; write `min` for minutes, or `months`"));
+        return Err(SettingError::AmbiguousRetention { text: text.to_owned() });
     }
-    humantime::parse_duration(text).map_err(|error| error.to_string())
+    humantime::parse_duration(text)
+        .map_err(|error| SettingError::MalformedRetention { cause: error.to_string() })
 }
 
 /// Combines the keys.

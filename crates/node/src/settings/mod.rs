@@ -4,6 +4,7 @@
 
 #[cfg(feature = "archive")]
 pub(crate) mod archive;
+mod error;
 mod table;
 mod value;
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 use outrigger_replica::{AtLimit, ReplicaOptions, SlotBudget};
 use outrigger_wal::Compress;
 
+pub use self::error::SettingError;
 pub use self::table::{Setting, Settings, closest, deserialize, serialize};
 pub use self::value::{SettingValue, millis};
 #[cfg(feature = "archive")]

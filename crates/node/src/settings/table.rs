@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::SettingValue;
+use super::{SettingError, SettingValue};
 
 /// The lowest similarity, from 0 to 1, at which a name is suggested.
 const SIMILAR: f64 = 0.7;
@@ -79,9 +79,11 @@ pub trait Settings: Sized {
     ///
     /// # Errors
     /// The name of the first one that is not, and its range.
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), SettingError> {
         for (setting, number) in Self::table().iter().zip(self.numbers()) {
-            setting.check(number).map_err(|cause| format!("{}: {cause}", setting.name))?;
+            if let Err(cause) = setting.check(number) {
+                return Err(SettingError::InSetting { name: setting.name, cause: Box::new(cause) });
+            }
         }
         Ok(())
     }
@@ -99,7 +101,7 @@ pub struct Setting {
     /// The value until somebody sets another one.
     pub default: u64,
     range: RangeInclusive<u64>,
-    parse: fn(&str) -> Result<u64, String>,
+    parse: fn(&str) -> Result<u64, SettingError>,
     text: fn(u64) -> Option<String>,
 }
 
@@ -127,19 +129,19 @@ impl Setting {
     ///
     /// # Errors
     /// There is none. The message suggests the closest name.
-    pub fn find(table: Vec<Self>, name: &str) -> Result<Self, String> {
+    pub fn find(table: Vec<Self>, name: &str) -> Result<Self, SettingError> {
         if let Some(setting) = table.iter().find(|setting| setting.name == name) {
             return Ok(setting.clone());
         }
 
         match closest(name, table.iter().map(|setting| setting.name)) {
-            Some(closest) => Err(format!("there is no setting {name:?}; did you mean {closest}?")),
-            None => Err(format!("there is no setting {name:?}")),
+            Some(closest) => Err(SettingError::MisspelledName { name: name.to_owned(), closest }),
+            None => Err(SettingError::UnknownName { name: name.to_owned() }),
         }
     }
 
     /// Parses and checks a value.
-    pub fn parse(&self, text: &str) -> Result<u64, String> {
+    pub fn parse(&self, text: &str) -> Result<u64, SettingError> {
         let number = (self.parse)(text)?;
         self.check(number)?;
         Ok(number)
@@ -149,14 +151,16 @@ impl Setting {
     ///
     /// # Errors
     /// It is out of range.
-    pub fn check(&self, number: u64) -> Result<(), String> {
-        let text = (self.text)(number).ok_or_else(|| format!("{number} is not {}", self.unit))?;
+    pub fn check(&self, number: u64) -> Result<(), SettingError> {
+        let Some(value) = (self.text)(number) else {
+            return Err(SettingError::UnknownNumber { number, expected: self.unit });
+        };
         if self.range.contains(&number) {
             return Ok(());
         }
         let least = self.text(*self.range.start());
         let most = self.text(*self.range.end());
-        Err(format!("{text} is not between {least} and {most}"))
+        Err(SettingError::OutOfRange { value, least, most })
     }
 
     /// Returns a value as people write it.

@@ -5,13 +5,15 @@ use std::time::Duration;
 use outrigger_replica::AtLimit;
 use outrigger_wal::Compress;
 
+use super::SettingError;
+
 /// The value of a setting. People read and write it as text, and a catalog stores it as a number.
 pub trait SettingValue: Sized {
     /// What the text looks like, for the help and the reference.
     const UNIT: &'static str;
 
     /// Parses the text.
-    fn parse(text: &str) -> Result<Self, String>;
+    fn parse(text: &str) -> Result<Self, SettingError>;
 
     /// Returns the text, which [`Self::parse`] accepts.
     fn text(&self) -> String;
@@ -28,8 +30,10 @@ macro_rules! integer_values {
         impl SettingValue for $integer {
             const UNIT: &'static str = "number";
 
-            fn parse(text: &str) -> Result<Self, String> {
-                text.parse().map_err(|_| format!("{text:?} is not a whole number up to {}", Self::MAX))
+            fn parse(text: &str) -> Result<Self, SettingError> {
+                text.parse().map_err(|_| {
+                    SettingError::malformed(text, format!("a whole number up to {}", Self::MAX))
+                })
             }
 
             fn text(&self) -> String {
@@ -52,9 +56,9 @@ integer_values!(u8, u16, u32, u64);
 impl SettingValue for Duration {
     const UNIT: &'static str = "duration";
 
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, SettingError> {
         humantime::parse_duration(text)
-            .map_err(|_| format!("{text:?} is not a duration, such as \"200ms\" or \"2s\""))
+            .map_err(|_| SettingError::malformed(text, r#"a duration, such as "200ms" or "2s""#))
     }
 
     fn text(&self) -> String {
@@ -84,10 +88,10 @@ macro_rules! setting_words {
         impl $crate::settings::SettingValue for $kind {
             const UNIT: &'static str = concat!("one of", $(" `", $word, "`"),*);
 
-            fn parse(text: &str) -> Result<Self, String> {
+            fn parse(text: &str) -> Result<Self, $crate::settings::SettingError> {
                 match text {
                     $($word => Ok(Self::$variant),)*
-                    _ => Err(format!("{text:?} is not {}", Self::UNIT)),
+                    _ => Err($crate::settings::SettingError::malformed(text, Self::UNIT)),
                 }
             }
 

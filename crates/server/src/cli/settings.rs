@@ -29,7 +29,8 @@ fn parse_assignment(text: &str) -> Result<(String, u64), String> {
     let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
     let name = name.trim();
     let value = value.trim();
-    let value = Setting::find(settings_table(), name)?.parse(value)?;
+    let setting = Setting::find(settings_table(), name).map_err(|error| error.to_string())?;
+    let value = setting.parse(value).map_err(|error| error.to_string())?;
     Ok((name.to_owned(), value))
 }
 
