@@ -72,6 +72,7 @@ async fn expire_leases(node: Node<Queue>) {
     while let Ok(primary) = node.primary().await {
         while timeout(Duration::from_millis(100), primary.ended()).await.is_err() {
             if node.read(ReadLevel::Local, is_due).await == Ok(true) {
+                // If the write fails, the lease stays due and the next round tries again.
                 primary.write(Command::Expire).await.ok();
             }
         }

@@ -372,6 +372,7 @@ impl ProcessGroup {
         while began.elapsed() < MAX_WAIT {
             let status = wait_for(&self.node, |status| status.in_sync == 3).await?;
             if status.primary.as_ref() != Some(&primary) {
+                // A switchover that fails is repeated by this loop.
                 self.node.switch_over(&primary).await.ok();
             }
 

@@ -239,6 +239,7 @@ impl Drop for Archiver {
     fn drop(&mut self) {
         let shared = &self.shared;
         shared.notify(|state| state.is_stopping = true);
+        // The last round gets some time before its requests are interrupted.
         drop(shared.wait_until(STOP_TIMEOUT, |state| state.has_stopped));
         shared.archive.interrupt();
 

@@ -11,10 +11,8 @@ pub async fn detached<T: Send + 'static>(
 ) -> Result<T, ArchiveError> {
     let (sender, result) = tokio::sync::oneshot::channel();
 
-    // If the thread cannot be started, the channel closes, which is reported below.
-    let thread = std::thread::Builder::new().name("archive".to_owned());
-    thread.spawn(move || sender.send(work()).ok()).ok();
+    crate::worker::spawn("archive", move || drop(sender.send(work())))?;
 
-    let cause = "a thread has exited, or cannot be started; check the process limit (ulimit -u)";
+    let cause = "the thread that calls the archive has panicked";
     result.await.map_err(|_| ArchiveError::Local(cause.to_owned()))?
 }

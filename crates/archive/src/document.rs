@@ -61,17 +61,24 @@ pub(crate) fn decode_manifest<T: Checked>(name: &str, payload: &[u8]) -> Result<
 /// Decodes a list.
 pub(crate) fn decode_index<T: DeserializeOwned>(name: &str, payload: &[u8]) -> Result<T> {
     let plain = decompress(name, payload, MAX_INDEX_BYTES)?;
-    if parse::<u64>(name, &plain)? > MAX_INDEX_ENTRIES {
-        return Err(ArchiveError::corrupt(name, "has too many entries"));
+    let entries = parse::<u64>(name, &plain)?;
+    if entries > MAX_INDEX_ENTRIES {
+        let cause =
+            format!("has too many entries: {entries}, and the limit is {MAX_INDEX_ENTRIES}");
+        return Err(ArchiveError::corrupt(name, cause));
     }
     parse(name, &plain)
 }
 
 fn decompress(name: &str, payload: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
-    zstd::bulk::decompress(payload, payload.len().saturating_mul(MAX_EXPANSION).min(max_bytes))
-        .map_err(|_| ArchiveError::corrupt(name, "cannot be decompressed within its limit"))
+    let limit = payload.len().saturating_mul(MAX_EXPANSION).min(max_bytes);
+    zstd::bulk::decompress(payload, limit).map_err(|error| {
+        let cause = format!("cannot be decompressed within its limit of {limit} bytes: {error}");
+        ArchiveError::corrupt(name, cause)
+    })
 }
 
 fn parse<T: DeserializeOwned>(name: &str, plain: &[u8]) -> Result<T> {
-    postcard::from_bytes(plain).map_err(|_| ArchiveError::corrupt(name, "cannot be decoded"))
+    postcard::from_bytes(plain)
+        .map_err(|error| ArchiveError::corrupt(name, format!("cannot be decoded: {error}")))
 }

@@ -133,8 +133,12 @@ impl Keys {
             return Ok(stored.slice(..body.len()));
         }
 
-        let (body, id) = body.split_last_chunk().ok_or_else(|| corrupt("is too short"))?;
-        let (body, salt) = body.split_last_chunk::<32>().ok_or_else(|| corrupt("is too short"))?;
+        let (body, id) = body
+            .split_last_chunk()
+            .ok_or_else(|| corrupt("is too short to name its key and its salt"))?;
+        let (body, salt) = body
+            .split_last_chunk::<32>()
+            .ok_or_else(|| corrupt("is too short to name its key and its salt"))?;
         let id = u64::from_be_bytes(*id);
         let key = self.0.iter().find(|key| key.id() == id).ok_or_else(|| {
             ArchiveError::WrongKey(format!(

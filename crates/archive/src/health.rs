@@ -100,6 +100,7 @@ impl Archive {
         }
         for manifest in found.sound.shards.values() {
             if found.broken.contains(&manifest.shard) && !manifest.wants_snapshot {
+                // If this fails, the next check finds the shard still broken and asks again.
                 drop(self.request_snapshot(manifest.shard));
             }
         }

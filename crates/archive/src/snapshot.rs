@@ -137,8 +137,10 @@ pub(crate) fn pairs(mut payload: Bytes) -> Result<Vec<Pair>> {
     let mut pairs = Vec::new();
     while !payload.is_empty() {
         // A pair has at least 8 bytes, and only the last one may exceed the size of a chunk.
-        if pairs.len() > CHUNK_BYTES / 8 {
-            return Err(ArchiveError::corrupt("a chunk of a snapshot", "has too many pairs"));
+        let max_pairs = CHUNK_BYTES / 8 + 1;
+        if pairs.len() >= max_pairs {
+            let cause = format!("has too many pairs: more than {max_pairs}");
+            return Err(ArchiveError::corrupt("a chunk of a snapshot", cause));
         }
         let key = take_field(&mut payload)?;
         let value = take_field(&mut payload)?;

@@ -183,6 +183,7 @@ fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
         }
     }
 
+    // This fails for a mount point and for a directory with other files, which both stay.
     fs::remove_dir(path).ok();
     Ok(())
 }

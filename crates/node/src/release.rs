@@ -100,6 +100,7 @@ pub fn record_release(dir: &Path) {
     }
 }
 
+/// Returns the release that last used the directory, or an empty text if none can be read.
 fn last_version(dir: &Path) -> String {
     std::fs::read_to_string(dir.join(FILE_NAME)).unwrap_or_default().trim().to_owned()
 }

@@ -376,7 +376,8 @@ async fn fetch_from(
     while let Some(range) = job.missing() {
         let request = TransferRequest::ReadBlocks { session: None, range };
         let answer = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
-        let answer = answer.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
+        let answer = answer
+            .unwrap_or_else(|_| Err(RpcError(format!("no answer in time ({RESPONSE_TIMEOUT:?})"))));
         job.handle_response(disk, answer.map_err(&mut mark_unreachable)?)?;
     }
     Ok(())
@@ -439,6 +440,7 @@ pub(crate) async fn repair_offline(
                 done.moved_bytes += job.received_bytes();
             }
             Err(RepairFailure { reason, .. }) => {
+                // A partial segment only takes space, so a failed cleanup is ignored.
                 drop(RepairJob::discard(&mut disk));
 
                 // An unacknowledged write may have left a hole in the torn tail, which no other

@@ -17,8 +17,17 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Marks the old data in a data directory for removal.
 pub(crate) fn keep_until_in_sync(dir: &Path) {
-    // Without the marker the data stays for good.
-    write_private(dir.join(DIRECTORY).join(MARKER), "").ok();
+    let directory = dir.join(DIRECTORY);
+    // The directory is missing if there was no old data.
+    if let Err(error) = write_private(directory.join(MARKER), "")
+        && directory.exists()
+    {
+        tracing::warn!(
+            %error,
+            "the old data in set-aside/ cannot be marked for removal; remove it by hand once the \
+             replica is in sync"
+        );
+    }
 }
 
 /// Renames old data that is not marked for removal to `set-aside.1` and so on, because rebuilds

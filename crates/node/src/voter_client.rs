@@ -452,7 +452,8 @@ impl VoterTask {
         }
 
         tokio::spawn(async move {
-            // The voter syncs its file before it replies.
+            // The voter syncs its file before it replies. If that fails, it logs the error itself
+            // and counts as unreachable.
             let vote = move || host.lock().as_mut()?.handle(&request).ok();
             respond(tokio::task::spawn_blocking(vote).await.ok().flatten());
         });
@@ -492,9 +493,13 @@ impl VoterConnection {
 
     async fn ask(&self, request: &VoterRequest) -> Option<VoterReply> {
         let connection = self.connect().await?;
-        match connection.call(request).await.ok()? {
-            Ok(reply) => Some(reply),
-            Err(denial) => {
+        match connection.call(request).await {
+            Ok(Ok(reply)) => Some(reply),
+            Err(error) => {
+                tracing::debug!(%error, addresses = ?self.addresses, "a request to a voter has failed");
+                None
+            }
+            Ok(Err(denial)) => {
                 tracing::debug!(%denial, "a voter has refused to vote");
                 None
             }
@@ -519,7 +524,13 @@ impl VoterConnection {
             role: Role::Operator,
         };
 
-        let connection = Arc::new(RpcConnection::connect(&target, self.tls.as_ref()).await.ok()?);
+        let connection = match RpcConnection::connect(&target, self.tls.as_ref()).await {
+            Ok(connection) => Arc::new(connection),
+            Err(error) => {
+                tracing::debug!(%error, addresses = ?self.addresses, "a voter cannot be reached");
+                return None;
+            }
+        };
         *self.connection.lock() = Some(Arc::clone(&connection));
         Some(connection)
     }

@@ -82,6 +82,7 @@ impl VoterHost {
         if self.voter.may_save(now, request) {
             return None;
         }
+        // After an error the caller repeats the request with `handle`, which reports it.
         self.voter.handle(now, request, || now).ok()
     }
 

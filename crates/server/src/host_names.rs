@@ -15,6 +15,7 @@ pub(crate) struct HostNames(BTreeSet<String>);
 impl HostNames {
     /// Returns these names, which may have ports, and those that this machine has for itself.
     pub(crate) fn new(configured: Vec<String>) -> Self {
+        // A container may lack either file, which then adds no names.
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
         let own = read("/proc/sys/kernel/hostname");
         let file = read("/etc/hosts");

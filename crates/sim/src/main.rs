@@ -113,6 +113,7 @@ fn main() -> ExitCode {
     match result {
         Ok(code) => code,
         Err(error) => {
+            // If standard error is closed, the exit code still tells the failure.
             writeln!(io::stderr(), "{error}").ok();
             ExitCode::from(2)
         }

@@ -43,6 +43,7 @@ impl MemorySampler {
                 std::thread::sleep(interval);
             }
         };
+        // Without a thread, the run goes on and no memory is sampled.
         let thread = std::thread::Builder::new().name("memory".to_owned()).spawn(sample).ok();
         Self { watched, stop, thread }
     }
@@ -67,6 +68,7 @@ impl Drop for MemorySampler {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
+            // A panic has already been reported.
             drop(thread.join());
         }
     }

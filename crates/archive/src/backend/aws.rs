@@ -77,6 +77,7 @@ fn read_profile(settings: &Settings, name: &str, has_identity: bool) -> Result<S
             continue;
         };
 
+        // Both files are optional, because the credentials may come from elsewhere.
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         let entries = profile_entries(&text, name);
         if entries.contains_key(SECRET) && !has_identity {
@@ -112,6 +113,7 @@ pub(super) fn builder(settings: &Settings) -> Result<AmazonS3Builder> {
 /// Returns the credentials that a command prints, in the format of `credential_process`.
 fn run_process(command: &str) -> Result<Settings> {
     let output = Command::new("/bin/sh").args(["-c", command]).output()?;
+    // Output that is not JSON has no credentials, which is reported below.
     let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let fields = [(KEY_ID, "AccessKeyId"), (SECRET, "SecretAccessKey"), (TOKEN, "SessionToken")];
 

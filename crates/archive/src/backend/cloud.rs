@@ -33,6 +33,7 @@ pub(super) fn client(scheme: &str, url: &str) -> Result<Box<dyn ObjectStore>> {
         ($builder:expr, $settings:expr) => {{
             let mut builder = $builder;
             for (name, value) in $settings {
+                // The settings include names that this provider does not know.
                 if let Ok(key) = name.parse() {
                     builder = builder.with_config(key, without_unused_password(&name, value));
                 }

@@ -60,6 +60,7 @@ pub(super) fn write(
 
     // The slow part comes first. Otherwise two swaps would keep removing each other's files.
     let result = stage(root, &staged, bytes).and_then(|()| publish(&staged, &path, condition));
+    // The staged name is gone already after a rename, and one that stays is never listed.
     drop(fs::remove_file(&staged));
 
     match result {

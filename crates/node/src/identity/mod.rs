@@ -86,6 +86,7 @@ pub fn check_exposure(
     }
 }
 
+/// An address that cannot be resolved may be anywhere, so it does not count as loopback.
 fn is_loopback(address: &str) -> bool {
     let resolved = Resolver::system().resolve_blocking(address).unwrap_or_default();
     !resolved.is_empty() && resolved.iter().all(|socket| socket.ip().is_loopback())

@@ -82,6 +82,7 @@ struct Shared {
 impl Comparison {
     pub(super) fn open(dir: &Path) -> Self {
         let file = dir.join(DIVERGED_FILE);
+        // The file exists only after a divergence, which the next comparison would find again.
         let diverged = std::fs::read_to_string(&file).ok();
         let round = watch::Sender::new(Round { diverged, ..Round::default() });
         let shared = Shared { file, round, updating: Mutex::default(), is_open: true.into() };
@@ -152,6 +153,7 @@ impl Drop for Comparison {
         // Many databases can be opened again only after their last reader has left.
         self.shared.is_open.store(false, Ordering::Release);
         if let Some(thread) = self.thread.get_mut().take() {
+            // A panic has already been reported.
             thread.join().ok();
         }
     }
@@ -176,9 +178,14 @@ impl Shared {
         let mut round = self.round.borrow().clone();
         change(&mut round);
         if let (Some(own), Some(expected)) = (round.hash, round.expected) {
-            // If the file cannot be changed, the next round corrects what a restart shows.
             if own == expected {
-                remove_all(&self.file).ok();
+                if let Err(error) = remove_all(&self.file) {
+                    tracing::warn!(
+                        %error,
+                        "the record of a past divergence cannot be removed, so a restart reports \
+                         it again until the next comparison"
+                    );
+                }
                 round.diverged = None;
             } else {
                 let reason = format!(
@@ -188,7 +195,13 @@ impl Shared {
                     round.at
                 );
                 tracing::error!(%reason, "this replica has diverged");
-                write_private(&self.file, &reason).ok();
+                if let Err(error) = write_private(&self.file, &reason) {
+                    tracing::warn!(
+                        %error,
+                        "the divergence cannot be recorded, so a restart hides it until the next \
+                         comparison"
+                    );
+                }
                 round.diverged = Some(reason);
             }
         }

@@ -84,6 +84,7 @@ impl SnapshotFile {
         let decoded = match self.read_back(&new).and_then(|body| decode(&body)) {
             Ok(decoded) => decoded,
             Err(error) => {
+                // A file that stays only takes space, and the caller needs the first error.
                 fs::remove_file(&new).ok();
                 return Err(error);
             }

@@ -190,6 +190,7 @@ impl Trial {
 impl Drop for Trial {
     fn drop(&mut self) {
         self.nodes.clear();
+        // This fails for a server that the trial has stopped already, or has never started.
         self.script("echo primary standby | xargs -n 1 pg_ctl stop -m immediate -D").output().ok();
     }
 }

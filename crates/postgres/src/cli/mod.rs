@@ -82,6 +82,7 @@ pub fn main() -> ExitCode {
         Err(error) => error,
     };
 
+    // If standard error is closed, the exit code still tells the failure.
     writeln!(stderr(), "outrigger-pg: {error:#}").ok();
     if error.is::<Interrupted>() {
         ExitCode::from(130)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
 use postgres_protocol::authentication::sasl::{self, ChannelBinding, ScramSha256};
@@ -101,7 +101,10 @@ impl Client {
     /// Returns the first `N` columns of a query that has one row.
     pub(crate) async fn row<const N: usize>(&mut self, sql: &str) -> Result<[String; N]> {
         let row = self.query(sql).await?.pop().unwrap_or_default();
-        row.first_chunk().cloned().ok_or_else(|| anyhow!("the answer to `{sql}` is too short"))
+        let Some(columns) = row.first_chunk() else {
+            bail!("the answer to `{sql}` is too short: it has {} of {N} columns", row.len());
+        };
+        Ok(columns.clone())
     }
 
     pub(crate) async fn value(&mut self, sql: &str) -> Result<String> {
@@ -257,7 +260,9 @@ fn decode_row(mut body: &[u8]) -> Result<Vec<String>> {
     for _ in 0..body.try_get_u16()? {
         // NULL has the length -1.
         let length = usize::try_from(body.try_get_i32()?).unwrap_or(0);
-        let value = body.split_off(..length).context("a row is too short")?;
+        let Some(value) = body.split_off(..length) else {
+            bail!("a row is too short: a column has {length} bytes, but {} are left", body.len());
+        };
         columns.push(String::from_utf8_lossy(value).into_owned());
     }
     Ok(columns)

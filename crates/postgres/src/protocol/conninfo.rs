@@ -85,7 +85,8 @@ impl Endpoint {
             "give one port, or one for each host"
         );
 
-        let Ok(ssl_mode) = SslMode::from_str(setting("sslmode", "prefer"), false) else {
+        let ignore_case = false;
+        let Ok(ssl_mode) = SslMode::from_str(setting("sslmode", "prefer"), ignore_case) else {
             bail!("`sslmode` is invalid");
         };
         let timeout = config.get_connect_timeout().copied().unwrap_or(DEFAULT_TIMEOUT);

@@ -23,12 +23,13 @@ use crate::store::Store;
 const GSS_REQUEST: u32 = 80_877_104;
 const VERSION_3_0: u32 = 3 << 16;
 const MAX_STARTUP_BYTES: u32 = 10_000;
+const MAX_READERS: usize = 32;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limits the sessions of readers. Operators do not count, so that readers cannot stand in the way
 /// of a failover.
-static READERS: Semaphore = Semaphore::const_new(32);
+static READERS: Semaphore = Semaphore::const_new(MAX_READERS);
 
 /// How a client has opened its connection.
 pub(crate) enum Opening {
@@ -89,7 +90,10 @@ pub(crate) async fn negotiate(socket: &mut impl Socket, has_tls: bool) -> Result
     loop {
         let length = socket.read_u32().await?;
         let version = socket.read_u32().await?;
-        ensure!((8..=MAX_STARTUP_BYTES).contains(&length), "the startup message is invalid");
+        ensure!(
+            (8..=MAX_STARTUP_BYTES).contains(&length),
+            "the startup message is invalid: it has {length} bytes, not 8 to {MAX_STARTUP_BYTES}"
+        );
 
         let mut body = vec![0; length as usize - 8];
         socket.read_exact(&mut body).await?;
@@ -124,7 +128,11 @@ impl Session {
         let _permit = if self.is_operator() {
             None
         } else {
-            Some(READERS.try_acquire().map_err(|_| not_now("this node has too many readers"))?)
+            let Ok(permit) = READERS.try_acquire() else {
+                let text = format!("this node has too many readers; its limit is {MAX_READERS}");
+                return Err(not_now(&text).into());
+            };
+            Some(permit)
         };
         self.welcome().await?;
 

@@ -222,6 +222,7 @@ impl Stop {
 
 async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
     let before = client.state().await?;
+    // The report only adds a warning, so its absence must not prevent the stop.
     let report = super::backup::settings::report(client).await.unwrap_or_default();
     let id = submit(client, Task::Stop).await?;
 

@@ -73,6 +73,7 @@ impl Promote {
                 }))?;
             }
             Answer::Promoted { primary, epoch, .. } => {
+                // The promotion has succeeded. Without the state, the primary is named by its id.
                 let state = self.client.state().await.ok();
                 let row = state
                     .iter()

@@ -249,7 +249,8 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
 
     let mut renamed = None;
     for agent in agents {
-        // An agent of an unrelated cluster has a backup of that cluster.
+        // An agent of an unrelated cluster has a backup of that cluster. A backup that cannot be
+        // decoded names no cluster.
         let backup = CatalogBackup::decode(&agent.backup.body).unwrap_or_default();
         if backup.rows.cluster != old.cluster {
             return Err(agent.misplaced());

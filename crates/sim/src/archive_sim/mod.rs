@@ -156,6 +156,8 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
 }
 
 /// Creates or deletes a restore point, or asks for a snapshot. Returns the next pause.
+///
+/// Requests fail on purpose here, and the checks see whatever a failure has left.
 fn administer(
     sim: &Scheduler,
     archive: &Archive,

@@ -53,6 +53,7 @@ impl DiskState {
                 DiskOp::Write { dsync, .. } => *dsync = false,
                 _ => {}
             }
+            // The process has crashed, so nobody gets the result.
             drop(self.execute(pending));
         }
 

@@ -295,6 +295,7 @@ impl Cluster {
 
     /// Tells the guard to leave the files, so that a failure can be examined.
     pub fn keep_files(&self) {
+        // The caller is about to report that failure, which another error would hide.
         drop(outrigger_wal::disk::write_private(self.spec.dir.join("keep"), ""));
     }
 }

@@ -91,6 +91,7 @@ async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
                      another offset and restart this process"
                 );
             }
+            // The same error has been logged before.
             Err(_) => {}
         }
 
