@@ -41,8 +41,11 @@ pub(crate) fn open(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyE
     Ok(Box::new(Raft { log: Log::open(config)?, next }))
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Durability { Synced, Buffered }
+
 impl Raft {
-    fn append(&self, group: usize, record: &[u8], sync: bool) -> Result<(), AnyError> {
+    fn append(&self, group: usize, record: &[u8], durability: Durability) -> Result<(), AnyError> {
         let next = self.next.get(group).ok_or("too many callers")?;
         let index = next.fetch_add(1, Ordering::Relaxed).to_le_bytes();
         let mut value = record.to_vec();
@@ -52,19 +55,19 @@ impl Raft {
         entry.set_value(value);
         let mut batch = LogBatch::with_capacity(1);
         batch.add_entries::<Entries>(group as u64 + 1, &[entry])?;
-        self.log.write(&mut batch, sync)?;
+        self.log.write(&mut batch, durability == Durability::Synced)?;
         Ok(())
     }
 }
 
 impl Engine for Raft {
     fn append_durable(&self, caller: usize, record: &[u8]) -> Result<(), AnyError> {
-        self.append(caller, record, true)
+        self.append(caller, record, Durability::Synced)
     }
 
     fn bulk(&self, record: &[u8], times: u64) -> Result<(), AnyError> {
         for _ in 0..times {
-            self.append(BULK_GROUP, record, false)?;
+            self.append(BULK_GROUP, record, Durability::Buffered)?;
         }
         Ok(self.log.sync()?)
     }

@@ -208,9 +208,14 @@ impl ResultTable {
 mod tests {
     use super::*;
 
+    fn empty_json_table() -> ResultTable {
+        let is_json = true;
+        ResultTable::new("stream", String::new(), 1, is_json)
+    }
+
     #[test]
     fn a_skipped_row_has_a_reason_and_no_value() {
-        let mut table = ResultTable::new("stream", String::new(), 1, true);
+        let mut table = empty_json_table();
         table.add("processor", Row::skipped("cycles a byte", "no clock")).unwrap();
         let printed = serde_json::to_value(&table).unwrap();
         let row = &printed["cases"][0];
@@ -221,10 +226,10 @@ mod tests {
     #[test]
     fn measured_rows_are_printed_even_if_a_later_case_failed() {
         let failed = Err(Error::from("no mirror"));
-        let empty = || ResultTable::new("stream", String::new(), 1, true);
-        assert!(empty().into_printable(&failed).is_none());
 
-        let mut table = empty();
+        assert!(empty_json_table().into_printable(&failed).is_none());
+
+        let mut table = empty_json_table();
         table.add("first", Row::default()).unwrap();
         let printed = serde_json::to_value(table.into_printable(&failed)).unwrap();
         assert_eq!(printed["cases"][0]["case"], "first");

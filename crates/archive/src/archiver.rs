@@ -55,6 +55,22 @@ pub struct ArchiveStatus {
     pub is_complete: bool,
 }
 
+/// Who takes an empty archive into use, by writing the cluster's manifest.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Claimant {
+    /// The replica itself, as in a group.
+    Replica,
+    /// The coordinator of the cluster.
+    Coordinator,
+}
+
+#[derive(Clone, Copy)]
+struct ClosedReplica {
+    /// When it was last confirmed as primary; `None` if it was not the primary.
+    primary_at: Option<Time>,
+}
+
 #[derive(Default)]
 struct State {
     manifest: Option<Arc<Manifest>>,
@@ -63,9 +79,7 @@ struct State {
     /// Rounds of the uploader. Failed ones count, because a full store needs its retention.
     rounds: u64,
     is_urgent: bool,
-    /// When a replica that is closed now was last confirmed as primary.
-    closed_as_primary: Option<Time>,
-    is_closed: bool,
+    closed: Option<ClosedReplica>,
     is_complete: bool,
     is_stopping: bool,
     has_stopped: bool,
@@ -75,8 +89,7 @@ struct State {
 struct Demand {
     is_urgent: bool,
     is_stopping: bool,
-    is_closed: bool,
-    closed_as_primary: Option<Time>,
+    closed: Option<ClosedReplica>,
 }
 
 struct Shared {
@@ -123,17 +136,17 @@ impl Archiver {
         archive: Archive,
         options: ArchiveOptions,
     ) -> Result<Self> {
-        Self::start_with(replica, store, archive, options, true)
+        Self::start_with(replica, store, archive, options, Claimant::Replica)
     }
 
-    /// As [`Self::start`]. Without `claims`, it leaves the cluster's manifest to a coordinator.
+    /// As [`Self::start`], with a choice of who writes the cluster's manifest.
     #[doc(hidden)]
     pub fn start_with(
         replica: &Replica,
         store: Arc<dyn StateStore>,
         archive: Archive,
         options: ArchiveOptions,
-        claims: bool,
+        claimant: Claimant,
     ) -> Result<Self> {
         options.check()?;
         let source = ReplicaSource { replica: replica.clone(), store, reopened: OnceLock::new() };
@@ -148,7 +161,7 @@ impl Archiver {
 
         // If a thread cannot be started, dropping the archiver stops the earlier ones.
         let uploader = Arc::clone(&shared);
-        let thread = spawn("archive-log", move || uploader.upload(claims))?;
+        let thread = spawn("archive-log", move || uploader.upload(claimant))?;
         let mut archiver = Self { shared, threads: vec![thread] };
         archiver.spawn("archive-state", Shared::maintain)?;
         archiver.spawn("archive-lag", Shared::measure)?;
@@ -194,8 +207,7 @@ impl Archiver {
 
         close();
         shared.notify(|state| {
-            state.is_closed = true;
-            state.closed_as_primary = is_primary.then_some(now);
+            state.closed = Some(ClosedReplica { primary_at: is_primary.then_some(now) });
         });
 
         let began = Instant::now();
@@ -278,11 +290,12 @@ impl Shared {
 
     /// Runs a round of the uploader after each interval, or sooner if the log has grown by a whole
     /// object or a caller waits.
-    fn upload(&self, mut must_claim: bool) {
+    fn upload(&self, claimant: Claimant) {
+        let mut must_claim = claimant == Claimant::Replica;
         let mut uploader = Uploader::new(self.archive.clone(), self.options.clone());
         let started = Instant::now();
         let mut due_at = started;
-        let mut due_lsn = Lsn(u64::MAX);
+        let mut due_lsn: Option<Lsn> = None;
         let mut last_epoch = None;
 
         loop {
@@ -299,15 +312,16 @@ impl Shared {
 
             // A witness has no log, so it has nothing to upload.
             let has_log = commit > Lsn::ZERO;
-            if has_log && (demand.is_urgent || began >= due_at || commit >= due_lsn) {
+            let has_whole_object = due_lsn.is_some_and(|due_lsn| commit >= due_lsn);
+            if has_log && (demand.is_urgent || began >= due_at || has_whole_object) {
                 let result = self.upload_round(&mut uploader, &mut must_claim, &demand);
                 self.publish(&uploader, result.as_ref().err());
 
                 due_at = began + self.pause_after(&uploader, &result, started);
                 due_lsn = if result.is_ok() && self.has_uploaded_last(&uploader) {
-                    commit.saturating_add(self.options.object_bytes)
+                    Some(commit.saturating_add(self.options.object_bytes))
                 } else {
-                    Lsn(u64::MAX)
+                    None
                 };
 
                 let has_more = matches!(result, Ok(true));
@@ -339,8 +353,7 @@ impl Shared {
         Demand {
             is_urgent: std::mem::take(&mut state.is_urgent) || state.is_stopping,
             is_stopping: state.is_stopping,
-            is_closed: state.is_closed,
-            closed_as_primary: state.closed_as_primary,
+            closed: state.closed,
         }
     }
 
@@ -358,7 +371,9 @@ impl Shared {
         }
 
         let has_more = uploader.round(&self.source, demand.is_urgent)?;
-        if demand.is_closed && uploader.record_close(&self.source, demand.closed_as_primary)? {
+        if let Some(closed) = demand.closed
+            && uploader.record_close(&self.source, closed.primary_at)?
+        {
             self.state.lock().is_complete = true;
         }
         Ok(has_more)

@@ -181,7 +181,7 @@ impl ClusterManifest {
         self.periods.iter().enumerate().map(|(index, period)| {
             let next_start = self.periods.get(index + 1).map(|next| next.first.ended);
             let until = match next_start {
-                _ if period.is_open => Time(u64::MAX),
+                _ if period.is_open => Time::MAX,
                 Some(start) if start.since(period.last.ended) <= MAX_BRIDGED_GAP => start,
                 _ => period.last.ended,
             };
@@ -291,6 +291,9 @@ impl Archive {
 mod tests {
     use super::*;
 
+    const OPEN: bool = true;
+    const CLOSED: bool = false;
+
     fn at(lsn: u64) -> Position {
         Position { epoch: 1, lsn, nonce: 0 }
     }
@@ -309,10 +312,10 @@ mod tests {
     #[test]
     fn no_clock_takes_a_shard_beyond_its_partition_map() {
         let mut manifest = ClusterManifest::default();
-        observe(&mut manifest, 1, true, Some(10));
+        observe(&mut manifest, 1, OPEN, Some(10));
         assert_eq!(manifest.periods[0].clamp(0, at(15)), at(15));
-        observe(&mut manifest, 1, false, Some(20));
-        observe(&mut manifest, 2, true, Some(40));
+        observe(&mut manifest, 1, CLOSED, Some(20));
+        observe(&mut manifest, 2, OPEN, Some(40));
         let clamped = manifest.periods.iter().map(|period| period.clamp(0, at(35)).lsn);
         assert_eq!(Vec::from_iter(clamped), [20, 40]);
     }
@@ -320,8 +323,8 @@ mod tests {
     #[test]
     fn another_map_closes_the_period_even_without_a_cut() {
         let mut manifest = ClusterManifest::default();
-        observe(&mut manifest, 1, true, Some(10));
-        observe(&mut manifest, 2, true, None);
+        observe(&mut manifest, 1, OPEN, Some(10));
+        observe(&mut manifest, 2, OPEN, None);
         assert_eq!(
             Vec::from_iter(manifest.timed_periods().map(|(_, times)| times)),
             [Time(10)..=Time(10)]

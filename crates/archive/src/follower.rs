@@ -339,7 +339,7 @@ impl Task {
 
         // A shard that the source does not have yet lacks nothing.
         let is_followed = self.source.shards.contains_key(&self.replica.identity().shard.0);
-        status.complete_until = Some(if is_followed { cursor.time } else { Time(u64::MAX) });
+        status.complete_until = Some(if is_followed { cursor.time } else { Time::MAX });
         status.is_promoted = cursor.stage != FollowMark::FOLLOWING;
         Ok(())
     }

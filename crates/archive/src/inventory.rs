@@ -361,7 +361,7 @@ impl Inventory {
         let wanted = match target {
             Target::Name(name) => self.point(name)?.cut.began,
             Target::Time(time) => *time,
-            Target::Latest => Time(u64::MAX),
+            Target::Latest => Time::MAX,
         };
         let ranges = self.restorable().into_iter().filter(|range| *range.start() <= wanted);
         let times = ranges.map(|range| Target::Time(wanted.min(*range.end())));
@@ -441,7 +441,7 @@ impl Inventory {
 
     /// Returns the end of each shard, and the time up to which all are complete.
     fn latest(&self, period: &Period) -> Option<(Time, BTreeMap<i32, Position>)> {
-        let mut time = Time(u64::MAX);
+        let mut time = Time::MAX;
         let mut positions = BTreeMap::new();
         for shard in &period.layout.shards {
             // A window that ends at a hole is not the latest state.

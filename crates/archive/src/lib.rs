@@ -48,7 +48,7 @@ mod verification;
 mod worker;
 
 pub use archive::{Archive, Rule};
-pub use archiver::{ArchiveStatus, Archiver};
+pub use archiver::{ArchiveStatus, Archiver, Claimant};
 pub use cluster_manifest::{Cut, Layout, RestorePoint, RowMap};
 pub use detached::detached;
 pub use error::ArchiveError;

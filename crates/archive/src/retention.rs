@@ -54,9 +54,9 @@ fn remove_oldest(timeline: &mut Timeline, count: usize, pins: &[Position]) {
         }
     }
 
-    let floor = snapshots.get(count).map_or(u64::MAX, |oldest_kept| oldest_kept.at);
+    let oldest_kept = snapshots.get(count);
     timeline.extents.retain(|extent| {
-        extent.to > floor
+        oldest_kept.is_some_and(|snapshot| extent.to > snapshot.at)
             || pinned_log.iter().any(|range| extent.to > range.start && extent.from < range.end)
     });
 

@@ -16,6 +16,9 @@ const YEAR_9999: u64 = 253_402_300_799_999_999;
 pub struct Time(pub u64);
 
 impl Time {
+    /// The time after all others, for a period that has no end.
+    pub const MAX: Self = Self(u64::MAX);
+
     /// Reads the clock.
     #[must_use]
     pub fn now() -> Self {

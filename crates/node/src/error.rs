@@ -78,6 +78,9 @@ impl Error {
 /// The constructors, which the programs of this repository share with the library.
 #[doc(hidden)]
 impl Error {
+    /// The `line` of [`Self::config`] for an error that concerns no single line.
+    pub const NO_LINE: usize = 0;
+
     pub fn new(kind: ErrorKind, message: impl Display) -> Self {
         Self { kind, message: message.to_string(), advice: String::new() }
     }
@@ -129,9 +132,9 @@ impl Error {
             .with_advice(advice)
     }
 
-    /// A configuration is invalid. `line` counts from 1, and is 0 if the error has none.
+    /// A configuration is invalid. `line` counts from 1, or is [`Self::NO_LINE`].
     pub fn config(path: impl AsRef<Path>, line: usize, cause: impl Display) -> Self {
-        let line = if line == 0 { String::new() } else { format!("line {line}: ") };
+        let line = if line == Self::NO_LINE { String::new() } else { format!("line {line}: ") };
         Self::at(path, Self::new(ErrorKind::Config, format_args!("{line}{cause}")))
     }
 

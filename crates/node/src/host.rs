@@ -28,7 +28,7 @@ use crate::settings::ReplicaSettings;
 use crate::store_check::{self, StoreCheck};
 
 #[cfg(feature = "archive")]
-use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Archiver};
+use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Archiver, Claimant};
 
 pub use crate::disk_probe::ProbeAge;
 
@@ -323,8 +323,7 @@ impl ReplicaHost {
 
 #[cfg(feature = "archive")]
 impl ReplicaHost {
-    /// Starts to archive. With `claims`, the replica takes an empty archive for itself; the
-    /// archive of a cluster is claimed by its coordinator.
+    /// Starts to archive.
     ///
     /// # Errors
     /// The options are invalid, or no thread is available.
@@ -332,10 +331,10 @@ impl ReplicaHost {
         &self,
         archive: Archive,
         options: ArchiveOptions,
-        claims: bool,
+        claimant: Claimant,
     ) -> Result<(), ArchiveError> {
         if let (Some((readers, _)), Some(store)) = (&mut *self.threads.lock(), self.store()) {
-            let archiver = Archiver::start_with(&self.replica, store, archive, options, claims)?;
+            let archiver = Archiver::start_with(&self.replica, store, archive, options, claimant)?;
             readers.archiver = Some(Arc::new(archiver));
         }
         Ok(())

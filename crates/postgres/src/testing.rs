@@ -219,7 +219,7 @@ pub fn fuzz_server(input: &[u8]) {
     state.apply(&source.append(&state, end - SEGMENT + 100)).unwrap();
     let serve = async {
         let mut socket = peer(input);
-        negotiate(&mut socket, false).await?;
+        negotiate(&mut socket, TlsRequest::Decline).await?;
         let mut wire = Wire::new(socket);
         loop {
             let query: String = wire.receive().await?.strings().collect();

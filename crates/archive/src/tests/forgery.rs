@@ -64,7 +64,8 @@ fn no_bytes_in_a_manifest_or_an_index_cause_a_panic() {
                 }
             }
 
-            drop(site.uploader.round(&site.replica, true));
+            let is_urgent = true;
+            drop(site.uploader.round(&site.replica, is_urgent));
             drop(site.maintenance.round(&site.replica));
         }
     }

@@ -16,6 +16,9 @@ use self::site::{Site, time};
 use crate::*;
 
 const DAY: u64 = 86_400;
+/// Whether the period of a recorded layout is open, so that no rows may move.
+const OPEN: bool = true;
+const CLOSED: bool = false;
 const CLUSTER: ClusterId = ClusterId(0);
 
 #[test]
@@ -118,13 +121,13 @@ fn sweeps_are_rarer_than_snapshots_and_expired_periods_go_too() {
         let periods = site.archive.cluster_manifest().unwrap().periods;
         Vec::from_iter(periods.into_iter().filter_map(|period| Some(period.layout.map?.version)))
     };
-    record(&site, 1, false);
+    record(&site, 1, CLOSED);
     site.write((1010..1500).step_by(10));
-    record(&site, 2, false);
-    assert_eq!(record(&site, 3, true), [1, 2, 3]);
+    record(&site, 2, CLOSED);
+    assert_eq!(record(&site, 3, OPEN), [1, 2, 3]);
 
     site.write((1500..2000).step_by(10));
-    assert_eq!(record(&site, 3, true), [2, 3]);
+    assert_eq!(record(&site, 3, OPEN), [2, 3]);
     let sweeps = site.archive.manifest(0).unwrap().generation - 1;
     assert!((1..=10).contains(&sweeps), "{sweeps} for 39 snapshots that have expired");
 }
@@ -292,7 +295,7 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
     let map = Some(RowMap { version: 2, moves: None, value: vec![2] });
     let cut = Cut { began: time(1004), ended: time(1004), ..Cut::default() };
     let record =
-        |layout| site.archive.record_layout(ClusterId(0), 1, &layout, true, Some(&cut)).unwrap();
+        |layout| site.archive.record_layout(ClusterId(0), 1, &layout, OPEN, Some(&cut)).unwrap();
     record(Layout::default());
     record(Layout { shards: [0, 1].into(), map, is_key_value: true });
     assert_eq!(site.inventory().plan(&Target::Latest).unwrap().time, time(1004), "it may be new");

@@ -238,9 +238,10 @@ impl Site {
 
     pub(super) fn round(&mut self, seconds: u64) -> Result<()> {
         self.replica.now = time(seconds);
+        let is_urgent = false;
         let mut uploaded = Ok(true);
         while matches!(uploaded, Ok(true)) {
-            uploaded = self.uploader.round(&self.replica, false);
+            uploaded = self.uploader.round(&self.replica, is_urgent);
         }
         let maintained = self.maintenance.round(&self.replica);
         uploaded?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_archive::{
-    Archive, ArchiveError, Failure, Follower, MarkCodec, Position, confirmed_position,
+    Archive, ArchiveError, Claimant, Failure, Follower, MarkCodec, Position, confirmed_position,
 };
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Reply, Service};
@@ -216,8 +216,9 @@ impl InstanceArchive {
         let Some(store) = self.host.store() else { return };
         let ArchiveSettings { location, options, follow, .. } = state.settings.clone();
         if let (Some(location), None) = (location, self.host.archiver()) {
-            let archiver = Archive::open(&location)
-                .and_then(|archive| self.host.start_archiver(archive, options, false));
+            let archiver = Archive::open(&location).and_then(|archive| {
+                self.host.start_archiver(archive, options, Claimant::Coordinator)
+            });
             started(archiver, &mut state.archive_failure);
         }
 

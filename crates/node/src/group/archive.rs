@@ -127,7 +127,7 @@ pub(super) fn open_host(
     parts.options.is_archived = archive.is_some();
     let host = locked.open(parts)?;
     if let Some((archive, options)) = archive {
-        host.start_archiver(archive, options, true)?;
+        host.start_archiver(archive, options, outrigger_archive::Claimant::Replica)?;
     }
     Ok(host)
 }

@@ -272,7 +272,7 @@ impl NodeConfig {
 
     pub(super) fn check(&self) -> Result<(), Error> {
         let invalid = |cause: String| {
-            Error::config(&self.data_dir, 0, cause)
+            Error::config(&self.data_dir, Error::NO_LINE, cause)
                 .with_advice("correct the configuration of the node")
         };
         if !self.peers.contains(&self.address) {

@@ -61,7 +61,7 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         Some(Identity { segment_bytes, .. }) if segment_bytes != config.segment_bytes => {
             let cause =
                 format!("its log has other segments; set `segment_bytes` to {segment_bytes}");
-            return Err(Error::config(dir, 0, cause));
+            return Err(Error::config(dir, Error::NO_LINE, cause));
         }
         Some(identity) => (identity.instance, Some(identity.cluster)),
         None => {

@@ -113,7 +113,7 @@ impl IdentityFiles {
             && let Some(expiry) = self.expiry()
         {
             let cause = format!("{expiry}; replace its files with a new certificate");
-            return Err(Error::config(self.path, 0, cause));
+            return Err(Error::config(self.path, Error::NO_LINE, cause));
         }
 
         let Self { path, authority, revoked, certificate, key } = self;
@@ -161,7 +161,7 @@ impl IdentityFiles {
 
 /// Reads a file with a private key.
 pub(super) fn read_key(path: &Path) -> Result<Vec<u8>, Error> {
-    check_key(path).map_err(|cause| Error::config(path, 0, cause))?;
+    check_key(path).map_err(|cause| Error::config(path, Error::NO_LINE, cause))?;
     outrigger_wal::disk::read_key(path).map_err(|cause| Error::file("cannot be read", path, cause))
 }
 

@@ -18,7 +18,7 @@ impl Certificates {
     /// A directory is given, so the caller expects TLS.
     pub fn load(dir: Option<&Path>, _: ProcessKind) -> Result<Self, Error> {
         let Some(dir) = dir else { return Ok(Self(None)) };
-        Err(Error::config(dir, 0, "this program cannot use certificates")
+        Err(Error::config(dir, Error::NO_LINE, "this program cannot use certificates")
             .with_advice("build it with the feature `tls` of `outrigger`"))
     }
 

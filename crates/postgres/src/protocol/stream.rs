@@ -198,7 +198,8 @@ impl LogStream {
 
     /// Sends a status that acknowledges nothing, so that the server keeps the connection.
     pub(crate) async fn keep_alive(&mut self) -> Result<()> {
-        self.report(0, false).await
+        let wants_reply = false;
+        self.report(0, wants_reply).await
     }
 
     /// Sends a standby's status. With a slot, this releases the commits up to `written`.

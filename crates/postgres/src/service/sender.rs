@@ -56,14 +56,16 @@ pub(super) async fn greet(service: Arc<Service>, mut socket: TcpStream) -> Resul
     let has_tls = service.config.node.tls.is_some();
     let peer = socket.peer_addr()?.to_string();
 
-    let session = match negotiate(&mut socket, has_tls).await? {
+    let tls = if has_tls { TlsRequest::Accept } else { TlsRequest::Decline };
+    let session = match negotiate(&mut socket, tls).await? {
         Opening::Tls => {
             let (mut socket, subject) = service
                 .node
                 .accept_tls(socket, "postgresql")
                 .await
                 .inspect_err(|error| tracing::warn!("{peer}: {error}"))?;
-            let Opening::Startup(startup) = negotiate(&mut socket, false).await? else {
+            let Opening::Startup(startup) = negotiate(&mut socket, TlsRequest::Decline).await?
+            else {
                 bail!("the client has asked for TLS twice");
             };
             Session { service, wire: Wire::new(socket), subject, startup }
@@ -84,9 +86,16 @@ pub(super) async fn greet(service: Arc<Service>, mut socket: TcpStream) -> Resul
     Ok(())
 }
 
+/// The answer to a client that asks for TLS.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TlsRequest {
+    Accept,
+    Decline,
+}
+
 /// Reads until the startup message, or until TLS begins. It reads no byte too many, because those
 /// would count as authenticated.
-pub(crate) async fn negotiate(socket: &mut impl Socket, has_tls: bool) -> Result<Opening> {
+pub(crate) async fn negotiate(socket: &mut impl Socket, tls: TlsRequest) -> Result<Opening> {
     loop {
         let length = socket.read_u32().await?;
         let version = socket.read_u32().await?;
@@ -99,7 +108,7 @@ pub(crate) async fn negotiate(socket: &mut impl Socket, has_tls: bool) -> Result
         socket.read_exact(&mut body).await?;
 
         match version {
-            SSL_REQUEST if has_tls => {
+            SSL_REQUEST if tls == TlsRequest::Accept => {
                 socket.write_u8(b'S').await?;
                 return Ok(Opening::Tls);
             }

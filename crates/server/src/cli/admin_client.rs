@@ -22,6 +22,8 @@ use crate::{Error, Verdict};
 
 const UNEXPECTED_ANSWER: &str = "the coordinator sent an unexpected answer; is it of another \
                                  release?";
+/// The name of the cluster in the plan of a command that concerns none.
+pub(super) const NO_CLUSTER: &str = "";
 /// Pause before a request is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Default time limit of an answer.
@@ -283,7 +285,7 @@ impl DryRun {
         self.stop_for(&client.name().await, &steps, client.json)
     }
 
-    /// Like [`Self::stop`], where no coordinator can tell the name. It is empty outside a cluster.
+    /// Like [`Self::stop`], where no coordinator can tell the name. It may be [`NO_CLUSTER`].
     pub(super) fn stop_for(self, name: &str, steps: &str, json: bool) -> Result<(), Error> {
         self.stop_with(name, Page::default().line(format!("plan: {steps}")), json)
     }
@@ -304,10 +306,10 @@ impl DryRun {
 }
 
 fn print_plan(name: &str, plan: &Page) -> Result<(), Error> {
-    if !name.is_empty() {
+    if name != NO_CLUSTER {
         print_line(format_args!("cluster {name}"))?;
     }
-    plan.print(false)
+    plan.print_text()
 }
 
 /// Asks for confirmation before anything is changed.

@@ -9,7 +9,7 @@ use outrigger_cluster::admin::ClusterState;
 use serde_json::Value;
 
 use super::admin_client::AdminClient;
-use super::page::{Cell, Label, Page, Row, columns};
+use super::page::{Cell, Label, Page, Row, UNTITLED, columns};
 use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
 use super::time::utc;
 use crate::output::print_json;
@@ -70,12 +70,12 @@ impl Catalog {
         };
 
         let mut page = Page::default();
-        page.rows("rows", "", columns, rows);
+        page.rows("rows", UNTITLED, columns, rows);
         if self.client.json {
             let rows = page.json().remove("rows").unwrap_or(Value::Array(Vec::new()));
             print_json(&rows)?;
         } else {
-            page.print(false)?;
+            page.print_text()?;
         }
         Ok(Verdict::Good)
     }

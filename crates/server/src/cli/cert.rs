@@ -7,7 +7,7 @@ use outrigger_cluster::{ClusterConfig, read_config};
 use outrigger_node::{CertificateAuthority, Subject};
 use serde_json::json;
 
-use super::admin_client::DryRun;
+use super::admin_client::{DryRun, NO_CLUSTER};
 use crate::output::print_answer;
 use crate::{Error, Verdict};
 
@@ -69,7 +69,7 @@ impl Cert {
 
         let revoked = self.revoke.iter().map(|party| format!("revoke {party}"));
         let steps = revoked.chain(all.clone().map(|party| format!("sign {}", party.directory())));
-        self.dry_run.stop_for("", &Vec::from_iter(steps).join("; "), self.json)?;
+        self.dry_run.stop_for(NO_CLUSTER, &Vec::from_iter(steps).join("; "), self.json)?;
 
         let authority = CertificateAuthority::open(&self.dir)?;
         for party in &self.revoke {

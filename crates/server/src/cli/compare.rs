@@ -12,7 +12,7 @@ use outrigger_replica::{Comparison, ComparisonReport};
 use outrigger_wal::ShardId;
 
 use super::admin_client::AdminClient;
-use super::page::{Cell, Label, Page, Row};
+use super::page::{Cell, Label, Page, Row, UNTITLED};
 use super::state::replicas::{Pair, ReplicaEntry, data_pairs};
 use crate::{Error, Verdict};
 
@@ -83,7 +83,7 @@ impl Compare {
         if rows.is_empty() {
             page.remark("notes", "there is no mirror to compare");
         } else {
-            page.rows("compared", "", COMPARED, rows);
+            page.rows("compared", UNTITLED, COMPARED, rows);
         }
 
         for remark in &remarks {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::admin_client::{AdminClient, DryRun};
 use super::hosts::hosts_from_file;
-use super::page::{Label, Page, Row};
+use super::page::{Label, Page, Row, UNTITLED};
 use crate::output::print_error;
 use crate::{Error, Verdict};
 
@@ -345,5 +345,5 @@ fn list() -> Page {
         let is_current = current().as_deref() == Some(name);
         Some(Row::new([name.into(), is_current.into(), addresses.into()]))
     });
-    Page::default().rows("contexts", "", COLUMNS, rows.collect()).clone()
+    Page::default().rows("contexts", UNTITLED, COLUMNS, rows.collect()).clone()
 }

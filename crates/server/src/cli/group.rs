@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use outrigger_node::{GroupState, MemberKind, NodeReport, NodeRole, build_runtime};
 use outrigger_wal::Lsn;
 
-use super::admin_client::{Caller, DryRun, Timeouts};
-use super::page::{Cell, Label, Page, Row};
+use super::admin_client::{Caller, DryRun, NO_CLUSTER, Timeouts};
+use super::page::{Cell, Label, Page, Row, UNTITLED};
 use crate::{Error, Verdict};
 
 const COLUMNS: &[Label] = &[
@@ -82,7 +82,7 @@ impl Group {
         let limit = self.timeouts.stall();
         let runtime = build_runtime()?;
         let state = runtime.block_on(GroupState::read(&self.peers, caller.tls()))?;
-        let plan = |steps: String| self.dry_run.stop_for("", &steps, self.json);
+        let plan = |steps: String| self.dry_run.stop_for(NO_CLUSTER, &steps, self.json);
 
         let done = match self.verb {
             Verb::State => return print_state(&state, self.json),
@@ -108,7 +108,7 @@ impl Group {
             }
             Verb::ForcePrimary { address, accept_data_loss: false } => {
                 if !self.json {
-                    print_state(&state, false)?;
+                    print_state(&state, self.json)?;
                 }
                 return Err(Error::refused(format!(
                     "the writes that {address} lacks would be lost; make sure that the nodes which \
@@ -157,7 +157,7 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
     warnings.extend(group_warnings(state));
 
     let mut page = Page::default();
-    page.rows("nodes", "", COLUMNS, rows);
+    page.rows("nodes", UNTITLED, COLUMNS, rows);
     if let Some(group) = state.newest.group() {
         page.remark("notes", format!("the id of this group is {group}"));
         page.remark("notes", format!("its `min_in_sync` is {}", state.newest.min_in_sync));
@@ -174,7 +174,7 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
 fn group_warnings(state: &GroupState) -> Vec<String> {
     let mut warnings = Vec::new();
     let members = &state.newest.voters;
-    let floor = state.newest.min_in_sync;
+    let min_in_sync = state.newest.min_in_sync;
     let voting = state.reports().filter(|node| members.contains(&node.address)).count();
     let reports = members.iter().filter_map(|address| state.nodes.get(address)?.as_ref().ok());
     let emptied = reports.filter(|node| node.group().is_none()).count();
@@ -202,16 +202,16 @@ fn group_warnings(state: &GroupState) -> Vec<String> {
         warnings.push(format!("no node is the primary; {advice}"));
     }
 
-    let is_copy = |node: &&NodeReport| state.newest.replicas.get(&node.address) == Some(&true);
-    let copies = state.reports().filter(is_copy).count();
+    let is_in_sync = |node: &NodeReport| state.newest.replicas.get(&node.address) == Some(&true);
+    let copies = state.reports().filter(|node| is_in_sync(node)).count();
     if state.newest.is_forced {
         warnings.push(format!(
-            "the primary was forced, so writes need only one disk until {floor} replicas are \
-             in sync"
+            "the primary was forced, so writes need only one disk until {min_in_sync} replicas \
+             are in sync"
         ));
-    } else if copies < floor {
+    } else if copies < min_in_sync {
         warnings.push(format!(
-            "writes wait, because they need {floor} replicas in sync and have {copies}"
+            "writes wait, because they need {min_in_sync} replicas in sync and have {copies}"
         ));
     }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{Caller, Timeouts};
 use super::context::Context;
-use super::page::{Cell, Label, Page, Row, columns};
+use super::page::{Cell, Label, Page, Row, UNTITLED, columns};
 use crate::launcher::{ClusterRestore, EarlierRestore, create_cluster, plan_cluster};
 use crate::output::{confirm, print_error, print_json, print_line};
 use crate::{Error, Verdict};
@@ -136,7 +136,7 @@ impl Init {
             }
             print_json(&plan)?;
         } else {
-            page(&config.name, &layout, &impact).print(false)?;
+            page(&config.name, &layout, &impact).print_text()?;
             if let Some((request, restore)) = request.as_ref().zip(restore.as_ref()) {
                 print_restore(request, &restore.plan, &layout)?;
             }
@@ -235,12 +235,12 @@ fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
             placed.location.data_dir.as_str().into(),
         ])
     });
-    page.rows("instances", "", INSTANCES, instances.collect()).line("");
+    page.rows("instances", UNTITLED, INSTANCES, instances.collect()).line("");
 
     let row = |hosts: String, effect: String| Row::new([hosts.into(), effect.into()]);
     let losses =
         impact.host_losses.iter().map(|loss| row(loss.host.clone(), takeover_summary(loss)));
-    page.rows("losses", "", LOSSES, losses.collect());
+    page.rows("losses", UNTITLED, LOSSES, losses.collect());
     page.line(format!("most acting primaries on a host: {}\n", impact.most_acting_primaries));
 
     let mut fatal = Vec::new();
@@ -255,7 +255,7 @@ fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
     if fatal.is_empty() {
         page.line("no data is lost with any two hosts");
     } else {
-        page.rows("fatal", "", FATAL, fatal);
+        page.rows("fatal", UNTITLED, FATAL, fatal);
     }
 
     for note in notes(layout) {
@@ -276,7 +276,7 @@ fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Resu
 
     let mut page = Page::default();
     page.line(format!("\nrestore from {}: every commit before {}", request.from.url, plan.time));
-    page.rows("ends", "", ENDS, ends.collect());
+    page.rows("ends", UNTITLED, ENDS, ends.collect());
 
     let note = match request.to {
         Target::Time(time) if plan.time < time => {
@@ -299,7 +299,7 @@ fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Resu
     {
         page.line("note: rows then move to the further contents, as after `outrigger expand`");
     }
-    page.print(false)
+    page.print_text()
 }
 
 /// Names the hosts that take over primaries, and sums up the others.

@@ -15,6 +15,7 @@ use outrigger_wal::ShardId;
 use serde_json::json;
 
 use super::admin_client::{AdminClient, DryRun};
+use crate::load::rows::OnMalformed;
 use crate::load::{self, LoadOptions};
 use crate::output::{Lines, print_answer, print_bytes, print_json};
 use crate::{Error, Verdict};
@@ -256,7 +257,9 @@ impl Kv {
             }
             Verb::Scan { from, limit } => scan(read, from.into(), limit.unwrap_or(u64::MAX), json),
             Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
-                let (input, rows) = load::rows::Input::open_with_rows(&file, &key, skip_malformed)?;
+                let on_malformed =
+                    if skip_malformed { OnMalformed::Skip } else { OnMalformed::Refuse };
+                let (input, rows) = load::rows::Input::open_with_rows(&file, &key, on_malformed)?;
                 let in_flight = usize::try_from(in_flight).unwrap_or(1);
                 let options = LoadOptions { in_flight, rate, ack_log, json };
                 runtime.block_on(load::load_file(&client, input, rows, &options))

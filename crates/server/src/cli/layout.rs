@@ -19,7 +19,7 @@ use outrigger_cluster::placement::{
 use outrigger_cluster::{Dbid, DesiredState, Host, Instance, Rebuild, setting_number};
 use outrigger_wal::{InstanceId, ShardId};
 
-use super::page::{Cell, Label, Page, Row};
+use super::page::{Cell, Label, Page, Row, UNTITLED};
 use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
 use super::state::tables::mirroring;
 use crate::Error;
@@ -238,7 +238,7 @@ pub(super) fn new_row(
 
 /// Adds a table of new instances to a plan.
 pub(super) fn add_instances(plan: &mut Page, rows: &[(Dbid, Instance)]) {
-    plan.rows("instances", "", PLAN, rows.iter().map(plan_row).collect());
+    plan.rows("instances", UNTITLED, PLAN, rows.iter().map(plan_row).collect());
 }
 
 fn plan_row((dbid, row): &(Dbid, Instance)) -> Row {

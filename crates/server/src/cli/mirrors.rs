@@ -23,7 +23,7 @@ use super::hosts::{
 };
 use super::layout::{add_instances, existing_layout, new_row, place_of, with_dbids};
 use super::operations::Follow;
-use super::page::{Cell, Label, Page, Row};
+use super::page::{Cell, Label, Page, Row, UNTITLED};
 use super::recover::lost_commits::warn_of_lost_commits;
 use super::state::replicas::{Pair, data_pairs};
 use super::time::stamp;
@@ -233,7 +233,7 @@ impl MoveMirrors {
         check_data_dirs(client, &state, &[], &rows).await?;
 
         let mut plan = Page::default();
-        plan.rows("moves", "", MOVES, planned.iter().map(move_row).collect());
+        plan.rows("moves", UNTITLED, MOVES, planned.iter().map(move_row).collect());
         plan.line("each old mirror is deleted once its new one is in sync");
         warn_of_lost_commits(&mut plan, &state, planned.iter().map(|mirror| mirror.old));
         self.confirm.plan(&plan, client, "Move these mirrors?").await?;

@@ -86,6 +86,9 @@ impl Cell {
     }
 }
 
+/// The title of a table or of facts that are printed without one.
+pub(super) const UNTITLED: &str = "";
+
 /// The name of a value: as a label, and as a JSON key.
 pub(super) type Label = (&'static str, &'static str);
 
@@ -151,7 +154,7 @@ impl Page {
         self
     }
 
-    /// Adds named values. An empty title is not printed.
+    /// Adds named values. The title may be [`UNTITLED`].
     pub(super) fn facts(
         &mut self,
         key: &'static str,
@@ -168,7 +171,7 @@ impl Page {
         self
     }
 
-    /// Adds a table. An empty title is not printed.
+    /// Adds a table. The title may be [`UNTITLED`].
     pub(super) fn rows(
         &mut self,
         key: &'static str,
@@ -184,6 +187,10 @@ impl Page {
         if json {
             return print_json(&self.json());
         }
+        self.print_text()
+    }
+
+    pub(super) fn print_text(&self) -> Result<(), Error> {
         let mut lines = Lines::new();
         lines.text(format_args!("{}", self.render(Colours::of_stdout())))?;
         lines.finish()
@@ -253,7 +260,7 @@ fn style_of(key: &str) -> Style {
 
 fn text_of(part: &Part, colours: Colours) -> String {
     let titled = |title: &str, text: &str| match title {
-        "" => text.to_owned(),
+        UNTITLED => text.to_owned(),
         title => format!("{}\n{text}", colours.paint(colour::TITLE, title)),
     };
 

@@ -10,7 +10,7 @@ use outrigger_replica::RebuildMode;
 use serde::Serialize;
 
 use super::Timeouts;
-use super::admin_client::Confirm;
+use super::admin_client::{Confirm, NO_CLUSTER};
 use super::page::Page;
 use crate::{Error, Verdict, output};
 
@@ -87,10 +87,11 @@ impl Rebuild {
             ));
 
             let is_quiet = !matches!(self.progress, ProgressArg::Text);
-            self.confirm.plan_for("", &plan, is_quiet, "Rebuild this replica?")?;
+            self.confirm.plan_for(NO_CLUSTER, &plan, is_quiet, "Rebuild this replica?")?;
         }
 
-        self.confirm.dry_run.stop_for("", &format!("rebuild {}", dir.display()), false)?;
+        let json = false;
+        self.confirm.dry_run.stop_for(NO_CLUSTER, &format!("rebuild {}", dir.display()), json)?;
         let options = RebuildOptions {
             from: self.from,
             mode: match self.mode {

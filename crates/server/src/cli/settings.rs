@@ -8,7 +8,7 @@ use outrigger_cluster::{LAYOUT, setting_number, settings_table};
 use outrigger_node::settings::Setting;
 
 use super::admin_client::{AdminClient, DryRun};
-use super::page::{Cell, Label, Page, Row};
+use super::page::{Cell, Label, Page, Row, UNTITLED};
 use crate::{Error, Verdict};
 
 const COLUMNS: &[Label] =
@@ -72,7 +72,7 @@ fn page(state: &ClusterState) -> Page {
     };
 
     let mut page = Page::default();
-    page.rows("settings", "", COLUMNS, settings_table().iter().map(row).collect());
+    page.rows("settings", UNTITLED, COLUMNS, settings_table().iter().map(row).collect());
     page
 }
 

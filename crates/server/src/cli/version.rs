@@ -8,7 +8,7 @@ use outrigger_net::{Role, agent_id};
 use outrigger_node::{Release, ReleaseRequest};
 
 use super::admin_client::AdminClient;
-use super::page::{Cell, Label, Page, Row};
+use super::page::{Cell, Label, Page, Row, UNTITLED};
 use super::state::replicas::CATALOG;
 use crate::{Error, Verdict};
 
@@ -28,7 +28,7 @@ impl Version {
 
         let asked = self.ask_processes(&mut rows).await;
         let is_complete = rows.iter().all(|row| !row.bad);
-        page.rows("processes", "", COLUMNS, rows).print(self.client.json)?;
+        page.rows("processes", UNTITLED, COLUMNS, rows).print(self.client.json)?;
         asked.map_err(|error| Error::Partial(error.to_string()))?;
         Ok(Verdict::good_if(is_complete))
     }

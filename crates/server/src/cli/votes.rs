@@ -8,7 +8,7 @@ use outrigger_replica::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, DryRun};
-use super::page::{Label, Page, Row};
+use super::page::{Label, Page, Row, UNTITLED};
 use crate::output::print_error;
 use crate::{Error, Verdict};
 
@@ -47,7 +47,7 @@ impl Votes {
         let state = client.state().await?;
         let count = state.vote_count();
         let mut page = Page::default();
-        page.rows("votes", "", COLUMNS, state.votes.iter().map(row).collect());
+        page.rows("votes", UNTITLED, COLUMNS, state.votes.iter().map(row).collect());
         page.remark("notes", count.to_string());
         page.print(client.json)?;
         Ok(Verdict::good_if(count.voting == count.voters))

@@ -26,7 +26,7 @@ use outrigger_testkit::{Cluster, ClusterSpec, MemorySampler};
 use self::story::Story;
 use self::victim::{Kill, Victim};
 use self::work_dir::WorkDir;
-use crate::load::rows::{Input, airports};
+use crate::load::rows::{Input, OnMalformed, airports};
 
 const ACK_LOG: &str = "acks.jsonl";
 /// Time under load before the kill, and after the failover.
@@ -101,7 +101,7 @@ impl Demo {
     pub(crate) fn run(self) -> Result<Verdict, Error> {
         // The rows are checked before anything is started.
         let input = match self.input.as_ref().zip(self.key.as_ref()) {
-            Some((path, key)) => Input::open(path, key, false)?,
+            Some((path, key)) => Input::open(path, key, OnMalformed::Refuse)?,
             None => airports()?,
         };
         let rows = input.rows()?.map(|row| row.map(|row| (row.key, row.value)));

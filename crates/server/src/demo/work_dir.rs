@@ -92,13 +92,14 @@ mod tests {
     #[test]
     fn the_demo_removes_no_file_of_its_user() {
         let home = tempfile::tempdir().unwrap();
-        let work_dir = WorkDir::create(Some(home.path()), false).unwrap();
+        let keep = false;
+        let work_dir = WorkDir::create(Some(home.path()), keep).unwrap();
         let notes = home.path().join("notes");
         let own = home.path().join("cluster.toml");
         [&notes, &own].iter().for_each(|file| std::fs::write(file, "text").unwrap());
         drop(work_dir);
         assert!(notes.exists() && !own.exists());
-        assert!(WorkDir::create(Some(&home.path().join("missing/..")), false).is_err());
+        assert!(WorkDir::create(Some(&home.path().join("missing/..")), keep).is_err());
         assert!(notes.exists());
     }
 }

@@ -144,7 +144,8 @@ impl RecordFile {
         for record in block.records().map_err(io::Error::other)? {
             let record = record.map_err(io::Error::other)?;
             if record.flag != RecordFlag::Void {
-                self.line(&record_line(&record, true))?;
+                let with_data = true;
+                self.line(&record_line(&record, with_data))?;
             }
         }
         Ok(())

@@ -296,18 +296,18 @@ impl<'a> ClusterCreation<'a> {
     /// Returns the first configuration of the catalog. Only the coordinator is in sync.
     fn initial_catalog_config(&self) -> Result<ShardConfig, Error> {
         let coordinator = self.coordinator_instance(Role::Primary)?;
-        let replica = |placed: &PlacedInstance, in_sync| ReplicaInfo {
+        let replica = |placed: &PlacedInstance| ReplicaInfo {
             instance: self.instance(placed),
             addresses: self.layout.addresses(&placed.location),
-            in_sync,
+            in_sync: false,
             durable: DurableMark::NONE,
             excluded: false,
             kind: ReplicaKind::Full,
         };
 
-        let mut replicas = vec![replica(coordinator, true)];
+        let mut replicas = vec![ReplicaInfo { in_sync: true, ..replica(coordinator) }];
         if let Some(standby) = self.layout.replica(CATALOG, Role::Mirror) {
-            replicas.push(replica(standby, false));
+            replicas.push(replica(standby));
         }
 
         Ok(ShardConfig {

@@ -33,13 +33,22 @@ pub(crate) struct Input {
     /// Size of the JSON object of a row whose values are empty.
     frame_bytes: usize,
     key: usize,
-    skips_malformed: bool,
+    on_malformed: OnMalformed,
     pub(crate) rows: u64,
     /// Number of rows whose key an earlier row has.
     pub(crate) duplicates: u64,
     /// Number of rows that are left out, and the errors of the first ones.
     pub(crate) malformed: u64,
     pub(crate) first_malformed: Vec<String>,
+}
+
+/// What to do about a malformed row.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OnMalformed {
+    /// Refuse the whole file.
+    Refuse,
+    /// Leave the row out, and count it.
+    Skip,
 }
 
 /// The name of the key in an export.
@@ -59,40 +68,40 @@ pub(crate) struct Row {
 }
 
 impl Input {
-    /// Reads a file to its end and checks it. `skips_malformed` leaves malformed rows out.
+    /// Reads a file to its end and checks it.
     ///
     /// # Errors
     /// If the file cannot be read, is malformed or empty, or has no column named `key`.
-    pub(crate) fn open(path: &Path, key: &str, skips_malformed: bool) -> Result<Self, Error> {
-        Self::open_unchecked(path, key, skips_malformed)?.check()
+    pub(crate) fn open(path: &Path, key: &str, on_malformed: OnMalformed) -> Result<Self, Error> {
+        Self::open_unchecked(path, key, on_malformed)?.check()
     }
 
     /// As [`Input::open`], and returns the rows too. A thread encodes the first ones meanwhile.
     pub(crate) fn open_with_rows(
         path: &Path,
         key: &str,
-        skips_malformed: bool,
+        on_malformed: OnMalformed,
     ) -> Result<(Self, impl Iterator<Item = Result<Row, Error>> + use<>), Error> {
-        let input = Self::open_unchecked(path, key, skips_malformed)?;
+        let input = Self::open_unchecked(path, key, on_malformed)?;
         let rows = read_ahead::start(input.clone())?;
         Ok((input.check()?, rows))
     }
 
     /// Checks rows that are part of this program.
     pub(crate) fn embedded(name: &str, text: &'static str, key: &str) -> Result<Self, Error> {
-        Self::read_header(Source::Text(text), name.to_owned(), key, false)?.check()
+        Self::read_header(Source::Text(text), name.to_owned(), key, OnMalformed::Refuse)?.check()
     }
 
-    fn open_unchecked(path: &Path, key: &str, skips_malformed: bool) -> Result<Self, Error> {
+    fn open_unchecked(path: &Path, key: &str, on_malformed: OnMalformed) -> Result<Self, Error> {
         let source = Source::File(path.to_owned());
-        Self::read_header(source, path.display().to_string(), key, skips_malformed)
+        Self::read_header(source, path.display().to_string(), key, on_malformed)
     }
 
     fn read_header(
         source: Source,
         name: String,
         key: &str,
-        skips_malformed: bool,
+        on_malformed: OnMalformed,
     ) -> Result<Self, Error> {
         let mut input = Self {
             source,
@@ -102,7 +111,7 @@ impl Input {
             labels: Vec::new(),
             frame_bytes: 0,
             key: 0,
-            skips_malformed,
+            on_malformed,
             rows: 0,
             duplicates: 0,
             malformed: 0,
@@ -158,7 +167,7 @@ impl Input {
                     keys.insert(key);
                     rows += 1;
                 }
-                Err(RowError::Malformed(error)) if self.skips_malformed => {
+                Err(RowError::Malformed(error)) if self.on_malformed == OnMalformed::Skip => {
                     malformed += 1;
                     if first_malformed.len() < MAX_REPORTED {
                         first_malformed.push(error.to_string());
@@ -368,7 +377,7 @@ impl Iterator for Rows<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             match self.read(Self::row)? {
-                Err(RowError::Malformed(_)) if self.input.skips_malformed => {}
+                Err(RowError::Malformed(_)) if self.input.on_malformed == OnMalformed::Skip => {}
                 row => return Some(row.map_err(Error::from)),
             }
         }
@@ -386,14 +395,14 @@ mod tests {
     use outrigger_kv::{row_to_json, to_export_line};
 
     fn open(text: &[u8], key: &str) -> Result<Input, String> {
-        open_with(text, key, false)
+        open_with(text, key, OnMalformed::Refuse)
     }
 
-    fn open_with(text: &[u8], key: &str, skips_malformed: bool) -> Result<Input, String> {
+    fn open_with(text: &[u8], key: &str, on_malformed: OnMalformed) -> Result<Input, String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rows.csv");
         std::fs::write(&path, text).unwrap();
-        let input = Input::open(&path, key, skips_malformed).map_err(|error| error.to_string())?;
+        let input = Input::open(&path, key, on_malformed).map_err(|error| error.to_string())?;
         // Check the rows while the file exists.
         assert_eq!(input.rows().unwrap().count() as u64, input.rows);
         Ok(input)
@@ -470,22 +479,24 @@ mod tests {
 
     #[test]
     fn malformed_rows_can_be_left_out() {
-        let input = open_with(b"k,v\n1,2\n3\n4,\xFF\n5,6\n", "k", true).unwrap();
+        let input = open_with(b"k,v\n1,2\n3\n4,\xFF\n5,6\n", "k", OnMalformed::Skip).unwrap();
         assert_eq!((input.rows, input.malformed), (2, 2));
         assert!(input.first_malformed[0].contains("line 3: column 2"));
-        assert!(open_with(b"v\n1\n", "k", true).is_err(), "there is no key");
+        assert!(open_with(b"v\n1\n", "k", OnMalformed::Skip).is_err(), "there is no key");
     }
 
     #[test]
     fn missing_files_and_directories_are_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let error = Input::open(&dir.path().join("none.csv"), "k", false).unwrap_err().to_string();
+        let error = Input::open(&dir.path().join("none.csv"), "k", OnMalformed::Refuse)
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("none.csv: cannot be read") && error.contains("check the path"),
             "{error}"
         );
 
-        let error = Input::open(dir.path(), "k", false).unwrap_err().to_string();
+        let error = Input::open(dir.path(), "k", OnMalformed::Refuse).unwrap_err().to_string();
         assert!(error.contains("is not a regular file"), "{error}");
     }
 

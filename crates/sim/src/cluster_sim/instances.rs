@@ -107,7 +107,8 @@ impl ClusterSim {
             let identity = &mut self.nodes[node].identity;
             identity.log = order.log;
             identity.segment_bytes = order.segment_bytes;
-            self.replace_disk(node, self.is_in_sync(node));
+            self.replace_disk(node);
+            self.create_files(node, self.is_in_sync(node));
         }
 
         if self.control.instances[node].is_partly_rebuilt {
@@ -136,9 +137,8 @@ impl ClusterSim {
         });
     }
 
-    fn replace_disk(&mut self, node: usize, in_sync: bool) {
+    fn replace_disk(&mut self, node: usize) {
         self.nodes[node].disk = SimDisk::new(SimDiskOptions::new(self.rng.next_u64()));
-        self.create_files(node, in_sync);
     }
 
     fn open_replica(&mut self, node: usize) {
@@ -191,7 +191,10 @@ impl ClusterSim {
         }
 
         self.nodes[node].shadow = Shadow::default();
-        self.replace_disk(node, false);
+        self.replace_disk(node);
+        // A rebuilt replica has to catch up before it joins the in-sync set.
+        let in_sync = false;
+        self.create_files(node, in_sync);
         let rebuilt = &mut self.control.instances[node];
         rebuilt.is_rebuilding = false;
         rebuilt.is_partly_rebuilt = false;

@@ -160,6 +160,8 @@ fn apply(names: &mut BTreeMap<FileId, Inode>, op: &NameOp) {
 mod tests {
     use super::*;
 
+    const ORDERED: bool = true;
+    const ANY_ORDER: bool = false;
     const OLD: FileId = FileId::Segment(1);
     const NEW: FileId = FileId::Segment(2);
 
@@ -172,7 +174,7 @@ mod tests {
             names.sync(Dir::Log, 1);
             names.set(NEW, 1, 2);
             assert_eq!((names.find(OLD), names.find(NEW)), (None, Some(1)));
-            names.power_cut(false, &mut Rng::new(seed));
+            names.power_cut(ANY_ORDER, &mut Rng::new(seed));
             outcomes.insert((names.find(OLD), names.find(NEW)));
         }
         assert_eq!(outcomes, [(None, Some(1)), (Some(1), None)].into());
@@ -192,7 +194,7 @@ mod tests {
                 }
             }
 
-            names.power_cut(false, &mut rng);
+            names.power_cut(ANY_ORDER, &mut rng);
             let inodes: Vec<Inode> = names.seen().map(|(_, inode)| inode).collect();
             assert_eq!(inodes.len(), inodes.iter().collect::<BTreeSet<_>>().len());
         }
@@ -207,7 +209,7 @@ mod tests {
             names.set(FileId::Control(0), 2, 1);
             names.set(NEW, 3, 5);
             names.sync(Dir::Log, 4);
-            names.power_cut(false, &mut Rng::new(seed));
+            names.power_cut(ANY_ORDER, &mut Rng::new(seed));
             assert_eq!(names.find(OLD), Some(1));
             lost |= names.find(NEW).is_none() && names.find(FileId::Control(0)).is_none();
         }
@@ -222,7 +224,7 @@ mod tests {
             for n in 0..8 {
                 names.set(FileId::Segment(n), n, n);
             }
-            let (kept, lost) = names.power_cut(true, &mut Rng::new(seed));
+            let (kept, lost) = names.power_cut(ORDERED, &mut Rng::new(seed));
             assert_eq!(kept + lost, 8);
             assert!((0..8).all(|n| names.find(FileId::Segment(n)).is_some() == (n < kept)));
         }

@@ -52,6 +52,13 @@ pub(super) struct StaleMessage {
     pub(super) packet: Arc<Packet>,
 }
 
+/// Whether a frame is kept when it is delivered, so that it can arrive again as a stale message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Delivery {
+    Once,
+    AgainLater,
+}
+
 impl World {
     fn find_connection(&self, node: usize, link: LinkId) -> Option<(usize, usize)> {
         self.conns.iter().enumerate().find_map(|(connection, conn)| {
@@ -156,13 +163,13 @@ impl World {
     }
 
     /// Delivers the next entry of one direction.
-    pub(super) fn deliver(&mut self, connection: usize, side: usize, keep: bool) {
+    pub(super) fn deliver(&mut self, connection: usize, side: usize, delivery: Delivery) {
         let conn = &mut self.conns[connection];
         let to = conn.ends[1 - side];
         let from = conn.ends[side].node;
         match conn.in_flight[side].pop_front() {
             Some(Item::Frame(packet)) => {
-                if keep {
+                if delivery == Delivery::AgainLater {
                     self.stale_message =
                         Some(StaleMessage { from, to: to.node, packet: Arc::clone(&packet) });
                 }

@@ -104,7 +104,7 @@ pub fn explore(
     }
 
     if start == StartState::AtFloor {
-        world.crash(2, true, true);
+        world.crash(2, node::WriteKinds { blocks: true, control: true });
         world.settle();
     }
 

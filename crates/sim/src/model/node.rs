@@ -100,6 +100,13 @@ impl Clone for Node {
 /// The description of a violation.
 pub(super) type ModelError = String;
 
+/// A selection among the two kinds of writes: blocks of the log, and the control file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct WriteKinds {
+    pub(super) blocks: bool,
+    pub(super) control: bool,
+}
+
 impl Node {
     pub(super) fn new(node: usize) -> Self {
         let identity = Identity {
@@ -192,13 +199,12 @@ impl Node {
         Ok(disk)
     }
 
-    /// Crashes the process. The flags decide whether blocks and control files in flight become
-    /// durable.
-    pub(super) fn crash(&mut self, keep_blocks: bool, keep_slot: bool) {
+    /// Crashes the process. Of the writes in flight, only those that are `kept` become durable.
+    pub(super) fn crash(&mut self, kept: WriteKinds) {
         for pending in std::mem::take(&mut self.pending) {
             match pending {
-                Pending::Blocks(_, blocks) if keep_blocks => self.durable.blocks.extend(blocks),
-                Pending::ControlSlot(_, bytes) if keep_slot => self.durable.write_control(bytes),
+                Pending::Blocks(_, blocks) if kept.blocks => self.durable.blocks.extend(blocks),
+                Pending::ControlSlot(_, bytes) if kept.control => self.durable.write_control(bytes),
                 _ => {}
             }
         }
@@ -207,13 +213,13 @@ impl Node {
         self.dialling = Default::default();
     }
 
-    /// Returns whether blocks and whether a control file are in flight.
-    pub(super) fn unsynced(&self) -> (bool, bool) {
+    /// Returns the kinds of writes that are in flight.
+    pub(super) fn unsynced(&self) -> WriteKinds {
         let any = |which: fn(&Pending) -> bool| self.pending.iter().any(which);
-        (
-            any(|pending| matches!(pending, Pending::Blocks(..))),
-            any(|pending| matches!(pending, Pending::ControlSlot(..))),
-        )
+        WriteKinds {
+            blocks: any(|pending| matches!(pending, Pending::Blocks(..))),
+            control: any(|pending| matches!(pending, Pending::ControlSlot(..))),
+        }
     }
 
     /// Returns the blocks in a write.

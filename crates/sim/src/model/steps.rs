@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use outrigger_replica::{Initiator, Input, Role, SwitchoverRequest, Timer};
 use outrigger_wal::Lsn;
 
-use super::connections::{Conn, Endpoint, Item};
-use super::node::{instance, node_of};
+use super::connections::{Conn, Delivery, Endpoint, Item};
+use super::node::{WriteKinds, instance, node_of};
 use super::world::World;
 
 /// The limits of an exploration.
@@ -74,8 +74,8 @@ pub(super) enum Step {
     RequestSwitchover(usize),
     /// Delivers a step-down report, after which the coordinator records the new primary.
     RecordSwitchover(usize),
-    /// Crashes a process. The flags tell whether blocks and control files in flight become durable.
-    Crash(usize, bool, bool),
+    /// Crashes a process. Its writes in flight become durable if they are of these kinds.
+    Crash(usize, WriteKinds),
     /// Starts a process.
     Start(usize),
     /// Lets a timer expire.
@@ -290,11 +290,12 @@ impl World {
         }
 
         if used.crashes < bounds.crashes {
-            let (blocks, slot) = self.nodes[node].unsynced();
-            for keep_blocks in [true, false] {
-                for keep_slot in [true, false] {
-                    if (keep_blocks || blocks) && (keep_slot || slot) {
-                        steps.push(Step::Crash(node, keep_blocks, keep_slot));
+            let in_flight = self.nodes[node].unsynced();
+            for blocks in [true, false] {
+                for control in [true, false] {
+                    // Only a write that is in flight can be lost.
+                    if (blocks || in_flight.blocks) && (control || in_flight.control) {
+                        steps.push(Step::Crash(node, WriteKinds { blocks, control }));
                     }
                 }
             }
@@ -343,8 +344,8 @@ impl World {
 
     fn apply_step(&mut self, step: Step) -> bool {
         match step {
-            Step::Deliver(index, side) => self.deliver(index, side, false),
-            Step::DeliverTwice(index, side) => self.deliver(index, side, true),
+            Step::Deliver(index, side) => self.deliver(index, side, Delivery::Once),
+            Step::DeliverTwice(index, side) => self.deliver(index, side, Delivery::AgainLater),
             Step::DeliverStale => return self.deliver_stale(),
             Step::Cut(index, lose) => {
                 if self.links_down & 3 == 0 {
@@ -390,9 +391,9 @@ impl World {
             }
             Step::RequestSwitchover(node) => return self.request_switchover(node),
             Step::RecordSwitchover(index) => return self.record_switchover(index),
-            Step::Crash(node, blocks, slot) => {
+            Step::Crash(node, kept) => {
                 self.used.crashes += 1;
-                self.crash(node, blocks, slot);
+                self.crash(node, kept);
             }
             Step::Start(node) => self.start(node),
             Step::Timer(node, timer) => {
@@ -509,8 +510,8 @@ impl World {
         true
     }
 
-    pub(super) fn crash(&mut self, node: usize, blocks: bool, slot: bool) {
-        self.node(node).crash(blocks, slot);
+    pub(super) fn crash(&mut self, node: usize, kept: WriteKinds) {
+        self.node(node).crash(kept);
         while let Some((index, side)) = self.conns.iter().enumerate().find_map(|(index, conn)| {
             let side = conn.ends.iter().position(|end| end.node == node && end.is_open);
             side.map(|side| (index, side))

@@ -33,21 +33,32 @@ struct ClientRecord {
 #[derive(Clone, Debug)]
 struct Request {
     records: Vec<ClientRecord>,
+    attempt: Attempt,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Attempt {
+    First,
     /// The request was sent before, so the log may already contain it or the session table may have
     /// forgotten it.
-    is_resend: bool,
-    /// The client abandons the writes: names without effect can no longer take effect.
-    is_settle: bool,
+    Resend,
+    /// The client gives up a request that it sent before. It appends the same ids without rows, so
+    /// that a write which has not taken effect yet never will.
+    Settle,
 }
 
 impl Request {
     const fn new(records: Vec<ClientRecord>) -> Self {
-        Self { records, is_resend: false, is_settle: false }
+        Self { records, attempt: Attempt::First }
+    }
+
+    fn was_sent_before(&self) -> bool {
+        self.attempt != Attempt::First
     }
 
     fn bodies(&self) -> Vec<Bytes> {
         let body = |record: &ClientRecord| {
-            if self.is_settle {
+            if self.attempt == Attempt::Settle {
                 Write { id: record.write_id, row: None }.encode()
             } else {
                 record.body.clone()
@@ -167,7 +178,7 @@ impl<C: ControlPlane> World<C> {
         {
             let nodes = self.shard_of(target).nodes.clone();
             let client = &mut self.clients[number];
-            if request.is_resend {
+            if request.was_sent_before() {
                 client.in_doubt.push_back(request);
             }
             client.target = nodes.start + client.rng.index(nodes.len());
@@ -184,8 +195,9 @@ impl<C: ControlPlane> World<C> {
             }
         }
 
-        let is_settle = self.clients[client].rng.chance(200);
-        Some(Request { is_resend: true, is_settle, ..in_doubt })
+        let gives_up = self.clients[client].rng.chance(200);
+        let attempt = if gives_up { Attempt::Settle } else { Attempt::Resend };
+        Some(Request { attempt, ..in_doubt })
     }
 
     /// Appends the records of a client at a node. Returns the request if the node refuses it.
@@ -213,10 +225,10 @@ impl<C: ControlPlane> World<C> {
         let start = appended.start;
         let end = appended.end;
         let epoch = process.core.epoch();
-        if request.is_settle {
-            self.stats.settled += 1;
-        } else if request.is_resend {
-            self.stats.resent += 1;
+        match request.attempt {
+            Attempt::First => {}
+            Attempt::Resend => self.stats.resent += 1,
+            Attempt::Settle => self.stats.settled += 1,
         }
 
         if recorded.number > epoch.number {
@@ -267,17 +279,15 @@ impl<C: ControlPlane> World<C> {
 
             // A write that was sent only once must have taken effect. For every other one the
             // status must be known by now.
-            if status == WriteStatus::Unknown || (!request.is_resend && !took_effect) {
+            if status == WriteStatus::Unknown || (!request.was_sent_before() && !took_effect) {
                 self.record_violation(format!(
-                    "node {node} reports {status:?} for write {:?}, which it committed (sent \
-                     before: {}, settles: {})",
+                    "node {node} reports {status:?} for write {:?}, which it committed ({:?})",
                     request.records.last().map(|record| record.write_id),
-                    request.is_resend,
-                    request.is_settle
+                    request.attempt
                 ));
             }
 
-            if request.is_resend && self.clients[client].rng.chance(100) {
+            if request.was_sent_before() && self.clients[client].rng.chance(100) {
                 self.clients[client].in_doubt.push_back(request);
             }
         }
@@ -320,6 +330,6 @@ impl<C: ControlPlane> World<C> {
     fn retry_later(&mut self, write: PendingWrite) {
         let client = &mut self.clients[write.client];
         client.in_flight -= 1;
-        client.in_doubt.push_back(Request { is_resend: true, is_settle: false, ..write.request });
+        client.in_doubt.push_back(Request { attempt: Attempt::Resend, ..write.request });
     }
 }

@@ -8,7 +8,7 @@ use outrigger_cluster::admin::{OperationId, OperationState, Outcome, Request};
 
 pub(super) use self::follow::{Follow, submit};
 use super::admin_client::{AdminClient, Confirm};
-use super::page::{Label, Page, Row};
+use super::page::{Label, Page, Row, UNTITLED};
 use super::time::utc;
 use crate::{Error, Verdict};
 
@@ -58,8 +58,12 @@ impl Operations {
         };
 
         match self.verb.unwrap_or(Verb::List) {
-            Verb::List => add_table(&mut page, "", &all).print(client.json)?,
+            Verb::List => {
+                add_table(&mut page, UNTITLED, &all);
+                page.print(client.json)?;
+            }
             Verb::Follow { id } => {
+                // `follow` takes an option, because a submission with nothing to do has no id.
                 let id = Some(find(id)?.id);
                 return Follow::default().follow(client, id).await?.print(client, "done");
             }
@@ -76,7 +80,7 @@ impl Operations {
     }
 }
 
-pub(super) fn add_table<'a>(page: &'a mut Page, title: &str, all: &[OperationState]) -> &'a Page {
+pub(super) fn add_table(page: &mut Page, title: &str, all: &[OperationState]) {
     let row = |operation: &OperationState| {
         let step = match operation.outcome {
             None => follow::step_text(operation),
@@ -92,5 +96,5 @@ pub(super) fn add_table<'a>(page: &'a mut Page, title: &str, all: &[OperationSta
         ])
         .bad_if(operation.outcome == Some(Outcome::Failed))
     };
-    page.rows("operations", title, COLUMNS, all.iter().map(row).collect())
+    page.rows("operations", title, COLUMNS, all.iter().map(row).collect());
 }

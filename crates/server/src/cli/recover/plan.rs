@@ -19,7 +19,7 @@ use super::{Recover, file};
 use crate::Error;
 use crate::cli::hosts::{hosts_from_file, new_hosts};
 use crate::cli::layout::{existing_layout, new_row, place_of, with_dbids};
-use crate::cli::page::{Fact, Page};
+use crate::cli::page::{Fact, Page, UNTITLED};
 use crate::cli::state::replicas::{CATALOG, Pair, ReplicaEntry, pairs};
 
 /// A replica, and what will be done with it.
@@ -343,7 +343,7 @@ impl Plan {
         let count = self.items.len();
         for (index, item) in self.items.iter().enumerate() {
             page.line(format!("Recovery {} of {count}", index + 1)).rule();
-            page.facts("", "", facts(item)).rule();
+            page.facts("", UNTITLED, facts(item)).rule();
         }
 
         warn_of_lost_commits(&mut page, state, self.items.iter().map(|item| item.dbid));

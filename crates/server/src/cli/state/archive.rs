@@ -198,7 +198,7 @@ mod tests {
     fn an_archive_that_stops_without_an_error_is_a_problem() {
         let mut report = ArchiveReport {
             shards: vec![ShardReport::default(); 2],
-            layout_until: Some(Time(u64::MAX)),
+            layout_until: Some(Time::MAX),
             ..ArchiveReport::default()
         };
         report.settings.location = Some(Location::new("file:///backups"));

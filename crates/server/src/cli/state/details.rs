@@ -8,7 +8,7 @@ use outrigger_cluster::{ClusterRunState, ProcessState};
 use super::problems::recovery_type;
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use super::tables::{port, role};
-use crate::cli::page::{Cell, Fact, Label, Page, Row};
+use crate::cli::page::{Cell, Fact, Label, Page, Row, UNTITLED};
 
 const SHARDS: &[Label] = &[
     ("Content", "content"),
@@ -71,7 +71,7 @@ pub(super) fn brief(state: &ClusterState) -> Page {
     let mut facts = head(state);
     let total: usize = pairs.iter().map(|pair| pair.replicas.len()).sum();
     facts.push((("Total segment instance count from metadata", "instances"), count(total)));
-    page.facts("cluster", "", facts).rule();
+    page.facts("cluster", UNTITLED, facts).rule();
 
     let of = |preferred: bool| -> Vec<&ReplicaEntry<'_>> {
         let replicas = pairs.iter().flat_map(|pair| &pair.replicas);
@@ -138,7 +138,7 @@ fn shards(pairs: &[Pair<'_>]) -> Vec<Row> {
 /// `-s`: the details of each segment.
 pub(super) fn detailed(state: &ClusterState) -> Page {
     let mut page = Page::default();
-    page.facts("cluster", "", head(state)).rule();
+    page.facts("cluster", UNTITLED, head(state)).rule();
     let pairs = pairs(state);
     let replicas =
         pairs.iter().flat_map(|pair| pair.replicas.iter().map(move |replica| (pair, replica)));
@@ -286,6 +286,6 @@ pub(super) fn standby(state: &ClusterState) -> Page {
         (("Replay Location", "applied_lsn"), Cell::Lsn(status.applied)),
         (("Bytes behind", "lag_bytes"), status.lag_bytes.into()),
     ];
-    page.facts("replication", "", facts);
+    page.facts("replication", UNTITLED, facts);
     page
 }

@@ -158,7 +158,7 @@ impl State {
                 Level::Critical => (colour::BAD, assessment.verdict),
             };
             print_line(format_args!("{}", Colours::of_stdout().paint(style, &line)))?;
-            page.print(false)?;
+            page.print_text()?;
         }
 
         Ok(Verdict::good_if(!is_wrong))

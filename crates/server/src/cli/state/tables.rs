@@ -7,7 +7,7 @@ use outrigger_cluster::placement::Mirroring;
 use outrigger_cluster::{ClusterSettings, listed_settings, setting_number};
 
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
-use crate::cli::page::{Cell, Label, Page, Row};
+use crate::cli::page::{Cell, Label, Page, Row, UNTITLED};
 
 const MIRRORS: &[Label] = &[
     ("Mirror", "mirror"),
@@ -71,7 +71,7 @@ pub(super) fn mirrors(state: &ClusterState) -> CheckedPage {
     });
 
     page.line("Current GPDB mirror list and status");
-    page.facts("mirroring", "", vec![(("Type", "type"), kind)]).rule();
+    page.facts("mirroring", UNTITLED, vec![(("Type", "type"), kind)]).rule();
 
     let mut acting = 0_usize;
     let mut failed = 0_usize;
@@ -100,7 +100,7 @@ pub(super) fn mirrors(state: &ClusterState) -> CheckedPage {
         rows.push(row.bad_if(status != "Passive" || !synced));
     }
 
-    page.rows("mirrors", "", MIRRORS, rows).rule();
+    page.rows("mirrors", UNTITLED, MIRRORS, rows).rule();
     let warnings = [
         (acting, "configured as mirror(s) are acting as primaries"),
         (failed, "configured as mirror(s) have failed"),
@@ -117,7 +117,7 @@ pub(super) fn map(state: &ClusterState) -> Page {
     let mut page = Page::default();
     page.line("Current primary and mirror mappings");
     let rows = data_pairs(state).iter().map(map_row).collect();
-    page.rows("pairs", "", MAP, rows);
+    page.rows("pairs", UNTITLED, MAP, rows);
     page
 }
 
@@ -168,7 +168,7 @@ pub(super) fn configured(state: &ClusterState) -> CheckedPage {
     let count = |count: usize| Cell::from(count as u64);
     page.facts(
         "segments",
-        "",
+        UNTITLED,
         vec![
             (("# of up segments, from configuration table", "up"), count(up.len())),
             (("# of down segments, from configuration table", "down"), count(down.len())),
@@ -179,7 +179,7 @@ pub(super) fn configured(state: &ClusterState) -> CheckedPage {
         let row = |replica: &&ReplicaEntry<'_>| {
             Row::new([replica.host().into(), replica.data_dir().into(), port(replica)])
         };
-        page.rule().rows("down_segments", "", DOWN, down.iter().map(row).collect());
+        page.rule().rows("down_segments", UNTITLED, DOWN, down.iter().map(row).collect());
     }
     CheckedPage { page, is_wrong: !down.is_empty() }
 }
@@ -198,7 +198,7 @@ pub(super) fn ports(state: &ClusterState) -> Page {
             role(&replica).into(),
         ])
     });
-    page.rows("ports", "", PORTS, rows.collect());
+    page.rows("ports", UNTITLED, PORTS, rows.collect());
     page
 }
 

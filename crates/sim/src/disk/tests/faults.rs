@@ -78,7 +78,7 @@ fn a_failed_durable_write_leaves_any_prefix_that_is_not_durable() {
     for seed in 0..100 {
         let mut disk = disk_with_file(seed);
         disk.fail_nth(OpKind::Write, 1);
-        assert!(is_failed(&run(&mut disk, write_io(0, vec![2; 4 * 4096], true))));
+        assert!(is_failed(&run(&mut disk, dsync_write_io(0, vec![2; 4 * 4096]))));
 
         let written = shard(&disk).iter().position(|byte| *byte == 1).unwrap();
         if written > 0 {
@@ -159,10 +159,10 @@ fn a_full_disk_refuses_growth_and_nothing_else() {
     assert_eq!(shard(&disk).len() as u64, end);
 
     run_ok(&mut disk, DiskOp::Zero { file: FILE, at: end, len: 2 * 4096 });
-    assert!(no_space(run(&mut disk, write_io(end + 2 * 4096, "x", true))));
+    assert!(no_space(run(&mut disk, dsync_write_io(end + 2 * 4096, "x"))));
     assert!(no_space(run(&mut disk, DiskOp::Create(FileId::Prepared(0)))));
 
-    run_ok(&mut disk, write_io(0, vec![7; 4096], true));
+    run_ok(&mut disk, dsync_write_io(0, vec![7; 4096]));
     assert!(run(&mut disk, DiskOp::Read { file: FILE, at: 0, len: 1 }).is_ok());
     disk.set_capacity(None);
     run_ok(&mut disk, DiskOp::Create(FileId::Prepared(0)));

@@ -21,13 +21,17 @@ fn run_ok(disk: &mut SimDisk, io: DiskOp) {
     assert_eq!(run(disk, io), Ok(DiskOutput::Done));
 }
 
-fn write_io(at: u64, bytes: impl Into<Bytes>, dsync: bool) -> DiskOp {
-    DiskOp::Write { file: FILE, at, parts: vec![bytes.into()], dsync }
+fn write_io(at: u64, bytes: impl Into<Bytes>) -> DiskOp {
+    DiskOp::Write { file: FILE, at, parts: vec![bytes.into()], dsync: false }
+}
+
+fn dsync_write_io(at: u64, bytes: impl Into<Bytes>) -> DiskOp {
+    DiskOp::Write { file: FILE, at, parts: vec![bytes.into()], dsync: true }
 }
 
 /// Writes `len` bytes of one value.
 fn fill(disk: &mut SimDisk, at: u64, len: u64, value: u8) {
-    run_ok(disk, write_io(at, vec![value; usize::try_from(len).unwrap()], false));
+    run_ok(disk, write_io(at, vec![value; usize::try_from(len).unwrap()]));
 }
 
 /// Returns a disk with one durable file of `PAGES` pages that contain only ones.

@@ -13,7 +13,7 @@ fn synced_bytes_survive_a_power_cut() {
         let mut disk = disk_with_file(seed);
         fill(&mut disk, 0, 3 * 4096, 2);
         run_ok(&mut disk, DiskOp::Sync(FILE));
-        run_ok(&mut disk, write_io(8 * 4096, vec![3; 4096], true));
+        run_ok(&mut disk, dsync_write_io(8 * 4096, vec![3; 4096]));
         fill(&mut disk, 12 * 4096, 4096, 4);
         disk.power_cut();
 
@@ -91,7 +91,7 @@ fn a_sync_covers_only_what_was_written_before_it_was_submitted() {
         let mut disk = disk_with_file(seed);
         fill(&mut disk, 0, 4096, 2);
         disk.submit(OpId(1), DiskOp::Sync(FILE));
-        disk.submit(OpId(2), write_io(4096, vec![2; 4096], false));
+        disk.submit(OpId(2), write_io(4096, vec![2; 4096]));
         disk.reap(None, &mut Vec::new());
         disk.power_cut();
 
@@ -124,7 +124,7 @@ fn a_page_rewritten_during_its_sync_is_durable_in_either_version() {
 
 /// Writes the first page again. This takes effect before or after the other operations in flight.
 fn submit_rewrite(disk: &mut SimDisk) {
-    disk.submit(OpId(2), write_io(0, vec![3; 4096], false));
+    disk.submit(OpId(2), write_io(0, vec![3; 4096]));
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_kill_keeps_the_page_cache_and_any_part_of_the_operations_in_flight() {
     for seed in 0..200 {
         let mut disk = disk_with_file(seed);
         fill(&mut disk, 0, 4096, 2);
-        disk.submit(OpId(1), write_io(4096, vec![3; 4096], true));
+        disk.submit(OpId(1), dsync_write_io(4096, vec![3; 4096]));
 
         let report = disk.kill();
         assert_eq!(report.in_flight, 1);
@@ -176,7 +176,7 @@ fn a_handle_from_before_a_crash_is_closed() {
     let clone = &mut old.clone();
     old.power_cut();
     assert_eq!(run(&mut old, DiskOp::Sync(FILE)), Err(DiskError::Closed));
-    assert_eq!(run(clone, write_io(0, "x", true)), Err(DiskError::Closed));
+    assert_eq!(run(clone, dsync_write_io(0, "x")), Err(DiskError::Closed));
 
     let mut new = old.reopen();
     assert_eq!(shard(&new)[0], 1);
@@ -212,7 +212,7 @@ fn the_size_of_a_file_is_durable_only_after_a_sync() {
 fn a_durable_write_makes_the_size_durable_that_it_needs() {
     for seed in 0..100 {
         let mut disk = disk_with_file(seed);
-        run_ok(&mut disk, write_io(PAGES * 4096, "tail", true));
+        run_ok(&mut disk, dsync_write_io(PAGES * 4096, "tail"));
         fill(&mut disk, 30 * 4096, 1, 9);
         disk.power_cut();
         assert_eq!(shard(&disk).slice(16 * 4096..16 * 4096 + 4), "tail");
@@ -322,9 +322,9 @@ fn the_operation_of_the_crash_point_may_take_effect_without_an_answer() {
     let effects = (0..100).filter(|seed| {
         let mut disk = disk_with_file(*seed);
         disk.crash_after(1);
-        disk.submit(OpId(1), write_io(0, vec![2; 512], false));
-        disk.submit(OpId(2), write_io(4096, vec![3; 512], false));
-        disk.submit(OpId(3), write_io(8192, vec![4; 512], false));
+        disk.submit(OpId(1), write_io(0, vec![2; 512]));
+        disk.submit(OpId(2), write_io(4096, vec![3; 512]));
+        disk.submit(OpId(3), write_io(8192, vec![4; 512]));
 
         let mut completions = Vec::new();
         disk.reap(None, &mut completions);
@@ -361,7 +361,7 @@ fn surviving_pages_and_names_can_be_chosen_one_by_one() {
     // These pages are equal on the platter, so they cannot be lost.
     fill(&mut first, 5 * 4096, 4096, 1);
     // This write is in flight and may have reached the cache.
-    first.submit(OpId(9), write_io(4096 * 3, vec![3; 4096], true));
+    first.submit(OpId(9), dsync_write_io(4096 * 3, vec![3; 4096]));
     let other = FileId::Segment(2);
     first.submit(OpId(10), DiskOp::Create(other));
     first.submit(

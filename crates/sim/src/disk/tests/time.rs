@@ -18,7 +18,7 @@ fn operations_take_the_time_they_are_given() {
     disk.advance(Micros(1000));
     assert_eq!(disk.next_due(), None);
 
-    disk.submit(OpId(7), write_io(0, vec![2; 4096], true));
+    disk.submit(OpId(7), dsync_write_io(0, vec![2; 4096]));
     assert_eq!(disk.next_due(), Some(Micros(1500)));
     let mut completions = Vec::new();
     disk.advance(Micros(1499));
@@ -41,7 +41,7 @@ fn operations_in_flight_complete_in_any_order() {
             let mut disk = disk_with_file(seed);
             disk.set_immediate(immediate);
             for op in 0..3 {
-                disk.submit(OpId(op), write_io(op * 4096, "x", true));
+                disk.submit(OpId(op), dsync_write_io(op * 4096, "x"));
             }
 
             disk.advance(Micros(1_000_000));

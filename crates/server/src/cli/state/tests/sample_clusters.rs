@@ -16,8 +16,8 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 /// The end of every log.
 pub(in crate::cli) const END: u64 = 1 << 30;
 
-fn row(shard: i32, dbid: u16, host: &str, primary: bool) -> InstanceState {
-    let preferred = if primary { Role::Primary } else { Role::Mirror };
+fn row(shard: i32, dbid: u16, host: &str, preferred: Role) -> InstanceState {
+    let primary = preferred == Role::Primary;
     let kind = if primary { "primary" } else { "mirror" };
     let (port, dir) = match shard {
         -1 => (7000, format!("/data/{host}/coordinator")),
@@ -76,12 +76,12 @@ fn replica(instance: &InstanceState) -> ReplicaState {
 /// shard 0, 3 and 5 serve shard 1.
 pub(in crate::cli) fn healthy() -> ClusterState {
     let instances = vec![
-        row(-1, 1, "sdw1", true),
-        row(0, 2, "sdw1", true),
-        row(1, 3, "sdw2", true),
-        row(0, 4, "sdw2", false),
-        row(1, 5, "sdw1", false),
-        row(-1, 6, "sdw2", false),
+        row(-1, 1, "sdw1", Role::Primary),
+        row(0, 2, "sdw1", Role::Primary),
+        row(1, 3, "sdw2", Role::Primary),
+        row(0, 4, "sdw2", Role::Mirror),
+        row(1, 5, "sdw1", Role::Mirror),
+        row(-1, 6, "sdw2", Role::Mirror),
     ];
 
     let shard = |shard: i32| {
