@@ -42,7 +42,10 @@ pub(crate) fn open(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyE
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Durability { Synced, Buffered }
+enum Durability {
+    Synced,
+    Buffered,
+}
 
 impl Raft {
     fn append(&self, group: usize, record: &[u8], durability: Durability) -> Result<(), AnyError> {

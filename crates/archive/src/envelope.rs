@@ -185,7 +185,8 @@ mod tests {
             for at in 0..sealed.len() {
                 let mut flipped = sealed.to_vec();
                 flipped[at] ^= 1;
-                assert!(is_corrupt("a", flipped.into()) && is_corrupt("a", sealed.slice(..at)));
+                assert!(is_corrupt("a", flipped.into()));
+                assert!(is_corrupt("a", sealed.slice(..at)));
             }
         }
     }

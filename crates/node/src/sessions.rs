@@ -389,9 +389,11 @@ mod tests {
     fn a_write_of_a_session_whose_id_is_forgotten_is_not_certainly_new() {
         let others = (2..).take(MAX_ENDED + 2).map(|session| name(session, 1));
         let mut table = table([name(1, 5)].into_iter().chain(others));
-        assert!(table.find(name(1, 5)) == Known::New && table.may_be_forgotten(name(1, 5)));
+        assert!(table.find(name(1, 5)) == Known::New);
+        assert!(table.may_be_forgotten(name(1, 5)));
         table.insert(name(1, 6), Lsn(u64::MAX), 0, SMALL);
-        assert!(table.may_be_forgotten(name(1, 5)) && !table.may_be_forgotten(name(1, 7)));
+        assert!(table.may_be_forgotten(name(1, 5)));
+        assert!(!table.may_be_forgotten(name(1, 7)));
     }
 
     #[test]

@@ -496,7 +496,7 @@ impl VoterConnection {
         match connection.call(request).await {
             Ok(Ok(reply)) => Some(reply),
             Err(error) => {
-                tracing::debug!(%error, addresses = ?self.addresses, "a request to a voter has failed");
+                tracing::debug!(%error, addresses = ?self.addresses, "a voter did not answer");
                 None
             }
             Ok(Err(denial)) => {

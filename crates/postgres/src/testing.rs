@@ -12,7 +12,7 @@ use outrigger::wal::Lsn;
 
 use crate::log::{Command, Digest, History, Log, Promise, Scanner, Server, State, System};
 use crate::protocol::{Client, Endpoint, LogStream, Purpose, Socket, Wire, identify};
-use crate::service::{Answer, Next, Request, answer, negotiate};
+use crate::service::{Answer, Next, Request, TlsRequest, answer, negotiate};
 
 pub(crate) const SEGMENT: u64 = 1 << 20;
 pub(crate) const SYSTEM: System = System { id: 7, segment_bytes: SEGMENT };
@@ -231,7 +231,9 @@ pub fn fuzz_server(input: &[u8]) {
                 Ok(Answer::Row(columns)) => wire.put_row(&columns),
                 Ok(Answer::Stream(cursor)) => {
                     let Ok(Next::Send(range)) = cursor.next(state.log()?) else { continue };
-                    assert!(SEGMENT <= range.start && range.start < range.end && range.end <= end);
+                    assert!(SEGMENT <= range.start);
+                    assert!(range.start < range.end);
+                    assert!(range.end <= end);
                 }
                 Err(error) => wire.send_error(&error).await?,
             }

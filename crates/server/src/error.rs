@@ -63,7 +63,7 @@ pub enum Error {
     /// A file of rows is invalid.
     #[error("{input}{}: {cause}", LineSuffix(*line))]
     Rows {
-        /// The file.
+        /// The path of the file, or the name of rows that are built in.
         input: String,
         /// The line, counted from 1; 0 if the error has no line.
         line: usize,
@@ -97,7 +97,7 @@ pub enum Error {
     Log {
         /// The directory of the log.
         dir: PathBuf,
-        /// The cause.
+        /// What the log has reported.
         error: outrigger_wal::Error,
     },
     /// The cluster's file asks for an impossible layout.
@@ -105,13 +105,13 @@ pub enum Error {
     Plan {
         /// The cluster's file.
         path: PathBuf,
-        /// The cause.
+        /// Why the instances cannot be placed.
         refusal: Box<outrigger_cluster::placement::PlacementError>,
     },
     /// No primary answered a request for rows in time.
     #[error("no primary answered: {text}; see `outrigger state`")]
     Unavailable {
-        /// The reason.
+        /// Why the last attempt failed.
         text: String,
     },
     /// No coordinator serves; the text says why, and what to do.

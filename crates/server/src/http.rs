@@ -280,7 +280,8 @@ mod tests {
         assert!(ask("/a", "pages.example:443").await.ends_with("/a"));
         assert!(ask("/a", "rebound.example").await.starts_with("HTTP/1.1 421"));
         let health = ask(HEALTH_PATH, "rebound.example").await;
-        assert!(health.starts_with("HTTP/1.1 200") && health.ends_with("\r\n\r\n"));
+        assert!(health.starts_with("HTTP/1.1 200"));
+        assert!(health.ends_with("\r\n\r\n"));
     }
 
     #[tokio::test]

@@ -316,7 +316,9 @@ fn a_content_that_the_archive_has_lost_is_named_and_spares_the_others() {
 
     let rows = export("whole");
     cluster.shell("rm -r /backups/prod/shards/1").ok();
-    assert!(!rows.is_empty() && export("whole") == rows && export("latest") == rows);
+    assert!(!rows.is_empty());
+    assert!(export("whole") == rows);
+    assert!(export("latest") == rows);
     cluster.expect_refusal("backup snapshot --from file:///backups/prod", "1 has no manifest");
 }
 

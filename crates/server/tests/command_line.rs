@@ -29,7 +29,8 @@ fn a_cluster_is_named_once_and_only_real_changes_reach_it() {
 
     let settings = cluster.ask("config --set recovery_stall=9s").ok();
     let settings = settings.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(settings.contains("mirroring group") && settings.contains("max_connections 32"));
+    assert!(settings.contains("mirroring group"));
+    assert!(settings.contains("max_connections 32"));
     cluster.ask("remove-host nosuch -a").error(2);
     let user = cluster.shell("printf %s $(id -un)@$(uname -n)").ok();
     let last = requests(&cluster).pop().unwrap();
@@ -65,7 +66,8 @@ fn dry_runs_name_the_cluster_and_change_nothing(cluster: &Hosts) {
 
     assert_eq!(cluster.ask("stop --dry-run --json").json()[0]["cluster"], "runbook");
     cluster.ask("cert tls --client app --dry-run").ok();
-    assert!(!cluster.path("tls").exists() && !cluster.path("data/archive").exists());
+    assert!(!cluster.path("tls").exists());
+    assert!(!cluster.path("data/archive").exists());
     assert_eq!(requests(cluster), before);
 }
 

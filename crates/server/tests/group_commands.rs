@@ -91,7 +91,8 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let fourth = open(3, &peers[2..]);
     let force = ["group", "--peers", &peers[3], "force-primary", &peers[3], "--accept-data-loss"];
     let unconfirmed = run(&force[..5]);
-    assert!(unconfirmed.code == Some(2) && unconfirmed.out.contains("1 of 2 nodes answer"));
+    assert!(unconfirmed.code == Some(2));
+    assert!(unconfirmed.out.contains("1 of 2 nodes answer"));
     let forced = run(&force);
     assert!(forced.out.contains("not proved") && !forced.out.contains("catalog"), "{}", forced.out);
     assert_eq!(fourth.write_blocking(1), Ok(7));

@@ -127,6 +127,7 @@ fn a_coordinator_whose_log_output_hangs_still_fails_over() {
 
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let pipe = rustix::fs::open(cluster.path(log), flags, Mode::empty()).unwrap();
+    // Fills the pipe, so that every further write to this log blocks.
     while rustix::io::write(&pipe, &[0; 512]).is_ok() {}
 
     for host in 1..=2 {

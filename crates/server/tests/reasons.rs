@@ -70,7 +70,8 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
     let has_colours =
         |env| cluster.shell(&format!("{env} outrigger state -e")).out.contains('\x1b');
     assert!(has_colours("NO_COLOR= CLICOLOR_FORCE=1"));
-    assert!(!has_colours("CLICOLOR_FORCE=") && !has_colours("NO_COLOR=1 CLICOLOR_FORCE=1"));
+    assert!(!has_colours("CLICOLOR_FORCE="));
+    assert!(!has_colours("NO_COLOR=1 CLICOLOR_FORCE=1"));
     assert_says(&cluster.ask("recover -r -a").out, "are not in sync; run `outrigger");
 
     cluster.ask("recover -a").ok();

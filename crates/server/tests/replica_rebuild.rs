@@ -51,7 +51,8 @@ fn assert_mirror_catches_up(cluster: &Hosts) {
 
     // Both logs must hold the same blocks where they overlap.
     let common: Vec<_> = mirror.iter().filter(|(lsn, _)| primary.contains_key(lsn)).collect();
-    assert!(common.len() + 1 >= mirror.len().min(primary.len()) && common.len() > 2);
+    assert!(common.len() + 1 >= mirror.len().min(primary.len()));
+    assert!(common.len() > 2);
     assert!(common.iter().all(|(lsn, block)| primary[lsn] == **block));
 }
 

@@ -56,7 +56,8 @@ fn a_dump_has_every_record_with_its_lsn_and_bytes() {
         for block in &blocks {
             assert_eq!(block["lsn"], end, "blocks lie one after the other");
             end = block["end"].as_u64().unwrap();
-            assert!(block["epoch"].is_u64() && block["stored_len"].as_u64().unwrap() >= 96);
+            assert!(block["epoch"].is_u64());
+            assert!(block["stored_len"].as_u64().unwrap() >= 96);
             assert_eq!(block["plain_len"], block["stored_len"], "nothing is compressed");
         }
         assert_eq!(blocks[0]["kind"], "segment_head");
@@ -158,7 +159,8 @@ fn verify_detects_a_flipped_bit() {
     assert!(!finding["cause"].as_str().unwrap().is_empty());
     let text = run(&["wal", "verify", dir]);
     assert_eq!(text.code, Some(1));
-    assert!(text.out.contains("NOT SOUND") && text.out.contains("0000000000000000.seg"));
+    assert!(text.out.contains("NOT SOUND"));
+    assert!(text.out.contains("0000000000000000.seg"));
 
     // The good blocks before it are printed, then the error follows.
     let dump = run(&["wal", "dump", dir, "--json"]);
@@ -173,7 +175,8 @@ fn a_missing_log_is_an_error_with_advice() {
     let missing = home.path().join("none");
     for verb in ["dump", "verify"] {
         let error = run(&["wal", verb, missing.to_str().unwrap()]).error(2);
-        assert!(error.contains("none: cannot be read") && error.contains("check the path"));
+        assert!(error.contains("none: cannot be read"));
+        assert!(error.contains("check the path"));
     }
 
     let error = run(&["wal", "verify", dir]).error(2);

@@ -231,13 +231,13 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks that a new commit has reached as many disks as the floor of the in-sync set promises.
+    /// Checks that a new commit has reached as many disks as `min_in_sync` promises.
     pub(crate) fn check_copies(
         &self,
         node: usize,
         to: Lsn,
         shadows: &[&Shadow],
-        floor: usize,
+        min_copies: usize,
     ) -> Verdict {
         let hash = shadows[node].boundaries.get(&to);
         let has_held = |shadow: &Shadow| {
@@ -245,8 +245,8 @@ impl Checker {
                 || (shadow.durable >= to && shadow.boundaries.get(&to) == hash)
         };
         let copies = shadows.iter().filter(|shadow| has_held(shadow)).count();
-        if copies < floor && to > self.committed_end && !shadows[node].holds_lost_commits {
-            return Err(format!("node {node} commits {to} on {copies} disks, not on {floor}"));
+        if copies < min_copies && to > self.committed_end && !shadows[node].holds_lost_commits {
+            return Err(format!("node {node} commits {to} on {copies} disks, not on {min_copies}"));
         }
         Ok(())
     }

@@ -127,7 +127,8 @@ mod tests {
         let mut machine = NodeClock::default();
         process.pause(Micros(100), Pause::Process);
         machine.pause(Micros(100), Pause::Machine);
-        assert!(process.is_paused() && machine.is_paused());
+        assert!(process.is_paused());
+        assert!(machine.is_paused());
         assert_eq!(process.global_at(Micros(200), Micros(100)), None);
         assert_eq!(machine.node_now(Micros(5000)), Micros(100));
 

@@ -60,8 +60,8 @@ pub use {
     archive_sim::{ARCHIVE_EVENTS, ARCHIVE_RULES, ArchiveOutcome, run_archive},
     cluster_sim::{Bug, ClusterFaults, ClusterPlan, run_cluster},
     model::{
-        Bounds, Coverage, Exploration, MODEL_PLANS, ModelPlan, StartState, explore,
-        with_links_down, without_rule,
+        Bounds, Coverage, Exploration, LINKS_PLAN, MODEL_PLANS, ModelPlan, StartState, explore,
+        without_rule,
     },
     shard_sim::{ScriptedCoordinator, ShardSim, StaleAck},
     stats::{Counter, Stats, Suite},

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use outrigger_replica::{Rule, Rules};
-use outrigger_sim::{Exploration, MODEL_PLANS, ModelPlan, explore, with_links_down, without_rule};
+use outrigger_sim::{Exploration, LINKS_PLAN, MODEL_PLANS, ModelPlan, explore, without_rule};
 
 /// The number of distinct states that all explorations together must reach.
 const MIN_STATES: usize = 1_000_000;
@@ -49,7 +49,9 @@ fn explore_all(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCo
     let mut seconds = 0.0;
     let mut seen = std::collections::BTreeMap::<&str, u64>::new();
     let is_selected = |name: &str| arguments.only.as_ref().is_none_or(|only| name.contains(only));
-    let all = MODEL_PLANS.into_iter().map(|plan| (0, plan)).chain((1..64).map(with_links_down));
+    // Each of the six bits of `links_down` blocks one direction.
+    let blocked = (1..64).map(|links_down| (links_down, LINKS_PLAN));
+    let all = MODEL_PLANS.into_iter().map(|plan| (0, plan)).chain(blocked);
 
     for (links_down, plan) in all.filter(|(_, plan)| is_selected(plan.name)) {
         let exploration = run_exploration(links_down, &plan, Rules::all(), arguments);

@@ -242,7 +242,8 @@ fn a_live_primary_steps_down_before_a_loss_is_recorded() {
             shard.run_while(Duration::from_secs(2), |shard| shard.config().accepted_loss.is_none());
         assert!(lost, "seed {seed}: {:?}", shard.violation());
         assert_eq!(stepped_down_epoch(&shard), epoch, "seed {seed}");
-        assert!(!shard.is_serving(0) && !shard.append(0, 100));
+        assert!(!shard.is_serving(0));
+        assert!(!shard.append(0, 100));
 
         shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
         append_records(&mut shard, 1, 5);

@@ -118,7 +118,8 @@ fn an_error_names_both_corrupt_slots() {
     let text = read_control(&mut disk).unwrap_err().to_string();
     assert!(text.contains("control-0") && text.contains("control-1"), "{text}");
     let mut disk = disk_after_power_cut(&shard, 1, 1);
-    assert!(disk.break_sector(FileId::Control(0), 0) && disk.break_sector(FileId::Control(1), 0));
+    assert!(disk.break_sector(FileId::Control(0), 0));
+    assert!(disk.break_sector(FileId::Control(1), 0));
 
     let error = read_control(&mut disk).unwrap_err();
     assert!(

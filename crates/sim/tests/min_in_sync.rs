@@ -1,4 +1,4 @@
-//! Three replicas with a floor of two: who leaves the in-sync set, when, and who may not.
+//! Three replicas with a `min_in_sync` of two: who leaves the in-sync set, when, and who may not.
 
 use std::time::Duration;
 
@@ -60,7 +60,8 @@ fn a_restarted_primary_goes_on_without_a_silent_mirror_and_waits_for_another_one
         shard.kill(0);
         shard.restart(0);
         shard.run_for(Duration::from_secs(5));
-        assert!(shard.is_in_sync(1) && !shard.is_serving(0));
+        assert!(shard.is_in_sync(1));
+        assert!(!shard.is_serving(0));
 
         let grant = shard.core(0).unwrap().grant_backup(shard.config().replicas[2].instance);
         assert!(grant.is_ok_and(|grant| grant.commit < grant.log_end));
@@ -89,7 +90,8 @@ fn a_mirror_that_keeps_stalling_stays_out_longer_unless_commits_wait_for_it() {
 
         shard.pause_node(1);
         assert!(commits_within(&mut shard, 0, Duration::from_millis(300)), "seed {seed}");
-        assert!(shard.is_in_sync(2) && !shard.is_in_sync(1));
+        assert!(shard.is_in_sync(2));
+        assert!(!shard.is_in_sync(1));
     }
 }
 

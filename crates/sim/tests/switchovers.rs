@@ -243,7 +243,8 @@ fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
             shard.run_while(Duration::from_millis(1_500), |shard| is_switching_over(shard, 0)),
             "seed {seed}: writes stay stopped"
         );
-        assert!(shard.is_serving(0) && shard.config().epoch == epoch);
+        assert!(shard.is_serving(0));
+        assert!(shard.config().epoch == epoch);
         assert!(shard.append(0, 100));
 
         shard.wait_until(Duration::from_secs(3), |shard| !shard.is_in_sync(1));

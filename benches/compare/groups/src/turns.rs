@@ -23,7 +23,8 @@ struct EngineResult {
     p50_us: f64,
     p99_us: f64,
     /// The median of the ratios of each round: the first engine's rate divided by this engine's.
-    first_over_it: f64,
+    #[serde(rename = "first_over_it")]
+    median_ratio: f64,
     ratios: Vec<f64>,
 }
 
@@ -35,24 +36,25 @@ pub(crate) fn measure(
     seconds: u32,
     dir: &Path,
 ) -> Result<Results, AnyError> {
-    let mut turns = vec![Vec::new(); engines.len()];
+    let mut figures_by_engine = vec![Vec::new(); engines.len()];
     for round in 0..rounds as usize {
         for number in 0..engines.len() {
             let at = (round + number) % engines.len();
-            if let (Some(engine), Some(figures)) = (engines.get(at), turns.get_mut(at)) {
-                let turn = turn(engine, writers, seconds, dir);
-                figures.push(turn.map_err(|error| format!("{}: {error}", engine.name))?);
-            }
+            let engine = engines[at];
+            let figures = run_turn(engine, writers, seconds, dir)
+                .map_err(|error| format!("{}: {error}", engine.name))?;
+            figures_by_engine[at].push(figures);
         }
     }
 
-    let first = turns.first().cloned().unwrap_or_default();
-    let results = engines.iter().zip(&turns).map(|(engine, turns)| result(engine, turns, &first));
+    let first = figures_by_engine.first().cloned().unwrap_or_default();
+    let results =
+        engines.iter().zip(&figures_by_engine).map(|(engine, turns)| result(engine, turns, &first));
     Ok(Results { writers, engines: results.collect() })
 }
 
 /// Runs one turn in a process of its own, so that no engine is left running during another's turn.
-fn turn(engine: &Kind, writers: u64, seconds: u32, dir: &Path) -> Result<Figures, AnyError> {
+fn run_turn(engine: &Kind, writers: u64, seconds: u32, dir: &Path) -> Result<Figures, AnyError> {
     let dir = tempfile::tempdir_in(dir)?;
     let output = Command::new(std::env::current_exe()?)
         .args(["--turn", engine.name, "--writers", &writers.to_string()])
@@ -75,7 +77,7 @@ fn result(engine: &Kind, turns: &[Figures], first: &[Figures]) -> EngineResult {
         writes_per_s: median_of(|turn| turn.writes_per_s),
         p50_us: median_of(|turn| turn.p50_us),
         p99_us: median_of(|turn| turn.p99_us),
-        first_over_it: median(ratios.clone()),
+        median_ratio: median(ratios.clone()),
         ratios,
     }
 }
@@ -91,7 +93,7 @@ impl Results {
                 result.writes_per_s,
                 result.p50_us,
                 result.p99_us,
-                result.first_over_it
+                result.median_ratio
             );
         }
     }

@@ -158,6 +158,7 @@ impl Backend {
         let mut is_interrupted = self.is_interrupted.subscribe();
         let progress = &Notify::new();
         let answer = async { request(Attempt { store: self.store().await?, progress }).await };
+        // Ends when the request has made no progress for a whole `limit`.
         let silence = async { while timeout(limit, progress.notified()).await.is_ok() {} };
         let result = self.runtime.as_ref()?.block_on(async {
             tokio::select! {

@@ -38,7 +38,8 @@ fn a_silent_store_fails_a_request_and_one_lost_request_does_not() {
     assert!(silent.read("a").unwrap_err().to_string().contains("timed out"));
     assert!(!upload(&silent, "a", 1));
     let unlucky = backend(vec![delayed(DAY), delayed(Duration::ZERO)]);
-    assert!(upload(&unlucky, "a", 1) && unlucky.read("a").unwrap().is_some());
+    assert!(upload(&unlucky, "a", 1));
+    assert!(unlucky.read("a").unwrap().is_some());
 }
 
 #[test]
@@ -69,7 +70,8 @@ fn an_answer_may_take_long_while_its_parts_arrive() {
 fn a_listing_has_the_size_of_each_object() {
     let store = backend(vec![delayed(Duration::ZERO)]);
     let mut listed = Vec::new();
-    assert!(upload(&store, "log/emptied", 0) && upload(&store, "log/whole", 1));
+    assert!(upload(&store, "log/emptied", 0));
+    assert!(upload(&store, "log/whole", 1));
     store.list("log", &mut |name, bytes| listed.push((name, bytes))).unwrap();
     assert_eq!(listed, [("log/emptied".to_owned(), 0), ("log/whole".to_owned(), 1)]);
 }

@@ -22,7 +22,8 @@ fn a_lost_snapshot_is_replaced_and_reported_until_the_loss_is_accepted() {
 
     site.bucket.delete(site.bucket.names("/state/")).unwrap();
     let health = site.archive.check_health().unwrap();
-    assert!(health.is_broken && health.restorable.is_empty());
+    assert!(health.is_broken);
+    assert!(health.restorable.is_empty());
 
     site.write([1020, 1030]);
     let health = site.archive.check_health().unwrap();

@@ -90,7 +90,8 @@ mod tests {
         let expiry =
             |days| IdentityDirectory::new(&sign(days).unwrap()).read().unwrap().expiry().unwrap();
         let now = SystemTime::now();
-        assert!(expiry(29).is_near(now) && !expiry(31).is_near(now));
+        assert!(expiry(29).is_near(now));
+        assert!(!expiry(31).is_near(now));
         assert_eq!(expiry(29).party(), Some(("host", "h1")));
 
         // Dates from 2050 on have another encoding.

@@ -1,4 +1,6 @@
 //! A store on disk removes only the rows of its own unfinished restore.
+//!
+//! The store knows its own rows by a mark, which it keeps in the database under the key `\0`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -66,7 +68,9 @@ impl OnDiskStateMachine for Database {
     }
 }
 
-fn open(rows: &Rows) -> Result<OnDiskStore<Database>, StoreError> {
+/// Opens a store on a database that has these rows, and forgets all earlier [`COMMITS`]. The rows
+/// are in memory, so the directory is needed only while the store opens.
+fn reset_and_open(rows: &Rows) -> Result<OnDiskStore<Database>, StoreError> {
     COMMITS.set(vec![rows.clone()]);
     OnDiskStore::open(tempfile::tempdir().unwrap().path(), &().into())
 }
@@ -78,19 +82,20 @@ fn many_rows() -> Rows {
 
 #[test]
 fn a_database_with_other_rows_is_refused_and_loses_nothing() {
-    // A key of the embedder may also be that of the mark, or sort before it.
+    // A key of the embedder may equal the key of the store's mark, or sort before it. The value
+    // has the length of an LSN, and must not be taken for one.
     for key in [&b"row"[..], b"\0", b"", b"\0\x01"] {
         let mut rows = many_rows();
         rows.insert(key.into(), "8 bytes.".into());
         let first_key = key.into();
-        assert_eq!(open(&rows).err(), Some(StoreError::ForeignRows { first_key }));
+        assert_eq!(reset_and_open(&rows).err(), Some(StoreError::ForeignRows { first_key }));
         assert_eq!(COMMITS.take(), [rows]);
     }
 }
 
 #[test]
 fn a_restore_does_not_claim_rows_that_appeared_after_the_open() {
-    let store = open(&Rows::new()).unwrap();
+    let store = reset_and_open(&Rows::new()).unwrap();
     Database.commit(many_rows()).unwrap();
     let failing = Err(StoreError::other("the source is gone"));
     let restored = store.restore(Lsn(10), &mut [failing].into_iter());
@@ -100,18 +105,19 @@ fn a_restore_does_not_claim_rows_that_appeared_after_the_open() {
 
 #[test]
 fn a_crash_at_any_commit_of_a_restore_or_of_its_removal_leaves_all_rows_or_none() {
-    let store = open(&Rows::new()).unwrap();
+    let store = reset_and_open(&Rows::new()).unwrap();
     store.restore(Lsn(10), &mut many_rows().into_iter().map(Ok)).unwrap();
     let mut commits = COMMITS.take();
-    let complete = open(&commits.pop().unwrap()).unwrap();
+    let complete = reset_and_open(&commits.pop().unwrap()).unwrap();
     let restored: Result<Rows, _> = complete.snapshot(&KeyRange::all()).unwrap().collect();
-    assert!(complete.applied() == Lsn(10) && restored == Ok(many_rows()));
+    assert_eq!(complete.applied(), Lsn(10));
+    assert!(restored == Ok(many_rows()), "the complete restore has other rows");
     assert!(commits.len() > 3);
 
     for during_restore in commits {
-        open(&during_restore).unwrap();
+        reset_and_open(&during_restore).unwrap();
         for during_removal in COMMITS.take() {
-            assert_eq!(open(&during_removal).unwrap().applied(), Lsn::ZERO);
+            assert_eq!(reset_and_open(&during_removal).unwrap().applied(), Lsn::ZERO);
             assert!(current().is_empty());
         }
     }
@@ -119,7 +125,7 @@ fn a_crash_at_any_commit_of_a_restore_or_of_its_removal_leaves_all_rows_or_none(
 
 #[test]
 fn a_restore_that_the_database_does_not_return_unchanged_is_undone() {
-    let store = open(&Rows::new()).unwrap();
+    let store = reset_and_open(&Rows::new()).unwrap();
     store.restore(Lsn(10), &mut [Ok(("row".into(), "lossy".into()))].into_iter()).unwrap_err();
     assert_eq!((store.applied(), current()), (Lsn::ZERO, Rows::new()));
 }

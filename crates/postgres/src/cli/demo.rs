@@ -104,6 +104,7 @@ impl Trial {
             rows += 1;
             if rows == ROWS_PER_STEP {
                 standby.configure(&["reset primary_conninfo".into()]).await?;
+                // Waits until the receiver has exited. Each query takes a round trip.
                 while !standby.query("select pid from pg_stat_wal_receiver").await?.is_empty() {}
                 say(format!("  after {rows} rows the standby loses its connection, and lags"));
             } else if rows == 2 * ROWS_PER_STEP {

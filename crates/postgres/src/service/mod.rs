@@ -26,7 +26,7 @@ pub(crate) use self::requests::Request;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use self::{
     requests::{Answer, Next, answer},
-    sender::negotiate,
+    sender::{TlsRequest, negotiate},
 };
 use crate::config::{Config, client_address};
 use crate::log::{Mode, State};

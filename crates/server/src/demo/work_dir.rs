@@ -98,7 +98,8 @@ mod tests {
         let own = home.path().join("cluster.toml");
         [&notes, &own].iter().for_each(|file| std::fs::write(file, "text").unwrap());
         drop(work_dir);
-        assert!(notes.exists() && !own.exists());
+        assert!(notes.exists());
+        assert!(!own.exists());
         assert!(WorkDir::create(Some(&home.path().join("missing/..")), keep).is_err());
         assert!(notes.exists());
     }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use outrigger_replica::Rules;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-pub use plans::{MODEL_PLANS, ModelPlan, with_links_down, without_rule};
+pub use plans::{LINKS_PLAN, MODEL_PLANS, ModelPlan, without_rule};
 pub use steps::Bounds;
 use steps::Step;
 pub use world::Coverage;
@@ -58,10 +58,10 @@ pub enum StartState {
     Cold,
     /// The first replica serves as primary, and the second one is its mirror.
     Serving,
-    /// The same with two mirrors, and a floor of 2.
+    /// The same with two mirrors, and a `min_in_sync` of 2.
     ThreeServing,
-    /// The same after the last mirror has crashed and left, so that the set is at its floor.
-    AtFloor,
+    /// The same after the last mirror has crashed and left, so that no other may leave.
+    AtMinInSync,
 }
 
 /// The result of an exploration.
@@ -103,7 +103,7 @@ pub fn explore(
         world.settle();
     }
 
-    if start == StartState::AtFloor {
+    if start == StartState::AtMinInSync {
         world.crash(2, node::WriteKinds { blocks: true, control: true });
         world.settle();
     }

@@ -169,8 +169,8 @@ impl PartialEq for World {
 }
 
 impl World {
-    /// Creates a new shard: empty logs, all replicas in sync, no process running. The floor is 1
-    /// for two replicas, and 2 for three.
+    /// Creates a new shard: empty logs, all replicas in sync, no process running. `min_in_sync` is
+    /// 1 for two replicas, and 2 for three.
     #[must_use]
     pub(super) fn cold(rules: Rules, nodes: usize, coverage: Arc<Coverage>) -> Self {
         let replicas = (0..nodes).map(|node| ReplicaInfo {

@@ -2,9 +2,9 @@
 //! again.
 //!
 //! A write is answered when the node that committed it has applied it. The answer is the status
-//! that the store has for its name. After an interruption the client asks for the status, sends the
-//! write again, or settles its name, at whichever node serves then. Some answered writes are sent
-//! again too. The checker verifies the answers.
+//! that the store has for its [`WriteId`]. After an interruption the client asks for the status,
+//! sends the write again, or settles it (gives it up for good), at whichever node serves then. Some
+//! answered writes are sent again too. The checker verifies the answers.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -22,6 +22,12 @@ use crate::rng::Rng;
 
 /// The number of rows that clients write.
 const ROWS: u64 = 40;
+const KIB: u64 = 1 << 10;
+/// With this many requests in flight, a client usually waits for their answers.
+const USUAL_IN_FLIGHT: usize = 7;
+/// With this many it always waits, because the store remembers only 64 records of a client, and a
+/// request may have several.
+const MAX_IN_FLIGHT: usize = 24;
 
 #[derive(Clone, Debug)]
 struct ClientRecord {
@@ -98,10 +104,10 @@ impl Client {
 
     fn random_record(&mut self) -> ClientRecord {
         let bytes = match self.rng.below(1000) {
-            0..5 => self.rng.range(64 << 10..200 << 10),
-            5..50 => self.rng.range(2 << 10..64 << 10),
+            0..5 => self.rng.range(64 * KIB..200 * KIB),
+            5..50 => self.rng.range(2 * KIB..64 * KIB),
             50..100 => 0,
-            _ => self.rng.range(0..2 << 10),
+            _ => self.rng.range(0..2 * KIB),
         };
         self.put(usize::try_from(bytes).unwrap_or(0))
     }
@@ -160,9 +166,12 @@ impl<C: ControlPlane> World<C> {
         self.after(delay, move |world| world.run_client(number));
         let client = &mut self.clients[number];
 
+        if client.in_flight >= MAX_IN_FLIGHT {
+            return;
+        }
         // Now and then a client does not wait for its writes, so that a primary that was cut off
-        // and replaced still gets some. The store remembers only 64 records of a client.
-        if client.in_flight >= 24 || (client.in_flight >= 7 && !client.rng.chance(50)) {
+        // and replaced still gets some.
+        if client.in_flight >= USUAL_IN_FLIGHT && !client.rng.chance(50) {
             return;
         }
 
@@ -173,13 +182,13 @@ impl<C: ControlPlane> World<C> {
             Some(in_doubt) => self.resolve_in_doubt(number, in_doubt),
         };
 
-        if let Some(request) = request
-            && let Err(request) = self.append_request(number, target, request)
-        {
+        let Some(request) = request else { return };
+
+        if let Err(refused) = self.append_request(number, target, request) {
             let nodes = self.shard_of(target).nodes.clone();
             let client = &mut self.clients[number];
-            if request.was_sent_before() {
-                client.in_doubt.push_back(request);
+            if refused.was_sent_before() {
+                client.in_doubt.push_back(refused);
             }
             client.target = nodes.start + client.rng.index(nodes.len());
         }
@@ -249,8 +258,9 @@ impl<C: ControlPlane> World<C> {
             && core.role() == Role::Primary
             && core.epoch() == epoch
             && core.commit() >= end
+            && let Some(write) = writes.pop_front()
         {
-            committed.extend(writes.pop_front());
+            committed.push_back(write);
             self.stats.commits += 1;
             self.shards[self.nodes[node].shard].commits += 1;
             self.check(node, |checker, shadow| {

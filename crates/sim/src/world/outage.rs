@@ -125,8 +125,8 @@ impl<C: ControlPlane> World<C> {
         None
     }
 
-    /// Returns whether enough replicas are able to fill the floor of the in-sync set, one of them
-    /// in that set. With a floor that is a majority, the first implies the second.
+    /// Returns whether enough replicas are alive to satisfy `min_in_sync`, one of them in the
+    /// in-sync set. If `min_in_sync` is a majority, the first implies the second.
     pub(crate) fn has_live_replicas(&self, config: &ShardConfig) -> bool {
         let is_intact = |number: usize| {
             let node = &self.nodes[number];

@@ -82,7 +82,7 @@ pub struct Plan {
     pub seed: u64,
     /// The number of replicas of a shard.
     pub replicas: usize,
-    /// The floor of its in-sync set.
+    /// The smallest size of its in-sync set.
     pub min_in_sync: MinInSync,
     /// The number of addresses of each replica. A stalled connection is replaced by one to another
     /// address.

@@ -203,7 +203,7 @@ impl<C: ControlPlane> World<C> {
         let commit = core.commit();
         let serving = core.serving_epoch();
         let primary_epoch = (core.role() == Role::Primary).then(|| core.epoch());
-        let floor = core.config().map_or(1, |config| config.required_copies());
+        let min_copies = core.config().map_or(1, |config| config.required_copies());
 
         self.check(node, |checker, _| checker.check_serving_epoch(node, serving));
         let shadow = &mut self.nodes[node].shadow;
@@ -223,7 +223,7 @@ impl<C: ControlPlane> World<C> {
 
             let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();
             let checker = &mut self.shards[self.nodes[node].shard].checker;
-            let verdict = checker.check_copies(node, commit, &shadows, floor);
+            let verdict = checker.check_copies(node, commit, &shadows, min_copies);
             let verdict =
                 verdict.and(checker.check_commit(node, commit, primary_epoch, &shadows, &in_sync));
             self.record_verdict(verdict);

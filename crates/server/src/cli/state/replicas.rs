@@ -275,15 +275,24 @@ impl ReplicaEntry<'_> {
     /// Returns what can be seen of an instance that does not take part.
     pub(in crate::cli) fn symptom(&self) -> String {
         let is_judged = self.condition() != InstanceCondition::Other;
-        match self.process() {
-            _ if is_judged || self.instance.is_none() => self.health_text(),
-            _ if self.is_alive() && self.is_excluded() => "it runs, but is left out",
-            _ if self.is_alive() => "it runs, but is not in sync",
-            None => "neither it nor its agent is connected",
-            Some(ProcessState::Running { .. }) => "it runs, but is not connected",
-            Some(_) => self.health_text(),
+        if is_judged || self.instance.is_none() {
+            return self.health_text().to_owned();
         }
-        .to_owned()
+
+        let symptom = if self.is_alive() {
+            if self.is_excluded() {
+                "it runs, but is left out"
+            } else {
+                "it runs, but is not in sync"
+            }
+        } else {
+            match self.process() {
+                None => "neither it nor its agent is connected",
+                Some(ProcessState::Running { .. }) => "it runs, but is not connected",
+                Some(_) => self.health_text(),
+            }
+        };
+        symptom.to_owned()
     }
 
     /// Returns its name with its place, such as `dbid 3 (sdw2:6000)`.

@@ -241,7 +241,8 @@ fn a_lost_mirror_is_shown_as_failed() {
         replica.is_reachable = false;
     });
     let CheckedPage { page, is_wrong: wrong } = tables::mirrors(&state);
-    assert!(wrong && page.text().contains("1 segment(s) configured as mirror(s) have failed"));
+    assert!(wrong);
+    assert!(page.text().contains("1 segment(s) configured as mirror(s) have failed"));
     assert!(tables::map(&state).text().contains("Primary Active, Mirror Failed"));
 }
 
@@ -249,7 +250,8 @@ fn a_lost_mirror_is_shown_as_failed() {
 fn a_cluster_without_mirrors_has_no_mirror_problems() {
     let state = sample_clusters::without_mirrors();
     let CheckedPage { page, is_wrong: wrong } = tables::mirrors(&state);
-    assert!(!wrong && page.text() == "Mirroring is not configured");
+    assert!(!wrong);
+    assert!(page.text() == "Mirroring is not configured");
     assert!(tables::map(&state).text().contains("Primary Active, No Mirror"));
     assert_eq!(problems_of(&state)["notes"][0], "All segments are running normally");
 }
@@ -272,7 +274,8 @@ fn the_map_uses_preferred_roles() {
 #[test]
 fn configured_counts_follow_the_catalog() {
     let CheckedPage { page, is_wrong: wrong } = tables::configured(&sample_clusters::healthy());
-    assert!(!wrong && page.text().contains("# of up segments, from configuration table"));
+    assert!(!wrong);
+    assert!(page.text().contains("# of up segments, from configuration table"));
     assert_eq!(json(&page)["segments"]["up"], 4);
 
     let CheckedPage { page, is_wrong: wrong } = tables::configured(&sample_clusters::failed_over());

@@ -27,7 +27,8 @@ fn a_lost_write_leaves_zeros_and_a_misdirected_one_overwrites_its_target() {
     assert_eq!(firsts(), [1, 0, 3, 4]);
     assert!(disk.misdirect_write(file, 2 * 4096, 3 * 4096));
     assert_eq!(firsts(), [1, 0, 0, 3]);
-    assert!(!disk.lose_write(file, 9 * 4096) && !disk.misdirect_write(file, 0, 9 * 4096));
+    assert!(!disk.lose_write(file, 9 * 4096));
+    assert!(!disk.misdirect_write(file, 0, 9 * 4096));
     assert_eq!(firsts(), [1, 0, 0, 3]);
 }
 

@@ -105,7 +105,8 @@ fn nothing_looks_healthy_while_only_the_archive_is_broken() {
         [View { problems: true, ..View::default() }, View { segments: true, ..View::default() }]
     {
         let CheckedPage { page, is_wrong: wrong } = view.page(&healthy(), &found);
-        assert!(wrong && !page.text().contains("normally"));
+        assert!(wrong);
+        assert!(!page.text().contains("normally"));
     }
 }
 

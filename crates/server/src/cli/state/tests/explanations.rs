@@ -96,7 +96,9 @@ fn a_new_coordinator_reports_no_old_event_and_no_cause_outlives_a_readmission() 
     let (journal, lines) = observe(&[&failed_over(), &failed_over(), &catching_up()]);
     let found = Diagnostics { incidents: journal.incidents(), ..Diagnostics::default() };
     let incident = found.incident(&Subject::Instance(Dbid(2))).unwrap();
-    assert!(lines.is_empty() && incident.is_inherited && incident.cause.is_empty());
+    assert!(lines.is_empty());
+    assert!(incident.is_inherited);
+    assert!(incident.cause.is_empty());
 }
 
 #[test]
