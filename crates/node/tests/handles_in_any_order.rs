@@ -108,7 +108,7 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
         for _ in 0..STEPS {
             let at = place(&mut rng);
             let node = group.nodes[at].lock().take().unwrap();
-            if rng.chance(500) {
+            if rng.chance_per_mille(500) {
                 let runtime =
                     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
                 let closed = async { tokio::time::timeout(TIMEOUT, node.shutdown()).await };

@@ -66,7 +66,7 @@ impl Rng {
     }
 
     /// Returns `true` with a probability of `per_mille` in a thousand.
-    pub fn chance(&mut self, per_mille: u32) -> bool {
+    pub fn chance_per_mille(&mut self, per_mille: u32) -> bool {
         self.below(1000) < u64::from(per_mille)
     }
 
@@ -74,7 +74,7 @@ impl Rng {
     #[cfg(feature = "state-machine")]
     pub(crate) fn rate(&mut self, per_mille: u32, range: Range<u64>) -> u32 {
         let rate = u32::try_from(self.range(range)).unwrap_or(u32::MAX);
-        if self.chance(per_mille) { rate } else { 0 }
+        if self.chance_per_mille(per_mille) { rate } else { 0 }
     }
 
     /// Returns one of the items, or `None` if there are none.
@@ -145,9 +145,9 @@ mod tests {
     #[test]
     fn chance_matches_its_probability() {
         let mut rng = Rng::new(3);
-        let hits = (0..10_000).filter(|_| rng.chance(250)).count();
+        let hits = (0..10_000).filter(|_| rng.chance_per_mille(250)).count();
         assert!((2300..2700).contains(&hits), "{hits}");
-        assert!((0..1000).all(|_| !rng.chance(0) && rng.chance(1000)));
+        assert!((0..1000).all(|_| !rng.chance_per_mille(0) && rng.chance_per_mille(1000)));
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl Checker {
         }
 
         for point in points {
-            if !sim.chance(300) {
+            if !sim.chance_per_mille(300) {
                 continue;
             }
 

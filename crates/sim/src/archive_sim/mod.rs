@@ -128,12 +128,12 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
 
         // Errors need no handling: the checks see whatever they have left.
         tasks.push(Box::new(move || {
-            if sim.chance(20) {
+            if sim.chance_per_mille(20) {
                 uploader = new_uploader();
             }
 
             let replica = shard.lock().replica(slot);
-            if matches!(uploader.round(&*replica, sim.chance(150)), Ok(true)) {
+            if matches!(uploader.round(&*replica, sim.chance_per_mille(150)), Ok(true)) {
                 Duration::ZERO
             } else {
                 Duration::from_secs(5)
@@ -141,7 +141,7 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
         }));
 
         tasks.push(Box::new(move || {
-            if sim.chance(20) {
+            if sim.chance_per_mille(20) {
                 maintenance = new_maintenance();
             }
             let replica = shard.lock().replica(slot);
@@ -165,9 +165,9 @@ fn administer(
     points: &Mutex<Vec<RestorePoint>>,
 ) -> Duration {
     let position = shard.lock().primary().confirm();
-    if sim.chance(100) {
+    if sim.chance_per_mille(100) {
         drop(archive.request_snapshot(0));
-    } else if sim.chance(200) {
+    } else if sim.chance_per_mille(200) {
         let point = points.lock().pop();
         if let Some(point) = point {
             drop(archive.delete_point(&point.name));

@@ -33,7 +33,7 @@ pub(super) struct Bucket {
 impl Bucket {
     pub(super) fn new(sim: &Scheduler) -> Self {
         Self {
-            fault_rate: [2, 10, 30].into_iter().find(|_| sim.chance(400)).unwrap_or(60),
+            fault_rate: [2, 10, 30].into_iter().find(|_| sim.chance_per_mille(400)).unwrap_or(60),
             ..Self::default()
         }
     }
@@ -46,7 +46,7 @@ impl Bucket {
             self.apply(sim, change);
         }
 
-        if sim.chance(150) {
+        if sim.chance_per_mille(150) {
             self.listed.clear();
             for (name, (bytes, _)) in &self.objects {
                 self.listed.insert(name.clone(), bytes.len() as u64);
@@ -54,10 +54,10 @@ impl Bucket {
         }
 
         let until = FAULTS_END.min(sim.time_within(Duration::from_secs(180)));
-        if now < until && sim.chance(2) {
+        if now < until && sim.chance_per_mille(2) {
             sim.count("outages");
             self.fails_until = until;
-        } else if sim.chance(2) {
+        } else if sim.chance_per_mille(2) {
             self.full_until = until;
         }
     }
@@ -110,7 +110,7 @@ impl Client {
     fn draws_fault(&self) -> bool {
         self.is_faulty
             && self.sim.now() < FAULTS_END
-            && self.sim.chance(self.bucket.lock().fault_rate)
+            && self.sim.chance_per_mille(self.bucket.lock().fault_rate)
     }
 
     /// Lets the request travel, or its process stand still.
@@ -140,7 +140,7 @@ impl Client {
         if is_late {
             bucket.late.push((sim.time_within(Duration::from_secs(60)), change.clone()));
             // Either the client gives up, or its retry overtakes the late request.
-            if sim.chance(500) {
+            if sim.chance_per_mille(500) {
                 return unavailable("timeout");
             }
         }

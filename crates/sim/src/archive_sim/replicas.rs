@@ -155,7 +155,7 @@ impl Shard {
             epoch: Epoch::NONE,
             deposed: None,
             is_forked: false,
-            accepts_losses: sim.chance(400),
+            accepts_losses: sim.chance_per_mille(400),
             history: BTreeMap::new(),
         };
         shard.promote(sim, 0);
@@ -175,19 +175,19 @@ impl Shard {
         let other = 1 - self.primary;
         let is_calm = sim.now() >= FAULTS_END;
         match self.deposed {
-            Some(_) if is_calm || sim.chance(60) => {
+            Some(_) if is_calm || sim.chance_per_mille(60) => {
                 if std::mem::take(&mut self.is_forked) {
                     self.replicas[other] = Replica::new(sim, other);
                 }
                 self.replicas[other].catch_up(&self.primary());
                 self.deposed = None;
             }
-            Some(epoch) if self.is_forked && sim.chance(300) => {
+            Some(epoch) if self.is_forked && sim.chance_per_mille(300) => {
                 sim.count("commits of an old primary");
                 self.commit(sim, other, epoch);
             }
             Some(_) => {}
-            None if !is_calm && sim.chance(25) => {
+            None if !is_calm && sim.chance_per_mille(25) => {
                 self.is_forked = self.accepts_losses;
                 sim.count(if self.is_forked { "accepted losses" } else { "failovers" });
                 if self.is_forked {
@@ -200,7 +200,7 @@ impl Shard {
                 self.deposed = Some(self.epoch);
                 self.promote(sim, other);
             }
-            None if sim.chance(400) => {
+            None if sim.chance_per_mille(400) => {
                 self.replicas[other].catch_up(&self.primary());
                 self.replicas[other].log.lock().is_preferred = true;
                 self.replicas[self.primary].log.lock().is_preferred = false;
@@ -208,7 +208,7 @@ impl Shard {
             None => {}
         }
 
-        if !is_calm && sim.chance(700) {
+        if !is_calm && sim.chance_per_mille(700) {
             self.commit(sim, self.primary, self.epoch);
         }
 

@@ -101,8 +101,8 @@ impl Scheduler {
         Time(self.now().0 + self.below(whole_micros(limit)))
     }
 
-    pub(super) fn chance(&self, per_mille: u32) -> bool {
-        self.state.lock().rng.chance(per_mille)
+    pub(super) fn chance_per_mille(&self, per_mille: u32) -> bool {
+        self.state.lock().rng.chance_per_mille(per_mille)
     }
 
     pub(super) fn count(&self, event: &'static str) {

@@ -366,7 +366,7 @@ impl ClusterSim {
                 if self.happens(self.control.plan.faults.kill_promotion) {
                     self.stats.promotion_kills += 1;
                     let victim = match self.node_of(*to) {
-                        Some(promoted) if self.faults.chance(600) => promoted,
+                        Some(promoted) if self.faults.chance_per_mille(600) => promoted,
                         _ => node,
                     };
                     let delay = self.faults.micros(0..30_000);

@@ -26,7 +26,7 @@ impl ClusterSim {
     pub(super) fn inject_instance_faults(&mut self) {
         let faults = self.control.plan.faults;
         if self.happens(faults.kill_catalog) {
-            let node = if self.faults.chance(400) { 1 } else { 0 };
+            let node = if self.faults.chance_per_mille(400) { 1 } else { 0 };
             self.kill(node);
         }
 
@@ -38,7 +38,8 @@ impl ClusterSim {
         }
 
         if self.happens(faults.long_pause) {
-            let kind = if self.faults.chance(700) { Pause::Process } else { Pause::Machine };
+            let kind =
+                if self.faults.chance_per_mille(700) { Pause::Process } else { Pause::Machine };
             let node = self.random_node();
             self.pause(node, kind, LONG_PAUSE);
         }
@@ -46,7 +47,7 @@ impl ClusterSim {
         if self.happens(faults.freeze) {
             let node = self.random_data_node();
             let duration = self.faults.micros(20_000..4_000_000);
-            let duration = if self.faults.chance(100) { LONG_PAUSE } else { duration };
+            let duration = if self.faults.chance_per_mille(100) { LONG_PAUSE } else { duration };
             if self.pause(node, Pause::Process, duration) {
                 self.stats.frozen_processes += 1;
                 let frozen = &mut self.control.instances[node];
@@ -238,7 +239,7 @@ impl ClusterSim {
             ForcedScenario::CoordinatorLost(shard) if self.control.has_lost_catalog_records => {
                 if let Some(primary) = self.primary(shard)
                     && has_witnesses
-                    && self.faults.chance(100)
+                    && self.faults.chance_per_mille(100)
                 {
                     self.kill(primary);
                 }

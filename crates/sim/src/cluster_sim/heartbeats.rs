@@ -97,7 +97,7 @@ impl ClusterSim {
     fn send_heartbeat(&mut self, node: usize, to: ProcessId, request: &HeartbeatRequest) {
         let mut heartbeat = self.heartbeat(node, request);
         if let Some(duplicate) = self.control.instances[node].duplicate_incarnation
-            && self.faults.chance(500)
+            && self.faults.chance_per_mille(500)
         {
             self.stats.duplicate_answers += 1;
             heartbeat.incarnation = duplicate;

@@ -23,11 +23,11 @@ impl ClusterSim {
         let host = self.random_host();
         let task = match self.faults.below(12) {
             0..3 => Task::Rebalance,
-            3 => Task::Switchover(ShardId(i32::from(self.faults.chance(500)))),
+            3 => Task::Switchover(ShardId(i32::from(self.faults.chance_per_mille(500)))),
             4..6 => Task::StopHost(host_name(host)),
             6 => Task::StartHost(host_name(host)),
             7..9 => Task::RollingRestart(self.nodes_on(host).into_iter().map(instance).collect()),
-            9 if self.faults.chance(500) => Task::Stop,
+            9 if self.faults.chance_per_mille(500) => Task::Stop,
             9 => Task::Restart,
             _ => return self.cancel_operation(),
         };
@@ -73,7 +73,7 @@ impl ClusterSim {
         if self.happens(self.control.plan.faults.kill_operation) {
             self.stats.operation_kills += 1;
             // The short delays fall between the records of the step, the long ones into its wait.
-            let longest = if self.faults.chance(700) { 10_000 } else { 500_000 };
+            let longest = if self.faults.chance_per_mille(700) { 10_000 } else { 500_000 };
             let delay = self.faults.micros(0..longest);
             self.kill_later(coordinator, delay);
         }

@@ -90,7 +90,7 @@ impl ClusterSim {
                 self.send_admin_request(&Request::Readdress { hosts }, RequestKind::Other)
             }
             ClusterRunState::Stopped | ClusterRunState::ShutDown { .. } => {
-                if self.healed || self.faults.chance(400) {
+                if self.healed || self.faults.chance_per_mille(400) {
                     self.submit_task(Task::Start);
                 }
             }
@@ -102,14 +102,14 @@ impl ClusterSim {
         }
 
         for standby in CATALOG_NODES {
-            if !self.is_up(standby) && (self.healed || self.faults.chance(250)) {
+            if !self.is_up(standby) && (self.healed || self.faults.chance_per_mille(250)) {
                 self.start_catalog_node(standby);
             }
         }
 
         let due =
             self.now.span_since(self.control.operator.last_recovery) > Duration::from_millis(1_500);
-        if (self.healed && due) || self.faults.chance(150) {
+        if (self.healed && due) || self.faults.chance_per_mille(150) {
             self.control.operator.last_recovery = self.now;
             let mode = match self.faults.below(10) {
                 0 if !self.healed => RecoverMode::Full,
@@ -127,42 +127,46 @@ impl ClusterSim {
     /// Sends random requests beyond recovery.
     fn send_random_requests(&mut self) {
         let faults = self.control.plan.faults;
-        if self.faults.chance(faults.admin_requests * 3) && self.control.plan.forced_at.is_none() {
+        if self.faults.chance_per_mille(faults.admin_requests * 3)
+            && self.control.plan.forced_at.is_none()
+        {
             self.submit_random_task();
         }
 
-        if self.faults.chance(faults.admin_requests) {
-            let shard = ShardId(i32::from(self.faults.chance(500)));
+        if self.faults.chance_per_mille(faults.admin_requests) {
+            let shard = ShardId(i32::from(self.faults.chance_per_mille(500)));
             let request = Request::Promote { shard, loss: LossPolicy::None };
             self.send_admin_request(&request, RequestKind::Promote);
-            if self.faults.chance(300) {
+            if self.faults.chance_per_mille(300) {
                 // A second, concurrent request.
                 self.send_admin_request(&request, RequestKind::Promote);
             }
         }
 
-        if self.faults.chance(faults.admin_requests / 2) {
+        if self.faults.chance_per_mille(faults.admin_requests / 2) {
             let request = self.invalid_request();
             self.send_admin_request(&request, RequestKind::Invalid);
         }
 
-        if self.faults.chance(faults.move_vote) {
+        if self.faults.chance_per_mille(faults.move_vote) {
             let host = host_name(self.random_host());
             // With fewer than three voters, an activation would need force.
-            let votes = self.host_count < 4 || self.faults.chance(400);
+            let votes = self.host_count < 4 || self.faults.chance_per_mille(400);
             let without_vote = &mut self.control.operator.host_without_vote;
             if votes || *without_vote.get_or_insert_with(|| host.clone()) == host {
                 self.send_admin_request(&Request::SetVote { host, votes }, RequestKind::Other);
             }
         }
 
-        if self.faults.chance(faults.activate_standby) {
+        if self.faults.chance_per_mille(faults.activate_standby) {
             self.activate_random();
         }
-        if self.faults.chance(faults.accept_loss) && !self.control.has_lost_catalog_records {
+        if self.faults.chance_per_mille(faults.accept_loss)
+            && !self.control.has_lost_catalog_records
+        {
             self.promote_with_loss();
         }
-        if self.faults.chance(faults.rename_host) {
+        if self.faults.chance_per_mille(faults.rename_host) {
             self.rename_host();
         }
     }
@@ -268,7 +272,7 @@ impl ClusterSim {
     /// Restarts the coordinator or activates the standby when no coordinator serves.
     fn restore_coordinator(&mut self, absence: Duration) {
         for node in CATALOG_NODES {
-            if !self.is_up(node) && (self.healed || self.faults.chance(500)) {
+            if !self.is_up(node) && (self.healed || self.faults.chance_per_mille(500)) {
                 self.start_catalog_node(node);
             }
         }

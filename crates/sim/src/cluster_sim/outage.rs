@@ -21,7 +21,7 @@ impl ClusterSim {
         }
 
         let coordinator = match self.primary(0) {
-            Some(coordinator) if self.faults.chance(600) => Some(coordinator),
+            Some(coordinator) if self.faults.chance_per_mille(600) => Some(coordinator),
             _ => None,
         };
         let other = self.random_host();
@@ -36,7 +36,7 @@ impl ClusterSim {
 
             // A slow vote matters most when no operator repeats a takeover that it delays.
             let has_takeover = self.control.plan.takeover_millis.is_some();
-            if self.faults.chance(if has_takeover { 800 } else { 400 }) {
+            if self.faults.chance_per_mille(if has_takeover { 800 } else { 400 }) {
                 let slow = (host + 1 + self.faults.index(self.host_count - 1)) % self.host_count;
                 let save_time = self.faults.micros(100_000..2_500_000);
                 self.slow_down_voter(slow, save_time, Duration::from_secs(5));

@@ -159,7 +159,7 @@ impl ClusterPlan {
         let mut plan = Self {
             world: draw_world(seed, rng),
             hosts,
-            voters: if rng.chance(500) { 3 } else { hosts },
+            voters: if rng.chance_per_mille(500) { 3 } else { hosts },
             faults: ClusterFaults {
                 kill_promotion: rng.rate(400, 100..500),
                 kill_rebuild: rng.rate(600, 200..800),
@@ -167,8 +167,8 @@ impl ClusterPlan {
                 late_order: rng.rate(500, 20..300),
                 ..ClusterFaults::default()
             },
-            auto_rejoin_millis: rng.chance(400).then(|| rng.range(100..3_000)),
-            takeover_millis: rng.chance(400).then(|| rng.rate(1_000, 200..2_000)),
+            auto_rejoin_millis: rng.chance_per_mille(400).then(|| rng.range(100..3_000)),
+            takeover_millis: rng.chance_per_mille(400).then(|| rng.rate(1_000, 200..2_000)),
             expands: false,
             moves_mirror: false,
             is_unattended: false,
@@ -179,7 +179,7 @@ impl ClusterPlan {
         };
 
         // The scenarios have no periodic faults, which would end them early.
-        if rng.chance(70) {
+        if rng.chance_per_mille(70) {
             plan.faults.force_activation = 1_000;
             plan.faults.admin_requests = 30;
             plan.auto_rejoin_millis = None;
@@ -189,7 +189,7 @@ impl ClusterPlan {
             plan.forced_at = Some(Micros(rng.range(3_000_000..5_000_000)));
             plan.world.fault_phase = Duration::from_secs(24);
             plan.world.faults.crash_open = 0;
-        } else if rng.chance(40) {
+        } else if rng.chance_per_mille(40) {
             // Nobody helps the cluster back after its reboots.
             plan.world.faults.power_all = 15;
             plan.world.faults.power = 10;
@@ -247,8 +247,8 @@ impl ClusterPlan {
             ..self.faults
         };
 
-        self.expands = rng.chance(150);
-        self.moves_mirror = rng.chance(300);
+        self.expands = rng.chance_per_mille(150);
+        self.moves_mirror = rng.chance_per_mille(300);
     }
 
     /// Returns the enforced safety rules.

@@ -190,7 +190,7 @@ impl ClusterSim {
         }
         let Some(snapshot) = self.control.snapshots.replica.take() else { return };
 
-        if self.faults.chance(500) {
+        if self.faults.chance_per_mille(500) {
             self.cut_all_power();
         }
 

@@ -168,7 +168,7 @@ impl SimFile {
         let failing: Vec<u64> = self.dirty.range(range).map(|(page, _)| *page).collect();
         let lost = rng.pick(&failing).copied();
         for page in failing {
-            if Some(page) != lost && rng.chance(500) {
+            if Some(page) != lost && rng.chance_per_mille(500) {
                 self.write_sectors(page, ALL_SECTORS);
             }
             self.dirty.remove(&page);
@@ -179,8 +179,9 @@ impl SimFile {
     pub(super) fn write_back(&mut self, range: Range<u64>, per_mille: u32, rng: &mut Rng) {
         let dirty: Vec<u64> = self.dirty.range(range).map(|(page, _)| *page).collect();
         for page in dirty {
-            if rng.chance(per_mille) {
-                let sectors = if rng.chance(700) { ALL_SECTORS } else { random_sectors(rng) };
+            if rng.chance_per_mille(per_mille) {
+                let sectors =
+                    if rng.chance_per_mille(700) { ALL_SECTORS } else { random_sectors(rng) };
                 self.write_sectors(page, sectors);
             }
         }
@@ -211,7 +212,7 @@ impl SimFile {
     /// Clears the cache. Any part of the dirty data may have reached the platter.
     pub(super) fn power_cut(&mut self, rng: &mut Rng, report: &mut CrashReport) {
         match self.before_empty.take() {
-            Some(old) if rng.chance(500) => {
+            Some(old) if rng.chance_per_mille(500) => {
                 self.platter = old;
                 report.pages_lost += self.dirty.len() as u64;
             }

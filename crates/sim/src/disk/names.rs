@@ -69,7 +69,7 @@ impl Names {
     /// Fails a sync. Some changes became durable, and no later sync covers the others.
     pub(super) fn fail_sync(&mut self, dir: Dir, upto: u64, rng: &mut Rng) {
         for change in self.take(dir, upto) {
-            if rng.chance(500) {
+            if rng.chance_per_mille(500) {
                 apply(&mut self.durable, &change.op);
             }
         }
@@ -81,11 +81,11 @@ impl Names {
         let total = changes.len() as u64;
         let first = rng.below(total + 1);
         let per_mille = u32::try_from(rng.range(100..1000)).unwrap_or(500);
-        let by_order = ordered || rng.chance(500);
+        let by_order = ordered || rng.chance_per_mille(500);
 
         let mut kept = 0;
         for (index, change) in (0_u64..).zip(&changes) {
-            let survives = if by_order { index < first } else { rng.chance(per_mille) };
+            let survives = if by_order { index < first } else { rng.chance_per_mille(per_mille) };
             if survives {
                 apply(&mut self.durable, &change.op);
                 kept += 1;

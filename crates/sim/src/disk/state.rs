@@ -220,7 +220,7 @@ impl DiskState {
         };
 
         let usual = self.rng.micros(range.clone());
-        if self.rng.chance(latency.slow_per_mille) {
+        if self.rng.chance_per_mille(latency.slow_per_mille) {
             return usual + self.rng.micros(latency.slow_micros.clone());
         }
         usual
@@ -233,7 +233,7 @@ impl DiskState {
         let count = self.submitted.entry(kind).or_default();
         *count += 1;
         let scripted = self.scripted_faults.remove(&(kind, *count));
-        scripted || self.rng.chance(self.options.faults.of(kind))
+        scripted || self.rng.chance_per_mille(self.options.faults.of(kind))
     }
 
     fn snapshot_for_sync(&self, io: &DiskOp) -> Option<(Inode, Snapshot)> {

@@ -68,16 +68,16 @@ impl Survival {
             Self::Nothing => return 0,
             Self::Everything => return ALL_SECTORS,
             Self::Sectors => return random_sectors(rng),
-            Self::Pages(per_mille) => rng.chance(per_mille),
+            Self::Pages(per_mille) => rng.chance_per_mille(per_mille),
             // Gives the same answer for all pages of the folio.
             Self::Folios { pages, salt, per_mille } => {
-                Rng::new(salt ^ (page / pages)).chance(per_mille)
+                Rng::new(salt ^ (page / pages)).chance_per_mille(per_mille)
             }
             Self::Beginning(end) => page < end,
             Self::End(start) => page >= start,
         };
 
-        if rng.chance(TORN_PER_MILLE) {
+        if rng.chance_per_mille(TORN_PER_MILLE) {
             random_sectors(rng)
         } else if survives {
             ALL_SECTORS

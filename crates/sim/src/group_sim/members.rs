@@ -58,7 +58,8 @@ impl GroupSim {
             0 if has_spare => {
                 let node = self.start_empty_node(first_address(self.control.nodes.len()))?;
                 let other = [MemberKind::Witness, MemberKind::ReadReplica][self.faults.index(2)];
-                let kind = if self.faults.chance(500) { MemberKind::Replica } else { other };
+                let kind =
+                    if self.faults.chance_per_mille(500) { MemberKind::Replica } else { other };
                 Some(MemberChange::Add { node, kind })
             }
             1 if has_spare && is_redundant => {
@@ -67,7 +68,7 @@ impl GroupSim {
                 Some(MemberChange::Replace { node })
             }
             2 if voters > 3 && is_redundant => {
-                if self.faults.chance(500) {
+                if self.faults.chance_per_mille(500) {
                     self.lose_node(node);
                 }
                 Some(MemberChange::Remove { node })

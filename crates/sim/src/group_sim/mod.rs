@@ -57,7 +57,7 @@ impl GroupPlan {
         let nodes = [3, 3, 3, 4, 5][rng.index(5)];
         let takeover_millis: u32 = [150, 300, 1_000][rng.index(3)];
         world.core.step_down_millis = Some(takeover_millis.into());
-        if rng.fork("floor").chance(600) {
+        if rng.fork("floor").chance_per_mille(600) {
             world.replicas = nodes;
             world.min_in_sync = MinInSync::new(Copies::Majority);
         }
@@ -66,7 +66,7 @@ impl GroupPlan {
             nodes,
             takeover_millis,
             change_per_mille: [0, 30, 100, 400][rng.index(4)],
-            has_rollback: rng.chance(200),
+            has_rollback: rng.chance_per_mille(200),
         }
     }
 }

@@ -72,7 +72,7 @@ impl ShardSim {
         let old = self.primary(0);
         let new = self.promote_random();
         if let Some((old, new)) = old.zip(new)
-            && self.faults.chance(200)
+            && self.faults.chance_per_mille(200)
         {
             let duration = self.faults.micros(50_000..1_000_000);
             self.block_for(self.outside_host(), old, duration);
@@ -110,7 +110,7 @@ impl ShardSim {
         let Some(to) = target.filter(|to| self.primary(0) != Some(*to)) else { return };
         let max_pause_millis = self.faults.range(20..500);
         self.send_step_down(to, max_pause_millis, &[200_000, 200_000, 4_000_000]);
-        if self.stats.losses > 0 || self.faults.chance(100) {
+        if self.stats.losses > 0 || self.faults.chance_per_mille(100) {
             self.control.pending_step_down = None;
         }
     }

@@ -98,7 +98,7 @@ pub(crate) struct Client {
 impl Client {
     /// Returns the next request: one record, or a batch.
     fn next_request(&mut self) -> Request {
-        let count = if self.rng.chance(100) { self.rng.range(2..6) } else { 1 };
+        let count = if self.rng.chance_per_mille(100) { self.rng.range(2..6) } else { 1 };
         Request::new((0..count).map(|_| self.random_record()).collect())
     }
 
@@ -171,12 +171,13 @@ impl<C: ControlPlane> World<C> {
         }
         // Now and then a client does not wait for its writes, so that a primary that was cut off
         // and replaced still gets some.
-        if client.in_flight >= USUAL_IN_FLIGHT && !client.rng.chance(50) {
+        if client.in_flight >= USUAL_IN_FLIGHT && !client.rng.chance_per_mille(50) {
             return;
         }
 
         let target = client.target;
-        let in_doubt = if client.rng.chance(400) { client.in_doubt.pop_front() } else { None };
+        let in_doubt =
+            if client.rng.chance_per_mille(400) { client.in_doubt.pop_front() } else { None };
         let request = match in_doubt {
             None => Some(client.next_request()),
             Some(in_doubt) => self.resolve_in_doubt(number, in_doubt),
@@ -197,14 +198,14 @@ impl<C: ControlPlane> World<C> {
     /// Returns the next request for a write in doubt, or `None` if its status is known.
     fn resolve_in_doubt(&mut self, client: usize, in_doubt: Request) -> Option<Request> {
         let target = self.clients[client].target;
-        if self.clients[client].rng.chance(600) && self.is_serving(target) {
+        if self.clients[client].rng.chance_per_mille(600) && self.is_serving(target) {
             let status = self.check_write_status(target, &in_doubt);
-            if status != WriteStatus::Unknown && !self.clients[client].rng.chance(150) {
+            if status != WriteStatus::Unknown && !self.clients[client].rng.chance_per_mille(150) {
                 return None;
             }
         }
 
-        let gives_up = self.clients[client].rng.chance(200);
+        let gives_up = self.clients[client].rng.chance_per_mille(200);
         let attempt = if gives_up { Attempt::Settle } else { Attempt::Resend };
         Some(Request { attempt, ..in_doubt })
     }
@@ -297,7 +298,7 @@ impl<C: ControlPlane> World<C> {
                 ));
             }
 
-            if request.was_sent_before() && self.clients[client].rng.chance(100) {
+            if request.was_sent_before() && self.clients[client].rng.chance_per_mille(100) {
                 self.clients[client].in_doubt.push_back(request);
             }
         }

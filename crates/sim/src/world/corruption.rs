@@ -24,7 +24,7 @@ impl<C: ControlPlane> World<C> {
 
         let blocks = durable_blocks(&self.nodes[node]);
         let Some((mut corrupt, stored)) = self.faults.pick(&blocks).copied() else { return };
-        if self.plan.repairs && self.faults.chance(600) {
+        if self.plan.repairs && self.faults.chance_per_mille(600) {
             let next = blocks.iter().map(|(next, _)| *next).find(|next| next.start == corrupt.end);
             return self.lose_or_misplace_write(node, &mut corrupt, next);
         }
@@ -51,7 +51,7 @@ impl<C: ControlPlane> World<C> {
         let file = FileId::Segment(at / SEGMENT_BYTES);
         let next = next.filter(|next| next.start.0 / SEGMENT_BYTES == at / SEGMENT_BYTES);
         let done = match next {
-            Some(next) if self.faults.chance(500) => {
+            Some(next) if self.faults.chance_per_mille(500) => {
                 let to = next.start.0 % SEGMENT_BYTES;
                 corrupt.end = next.end;
                 disk.misdirect_write(file, at % SEGMENT_BYTES, to)
@@ -68,7 +68,7 @@ impl<C: ControlPlane> World<C> {
     fn on_corrupted(&mut self, node: usize, corrupt: CorruptBlock) {
         self.stats.corrupted_blocks += 1;
         self.nodes[node].shadow.corrupt_block = Some(corrupt);
-        if self.faults.chance(700) {
+        if self.faults.chance_per_mille(700) {
             self.kill(node);
         }
     }

@@ -66,7 +66,7 @@ impl<C: ControlPlane> World<C> {
         let node = self.random_node();
         let host = self.nodes[node].host;
         let other = (host + 1 + self.faults.index(self.host_count - 1)) % self.host_count;
-        if self.faults.chance(500) { (host, other) } else { (other, host) }
+        if self.faults.chance_per_mille(500) { (host, other) } else { (other, host) }
     }
 
     fn inject_process_faults(&mut self) {
@@ -80,8 +80,11 @@ impl<C: ControlPlane> World<C> {
             // Usually a host with disk operations in flight, because only those can be torn.
             let busy = self.pick_node(|world, node| world.nodes[node].disk.next_due().is_some());
             let node = busy.unwrap_or_else(|| self.random_node());
-            let host =
-                if self.faults.chance(200) { self.random_host() } else { self.nodes[node].host };
+            let host = if self.faults.chance_per_mille(200) {
+                self.random_host()
+            } else {
+                self.nodes[node].host
+            };
             C::cut_power(self, host);
         }
 
@@ -90,7 +93,8 @@ impl<C: ControlPlane> World<C> {
         }
 
         if self.happens(faults.pause) {
-            let kind = if self.faults.chance(600) { Pause::Process } else { Pause::Machine };
+            let kind =
+                if self.faults.chance_per_mille(600) { Pause::Process } else { Pause::Machine };
             let node = self.random_node();
             let duration = self.fault_duration(5_000, 50);
             self.pause(node, kind, duration);
@@ -102,7 +106,7 @@ impl<C: ControlPlane> World<C> {
             let drift_ppm = i32::try_from(self.faults.range(0..400_000)).unwrap_or(0) - 200_000;
             self.nodes[node].clock.set_drift(self.now, drift_ppm);
 
-            if self.faults.chance(500) {
+            if self.faults.chance_per_mille(500) {
                 let jump_micros = self.faults.range(0..2_000_000).cast_signed() - 1_000_000;
                 self.nodes[node].clock.jump(self.now, jump_micros);
             }
@@ -123,7 +127,7 @@ impl<C: ControlPlane> World<C> {
             let (from, to) = self.random_host_pair();
             let duration = self.fault_duration(20_000, 60);
             self.block_for(from, to, duration);
-            if self.faults.chance(500) {
+            if self.faults.chance_per_mille(500) {
                 self.block_for(to, from, duration);
             }
         }
@@ -146,7 +150,8 @@ impl<C: ControlPlane> World<C> {
         {
             self.stats.connections_cut += 1;
             self.trace(|| format!("the connection {:?} is cut", self.network.nodes(connection)));
-            let notice_micros = if self.faults.chance(700) { 0..3_000 } else { 0..1_500_000 };
+            let notice_micros =
+                if self.faults.chance_per_mille(700) { 0..3_000 } else { 0..1_500_000 };
             self.cut(connection, notice_micros);
         }
 
@@ -154,7 +159,7 @@ impl<C: ControlPlane> World<C> {
             let connections = self.network.open_connections();
             for direction in connections.into_iter().flat_map(|forward| [forward, reverse(forward)])
             {
-                if self.faults.chance(500) {
+                if self.faults.chance_per_mille(500) {
                     self.stats.stalls += 1;
                     let nodes = self.network.nodes(direction);
                     let duration = self.fault_duration(5_000, 18);
@@ -178,7 +183,7 @@ impl<C: ControlPlane> World<C> {
             let rate = self.faults.rate(1_000, 1..40);
             let duration = self.fault_duration(50_000, 50);
             let rates = FaultRates {
-                read_per_mille: if self.faults.chance(500) { 0 } else { rate },
+                read_per_mille: if self.faults.chance_per_mille(500) { 0 } else { rate },
                 write_per_mille: rate,
                 sync_per_mille: rate,
                 name_per_mille: rate,
@@ -207,7 +212,7 @@ impl<C: ControlPlane> World<C> {
             let longest = self.faults.range(1_000..60_000);
             self.slow_down_disk(node, 100..longest, duration);
             // A vote takes four syncs, and one slow disk in four is far slower than the others.
-            let factor = if self.faults.chance(250) { 40 } else { 4 };
+            let factor = if self.faults.chance_per_mille(250) { 40 } else { 4 };
             let save_time = Duration::from_micros(longest * factor);
             self.slow_down_voter(self.nodes[node].host, save_time, duration);
         }

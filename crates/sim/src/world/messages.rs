@@ -19,7 +19,7 @@ impl<C: ControlPlane> World<C> {
     }
 
     pub(crate) fn send_config(&mut self, node: usize, recorded: RecordedConfig) {
-        let is_lost = self.network.rng.chance(self.network.conditions.loss_per_mille);
+        let is_lost = self.network.rng.chance_per_mille(self.network.conditions.loss_per_mille);
         if !is_lost && !self.is_blocked(self.outside_host(), node) {
             let delay = self.network.datagram_delay();
             self.after(delay, move |world| world.deliver_recorded_config(node, recorded));
@@ -30,7 +30,8 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn send_old_config(&mut self) {
         let node = self.random_node();
         let history = &self.shards[0].history;
-        let oldest = if self.faults.chance(700) { history.len().saturating_sub(4) } else { 0 };
+        let oldest =
+            if self.faults.chance_per_mille(700) { history.len().saturating_sub(4) } else { 0 };
         let Some(old) = self.faults.pick(&history[oldest..]).cloned() else { return };
         self.trace(|| format!("sending the old configuration {} to n{node}", old.config.version.0));
         self.send_config(node, old);
@@ -74,13 +75,13 @@ impl<C: ControlPlane> World<C> {
         let primary = self.primary(0)?;
         let max_pause_millis = self.faults.range(20..800);
         let request = self.switchover_request(to, max_pause_millis, coordinator_epoch);
-        let node = if self.faults.chance(500) { to } else { primary };
+        let node = if self.faults.chance_per_mille(500) { to } else { primary };
 
         self.stats.switchovers_requested += 1;
 
         // Some repetitions arrive during the switchover, the last one possibly long after it.
         self.send_request(node, &Input::Switchover(request), &[max_pause_millis * 1000; 3]);
-        let node = if self.faults.chance(300) { primary } else { node };
+        let node = if self.faults.chance_per_mille(300) { primary } else { node };
         let delay = self.faults.micros(0..4_000_000);
         self.after(delay, move |world| world.deliver_request(node, Input::Switchover(request)));
         Some(request)

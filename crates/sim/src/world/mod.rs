@@ -219,7 +219,7 @@ impl<C: ControlPlane> World<C> {
 
     /// Draws whether a fault happens that has this probability in a thousand.
     pub(crate) fn happens(&mut self, per_mille: u32) -> bool {
-        self.faults.chance(per_mille) && !self.healed
+        self.faults.chance_per_mille(per_mille) && !self.healed
     }
 
     pub(crate) fn record_violation(&mut self, violation: impl ToString) {

@@ -45,7 +45,7 @@ impl Packet {
             [part] => part.clone(),
             parts => parts.concat().into(),
         };
-        if !rng.chance(per_mille) {
+        if !rng.chance_per_mille(per_mille) {
             return Ok(Self { envelope, message, body: joined });
         }
 
@@ -85,7 +85,8 @@ fn check_partial_frame(packet: &Packet, rng: &mut Rng) -> Result<(), String> {
 
     // Half of the cuts are near the end of the frame.
     let len = stream.len() as u64;
-    let read = if rng.chance(500) { rng.below(len) } else { len - 1 - rng.below(len.min(64)) };
+    let read =
+        if rng.chance_per_mille(500) { rng.below(len) } else { len - 1 - rng.below(len.min(64)) };
     stream.truncate(usize::try_from(read).unwrap_or(0));
     let mut decoder = FrameDecoder::new(FrameLimits::open(1 << 20));
     let mut buffer = BytesMut::new();
@@ -181,26 +182,26 @@ impl Network {
 
     pub(crate) fn delay(&mut self) -> Duration {
         let usual = self.rng.micros(self.conditions.delay_micros.clone());
-        let is_slow = self.rng.chance(self.conditions.slow_per_mille);
+        let is_slow = self.rng.chance_per_mille(self.conditions.slow_per_mille);
         if is_slow { usual + self.rng.micros(SLOW_MICROS) } else { usual }
     }
 
     pub(crate) fn datagram_delay(&mut self) -> Duration {
         let usual = self.rng.micros(self.conditions.datagram_micros.clone());
         let slow = self.conditions.slow_per_mille;
-        let is_slow = slow > 0 && self.rng.chance(slow);
+        let is_slow = slow > 0 && self.rng.chance_per_mille(slow);
         if is_slow { usual + self.rng.micros(SLOW_MICROS) } else { usual }
     }
 
     /// Returns the delay of each arrival of a datagram, which may be lost or duplicated.
     pub(crate) fn datagram_arrivals(&mut self) -> Vec<Duration> {
         let mut delays = Vec::new();
-        if !self.rng.chance(self.conditions.loss_per_mille) {
+        if !self.rng.chance_per_mille(self.conditions.loss_per_mille) {
             delays.push(self.datagram_delay());
         }
 
         let duplicates = self.conditions.duplicate_per_mille;
-        if duplicates > 0 && self.rng.chance(duplicates) {
+        if duplicates > 0 && self.rng.chance_per_mille(duplicates) {
             delays.push(self.rng.micros(self.conditions.duplicate_micros.clone()));
         }
         delays

@@ -27,19 +27,19 @@ impl<C: ControlPlane> World<C> {
     ) {
         self.healed = true;
         if let Some(primary) = primary
-            && self.faults.chance(700)
+            && self.faults.chance_per_mille(700)
             && self.kill_for_good(primary, has_quorum)
         {
             self.stats.primaries_lost += 1;
         }
 
         let other = self.random_node();
-        if self.dead.is_empty() || self.faults.chance(300) {
+        if self.dead.is_empty() || self.faults.chance_per_mille(300) {
             self.kill_for_good(other, has_quorum);
         }
 
         self.heal();
-        if self.faults.chance(300) {
+        if self.faults.chance_per_mille(300) {
             let node = self.random_node();
             let sync_micros = 100..self.faults.range(1_000..60_000);
             self.nodes[node].disk.set_latency(Latency { sync_micros, ..Latency::default() });
@@ -68,7 +68,7 @@ impl<C: ControlPlane> World<C> {
         }
 
         self.trace(|| format!("n{node} stays dead"));
-        if self.faults.chance(700) {
+        if self.faults.chance_per_mille(700) {
             self.kill(node);
         } else {
             self.cut_power(node);

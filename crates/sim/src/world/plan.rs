@@ -159,7 +159,7 @@ impl Plan {
     #[must_use]
     pub fn swarm(seed: u64) -> Self {
         let rng = &mut Rng::new(seed).fork("plan");
-        let mut plan = Self::quiet(seed, if rng.chance(600) { 2 } else { 3 });
+        let mut plan = Self::quiet(seed, if rng.chance_per_mille(600) { 2 } else { 3 });
         plan.fault_phase = rng.micros(4_000_000..12_000_000);
         plan.clients = 1 + rng.index(4);
         plan.think_micros = 500..rng.range(4_000..60_000);
@@ -187,7 +187,7 @@ impl Plan {
         network.duplicate_per_mille = network.loss_per_mille;
         network.slow_per_mille = rng.rate(500, 5..60);
         network.late_per_mille = rng.rate(600, 50..600);
-        if rng.chance(300) {
+        if rng.chance_per_mille(300) {
             network.datagram_micros = 500..rng.range(5_000..400_000);
         }
 
@@ -196,9 +196,9 @@ impl Plan {
 
         // In separate runs, because other faults that end an epoch or exclude a replica would hide
         // their effect.
-        if rng.chance(80) {
+        if rng.chance_per_mille(80) {
             plan.use_stalls_only(rng);
-        } else if rng.chance(120) {
+        } else if rng.chance_per_mille(120) {
             plan.use_rejoins_only(rng);
             return plan;
         }
@@ -210,20 +210,20 @@ impl Plan {
         plan.faults.switchover = rng.rate(450, 5..90);
         plan.faults.exclude = rng.rate(300, 5..60);
         plan.faults.forced_step_down = rng.rate(750, 20..160);
-        plan.repairs = rng.chance(700);
+        plan.repairs = rng.chance_per_mille(700);
 
-        if plan.repairs && rng.chance(550) {
+        if plan.repairs && rng.chance_per_mille(550) {
             // A repair needs a corrupt block.
             plan.faults.bit_flip = plan.faults.bit_flip.max(25);
         }
 
-        if rng.chance(500) {
+        if rng.chance_per_mille(500) {
             // With one block per write, one sync makes many writes durable.
             plan.core.log.max_write_bytes = u64::from(plan.core.log.target_block_bytes);
         }
 
         plan.networks = 1 + rng.index(2);
-        if plan.replicas == 3 && rng.chance(500) {
+        if plan.replicas == 3 && rng.chance_per_mille(500) {
             plan.min_in_sync = MinInSync::new(Copies::Majority);
         }
         plan

@@ -347,13 +347,14 @@ impl<C: ControlPlane> World<C> {
         self.stats.power_cuts += 1;
         let report = self.nodes[node].disk.power_cut();
         self.mix_into_hash(node, report.pages_lost);
-        let notice = if self.faults.chance(500) { 1_000..5_000 } else { 10_000..3_000_000 };
+        let notice =
+            if self.faults.chance_per_mille(500) { 1_000..5_000 } else { 10_000..3_000_000 };
         self.clean_up(node, Exit::PowerCut, notice);
     }
 
     /// Lets a process exit by itself. Half of the time its disk loses power right afterwards.
     pub(crate) fn exit(&mut self, node: usize, exit: Exit) {
-        if self.faults.chance(500) {
+        if self.faults.chance_per_mille(500) {
             self.nodes[node].disk.kill();
         } else {
             self.nodes[node].disk.power_cut();
@@ -400,7 +401,7 @@ impl<C: ControlPlane> World<C> {
 
         C::on_exit(self, node, exit);
         if self.happens(self.plan.faults.control_bit_flip) {
-            let slot = u8::from(self.faults.chance(500));
+            let slot = u8::from(self.faults.chance_per_mille(500));
             self.flip_control_bit(node, slot);
         }
     }

@@ -51,7 +51,7 @@ impl<C: ControlPlane> World<C> {
                 continue;
             }
 
-            if self.faults.chance(500) {
+            if self.faults.chance_per_mille(500) {
                 let after = self.faults.range(0..40);
                 self.nodes[node].disk.crash_after(after);
             }

@@ -43,12 +43,12 @@ impl<C: ControlPlane> World<C> {
         let mut stale = std::mem::take(&mut self.network.directions[direction].stale);
         if stale.delivery == StaleDelivery::NotNeeded {
             let rng = &mut self.network.rng;
-            stale.on_newest_connection = rng.chance(300);
-            stale.delivery = if !rng.chance(self.network.conditions.late_per_mille) {
+            stale.on_newest_connection = rng.chance_per_mille(300);
+            stale.delivery = if !rng.chance_per_mille(self.network.conditions.late_per_mille) {
                 StaleDelivery::Never
-            } else if rng.chance(700) {
+            } else if rng.chance_per_mille(700) {
                 self.network.awaiting_reconnect.push(direction);
-                StaleDelivery::AfterReconnects(if rng.chance(300) { 2 } else { 1 })
+                StaleDelivery::AfterReconnects(if rng.chance_per_mille(300) { 2 } else { 1 })
             } else {
                 let delay = rng.micros(1_000..2_500_000);
                 self.schedule_stale(direction, delay)

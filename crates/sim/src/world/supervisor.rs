@@ -52,7 +52,8 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn schedule_restart(&mut self, node: usize) {
         if !self.nodes[node].is_start_scheduled {
             self.nodes[node].is_start_scheduled = true;
-            let is_quick = self.healed || self.faults.chance(self.plan.quick_restart_per_mille);
+            let is_quick =
+                self.healed || self.faults.chance_per_mille(self.plan.quick_restart_per_mille);
             let delay_micros = if is_quick { 2_000..120_000 } else { 200_000..4_000_000 };
             let delay = self.faults.micros(delay_micros);
             self.after(delay, move |world| world.restart(node));

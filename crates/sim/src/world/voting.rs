@@ -88,7 +88,9 @@ impl<C: Voters> World<C> {
     pub(crate) fn report_primary_silence(&mut self, node: usize) {
         let Some(core) = self.core(node) else { return };
         let now = self.nodes[node].clock.node_now(self.now);
-        let millis = core.primary_heard_at().map_or(u128::MAX, |at| now.span_since(at).as_millis());
+        let millis = core.primary_heard_at().map_or(u64::MAX, |at| {
+            u64::try_from(now.span_since(at).as_millis()).unwrap_or(u64::MAX)
+        });
         let has_other = core.config().is_some_and(|config| config.primary != instance(node));
         let silence = has_other.then(|| u32::try_from(millis).unwrap_or(u32::MAX));
         C::step_quorum(self, node, Input::PrimarySilence(silence));

@@ -89,7 +89,7 @@ impl Story {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork("story");
         let mut disk_options = SimDiskOptions::new(seed);
-        disk_options.ordered_names = rng.chance(500);
+        disk_options.ordered_names = rng.chance_per_mille(500);
 
         let disk = SimDisk::new(disk_options);
         let mut handle = disk.reopen();
@@ -118,13 +118,13 @@ impl Story {
             unsynced: 0,
             syncs: 0,
         };
-        story.awaited = story.rng.chance(500).then_some(Lsn::ZERO);
+        story.awaited = story.rng.chance_per_mille(500).then_some(Lsn::ZERO);
         story.begin();
         story
     }
 
     pub(crate) fn begin(&mut self) {
-        if self.log.epoch() == Epoch::NONE || self.rng.chance(300) {
+        if self.log.epoch() == Epoch::NONE || self.rng.chance_per_mille(300) {
             self.epoch = self.epoch.max(self.log.epoch().number) + 1;
             let epoch = Epoch { number: self.epoch, nonce: self.rng.u128() };
             self.log.begin_epoch(epoch, HERE).unwrap();
@@ -154,7 +154,7 @@ impl Story {
         }
 
         if let Some(awaited) = &mut self.awaited {
-            if self.rng.chance(100) {
+            if self.rng.chance_per_mille(100) {
                 *awaited = Lsn(self.rng.range(awaited.0..self.log.appender().end().0 + 1));
             }
             self.log.set_awaited(*awaited);
@@ -171,7 +171,7 @@ impl Story {
             self.handle.submit(op, io);
         }
 
-        if self.rng.chance(20) {
+        if self.rng.chance_per_mille(20) {
             let epoch = self.log.epoch().number;
             let lsn = self.log.durable();
             self.promised = Some(DurableMark { epoch, lsn });
@@ -198,7 +198,7 @@ impl Story {
     }
 
     pub(crate) fn batch_len(&mut self) -> u64 {
-        if self.rng.chance(100) { self.rng.range(2..6) } else { 1 }
+        if self.rng.chance_per_mille(100) { self.rng.range(2..6) } else { 1 }
     }
 
     pub(crate) fn body(&mut self) -> Vec<u8> {
@@ -223,14 +223,14 @@ impl Story {
         let durable = self.log.durable();
         loop {
             self.crashes += 1;
-            if self.rng.chance(500) {
+            if self.rng.chance_per_mille(500) {
                 self.disk.kill();
             } else {
                 self.disk.power_cut();
             }
 
             self.handle = self.disk.reopen();
-            if self.rng.chance(300) {
+            if self.rng.chance_per_mille(300) {
                 self.disk.crash_after(self.rng.below(30));
             }
 
@@ -312,7 +312,7 @@ impl Story {
     /// boundary.
     pub(crate) fn fill(&mut self, to: Lsn) {
         while self.log.durable() < to
-            || self.rng.chance(900) && !self.log.durable().0.is_multiple_of(SEGMENT)
+            || self.rng.chance_per_mille(900) && !self.log.durable().0.is_multiple_of(SEGMENT)
         {
             let len = usize::try_from(self.rng.range(10_000..200_000)).unwrap();
             if let Ok(at) = self.log.appender().append(&vec![7; len]) {

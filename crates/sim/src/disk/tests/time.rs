@@ -85,7 +85,7 @@ fn random_run(seed: u64) -> SimDisk {
             7 => DiskOp::Read { file, at, len: 4096 },
             _ => {
                 let parts = vec![rng.u128().to_le_bytes().repeat(100).into()];
-                DiskOp::Write { file, at, parts, dsync: rng.chance(500) }
+                DiskOp::Write { file, at, parts, dsync: rng.chance_per_mille(500) }
             }
         };
         disk.submit(OpId(op), io);
