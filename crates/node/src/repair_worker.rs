@@ -147,7 +147,7 @@ impl RepairLoop {
     }
 
     fn now(&self) -> Micros {
-        Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Micros::from_elapsed(self.started.elapsed())
     }
 
     /// Returns the range of the sealed segments.
@@ -167,7 +167,7 @@ impl RepairLoop {
 
         let now = self.now();
         let due = match self.scrub.next_step(now, &sealed) {
-            ScrubStep::Wait { until } => Duration::from_micros(until.since(now)),
+            ScrubStep::Wait { until } => until.span_since(now),
             ScrubStep::Read { file, at, len } => {
                 let device = self.disk.blocking().read_device(file, at, len);
                 let read = device.or_else(|_| self.disk.blocking().read(file, at, len));
@@ -376,7 +376,8 @@ async fn fetch_from(
     while let Some(range) = job.missing() {
         let request = TransferRequest::ReadBlocks { session: None, range };
         let answer = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
-        let answer = answer.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
+        let answer = answer
+            .unwrap_or_else(|_| Err(RpcError(format!("no answer in time ({RESPONSE_TIMEOUT:?})"))));
         job.handle_response(disk, answer.map_err(&mut mark_unreachable)?)?;
     }
     Ok(())
@@ -439,6 +440,7 @@ pub(crate) async fn repair_offline(
                 done.moved_bytes += job.received_bytes();
             }
             Err(RepairFailure { reason, .. }) => {
+                // A partial segment only takes space, so a failed cleanup is ignored.
                 drop(RepairJob::discard(&mut disk));
 
                 // An unacknowledged write may have left a hole in the torn tail, which no other

@@ -29,7 +29,7 @@ use crate::voter_host::VoterHost;
 /// Time limit of one answer from a voter, including the connection.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Longest time between two steps of the quorum client.
-const MAX_IDLE_MICROS: u64 = 500_000;
+const MAX_IDLE: Duration = Duration::from_millis(500);
 
 /// What the process has to know of the voters.
 pub enum VoterEvent {
@@ -247,9 +247,8 @@ impl VoterTask {
     async fn run(mut self, mut queue: UnboundedReceiver<TaskCommand>) {
         loop {
             let now = self.now();
-            let due =
-                self.quorum.deadline().map_or(MAX_IDLE_MICROS, |deadline| deadline.since(now));
-            let pause = Duration::from_micros(due.min(MAX_IDLE_MICROS));
+            let due = self.quorum.deadline().map_or(MAX_IDLE, |deadline| deadline.span_since(now));
+            let pause = due.min(MAX_IDLE);
             let input = tokio::select! {
                 biased;
                 command = queue.recv() => match command {
@@ -453,7 +452,8 @@ impl VoterTask {
         }
 
         tokio::spawn(async move {
-            // The voter syncs its file before it replies.
+            // The voter syncs its file before it replies. If that fails, it logs the error itself
+            // and counts as unreachable.
             let vote = move || host.lock().as_mut()?.handle(&request).ok();
             respond(tokio::task::spawn_blocking(vote).await.ok().flatten());
         });
@@ -493,9 +493,13 @@ impl VoterConnection {
 
     async fn ask(&self, request: &VoterRequest) -> Option<VoterReply> {
         let connection = self.connect().await?;
-        match connection.call(request).await.ok()? {
-            Ok(reply) => Some(reply),
-            Err(denial) => {
+        match connection.call(request).await {
+            Ok(Ok(reply)) => Some(reply),
+            Err(error) => {
+                tracing::debug!(%error, addresses = ?self.addresses, "a voter did not answer");
+                None
+            }
+            Ok(Err(denial)) => {
                 tracing::debug!(%denial, "a voter has refused to vote");
                 None
             }
@@ -520,7 +524,13 @@ impl VoterConnection {
             role: Role::Operator,
         };
 
-        let connection = Arc::new(RpcConnection::connect(&target, self.tls.as_ref()).await.ok()?);
+        let connection = match RpcConnection::connect(&target, self.tls.as_ref()).await {
+            Ok(connection) => Arc::new(connection),
+            Err(error) => {
+                tracing::debug!(%error, addresses = ?self.addresses, "a voter cannot be reached");
+                return None;
+            }
+        };
         *self.connection.lock() = Some(Arc::clone(&connection));
         Some(connection)
     }

@@ -272,7 +272,7 @@ impl NodeConfig {
 
     pub(super) fn check(&self) -> Result<(), Error> {
         let invalid = |cause: String| {
-            Error::config(&self.data_dir, 0, cause)
+            Error::config(&self.data_dir, Error::NO_LINE, cause)
                 .with_advice("correct the configuration of the node")
         };
         if !self.peers.contains(&self.address) {
@@ -319,7 +319,7 @@ impl NodeConfig {
         crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
         #[cfg(feature = "archive")]
         super::archive::open(self)?;
-        self.settings.check().map_err(invalid)
+        self.settings.check().map_err(|error| invalid(error.to_string()))
     }
 
     /// A snapshot frees many segments at once, and each one that is deleted instead of reused has

@@ -22,6 +22,8 @@ use crate::{Error, Verdict};
 
 const UNEXPECTED_ANSWER: &str = "the coordinator sent an unexpected answer; is it of another \
                                  release?";
+/// The name of the cluster in the plan of a command that concerns none.
+pub(super) const NO_CLUSTER: &str = "";
 /// Pause before a request is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Default time limit of an answer.
@@ -35,18 +37,18 @@ pub(super) struct Timeouts {
     /// Time limit in seconds: for an answer [default: 10], or without progress of a longer
     /// operation [default: 60]
     #[arg(long, value_name = "SECONDS", global = true, value_parser = parse_seconds)]
-    timeout: Option<f64>,
+    timeout: Option<Duration>,
 }
 
 impl Timeouts {
     /// Returns the time limit of an answer.
     pub(super) fn response(&self) -> Duration {
-        self.timeout.map_or(RESPONSE_TIMEOUT, Duration::from_secs_f64)
+        self.timeout.unwrap_or(RESPONSE_TIMEOUT)
     }
 
     /// Returns how long an operation may go without progress.
     pub(super) fn stall(&self) -> Duration {
-        self.timeout.map_or(STALL_TIMEOUT, Duration::from_secs_f64)
+        self.timeout.unwrap_or(STALL_TIMEOUT)
     }
 }
 
@@ -54,9 +56,9 @@ impl Timeouts {
 ///
 /// # Errors
 /// The text is no number in this range.
-pub fn parse_seconds(text: &str) -> Result<f64, String> {
+pub fn parse_seconds(text: &str) -> Result<Duration, String> {
     match text.parse() {
-        Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(seconds),
+        Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
         _ => Err("0.1 to 3600".to_owned()),
     }
 }
@@ -283,7 +285,7 @@ impl DryRun {
         self.stop_for(&client.name().await, &steps, client.json)
     }
 
-    /// Like [`Self::stop`], where no coordinator can tell the name. It is empty outside a cluster.
+    /// Like [`Self::stop`], where no coordinator can tell the name. It may be [`NO_CLUSTER`].
     pub(super) fn stop_for(self, name: &str, steps: &str, json: bool) -> Result<(), Error> {
         self.stop_with(name, Page::default().line(format!("plan: {steps}")), json)
     }
@@ -304,10 +306,10 @@ impl DryRun {
 }
 
 fn print_plan(name: &str, plan: &Page) -> Result<(), Error> {
-    if !name.is_empty() {
+    if name != NO_CLUSTER {
         print_line(format_args!("cluster {name}"))?;
     }
-    plan.print(false)
+    plan.print_text()
 }
 
 /// Asks for confirmation before anything is changed.

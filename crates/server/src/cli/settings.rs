@@ -8,7 +8,7 @@ use outrigger_cluster::{LAYOUT, setting_number, settings_table};
 use outrigger_node::settings::Setting;
 
 use super::admin_client::{AdminClient, DryRun};
-use super::page::{Cell, Label, Page, Row};
+use super::page::{Cell, Label, Page, Row, UNTITLED};
 use crate::{Error, Verdict};
 
 const COLUMNS: &[Label] =
@@ -29,7 +29,8 @@ fn parse_assignment(text: &str) -> Result<(String, u64), String> {
     let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
     let name = name.trim();
     let value = value.trim();
-    let value = Setting::find(settings_table(), name)?.parse(value)?;
+    let setting = Setting::find(settings_table(), name).map_err(|error| error.to_string())?;
+    let value = setting.parse(value).map_err(|error| error.to_string())?;
     Ok((name.to_owned(), value))
 }
 
@@ -71,7 +72,7 @@ fn page(state: &ClusterState) -> Page {
     };
 
     let mut page = Page::default();
-    page.rows("settings", "", COLUMNS, settings_table().iter().map(row).collect());
+    page.rows("settings", UNTITLED, COLUMNS, settings_table().iter().map(row).collect());
     page
 }
 

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_archive::{
-    Archive, ArchiveOptions, Cut, Layout, Maintenance, RestorePoint, Rule, Source, Uploader,
+    Archive, ArchiveOptions, Cut, Layout, Maintenance, RestorePoint, Rule, Source, Time, Uploader,
 };
 use parking_lot::Mutex;
 
 use self::checks::Checker;
 use self::object_store::{Bucket, Client};
 use self::replicas::{CLUSTER, REPLICAS, Shard};
-use self::scheduler::{SECOND, Scheduler};
+use self::scheduler::Scheduler;
 use crate::panics::catch_panic;
 
 /// The rules that can be disabled.
@@ -52,8 +52,8 @@ pub const ARCHIVE_EVENTS: [&str; 16] = [
     "writes to a full bucket",
 ];
 /// Faults and commits end at this time. The archive must be complete by the end of the run.
-const FAULTS_END: u64 = 300 * SECOND;
-const RUN_END: u64 = 420 * SECOND;
+const FAULTS_END: Time = Time(300 * 1_000_000);
+const RUN_END: Time = Time(420 * 1_000_000);
 const KEEP: Duration = Duration::from_secs(60);
 
 /// The result of a run.
@@ -104,17 +104,17 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
     let mut result = open(false).claim(CLUSTER, 0).map_err(|error| error.to_string());
     let points = Mutex::new(Vec::new());
 
-    let mut tasks: Vec<Box<dyn FnMut() -> u64 + Send>> = vec![
+    let mut tasks: Vec<Box<dyn FnMut() -> Duration + Send>> = vec![
         Box::new(|| {
             bucket.lock().step(sim);
             shard.lock().step(sim);
-            sim.below(2 * SECOND)
+            sim.duration_below(Duration::from_secs(2))
         }),
         Box::new(|| {
             if result.is_ok() {
                 result = checker.check(sim, &shard.lock(), &points.lock());
             }
-            sim.below(12 * SECOND)
+            sim.duration_below(Duration::from_secs(12))
         }),
         Box::new(|| administer(sim, &archive, &shard, &points)),
     ];
@@ -128,25 +128,25 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
 
         // Errors need no handling: the checks see whatever they have left.
         tasks.push(Box::new(move || {
-            if sim.chance(20) {
+            if sim.chance_per_mille(20) {
                 uploader = new_uploader();
             }
 
             let replica = shard.lock().replica(slot);
-            if matches!(uploader.round(&*replica, sim.chance(150)), Ok(true)) {
-                0
+            if matches!(uploader.round(&*replica, sim.chance_per_mille(150)), Ok(true)) {
+                Duration::ZERO
             } else {
-                5 * SECOND
+                Duration::from_secs(5)
             }
         }));
 
         tasks.push(Box::new(move || {
-            if sim.chance(20) {
+            if sim.chance_per_mille(20) {
                 maintenance = new_maintenance();
             }
             let replica = shard.lock().replica(slot);
             drop(maintenance.round(&*replica));
-            sim.below(12 * SECOND)
+            sim.duration_below(Duration::from_secs(12))
         }));
     }
 
@@ -156,16 +156,18 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
 }
 
 /// Creates or deletes a restore point, or asks for a snapshot. Returns the next pause.
+///
+/// Requests fail on purpose here, and the checks see whatever a failure has left.
 fn administer(
     sim: &Scheduler,
     archive: &Archive,
     shard: &Mutex<Shard>,
     points: &Mutex<Vec<RestorePoint>>,
-) -> u64 {
+) -> Duration {
     let position = shard.lock().primary().confirm();
-    if sim.chance(100) {
+    if sim.chance_per_mille(100) {
         drop(archive.request_snapshot(0));
-    } else if sim.chance(200) {
+    } else if sim.chance_per_mille(200) {
         let point = points.lock().pop();
         if let Some(point) = point {
             drop(archive.delete_point(&point.name));
@@ -174,11 +176,11 @@ fn administer(
         let cut = Cut { began: sim.now(), ended: sim.now(), positions: [(0, position)].into() };
         let point =
             RestorePoint { name: format!("p{}", sim.now().0), layout: Layout::default(), cut };
-        sim.wait(sim.below(90 * SECOND));
+        sim.wait(sim.duration_below(Duration::from_secs(90)));
         if archive.try_create_point(CLUSTER, &point).is_ok() {
             points.lock().push(point);
         }
     }
 
-    sim.below(20 * SECOND)
+    sim.duration_below(Duration::from_secs(20))
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_archive::{ArchiveError, Condition, Objects, Version};
+use outrigger_archive::{ArchiveError, Condition, Objects, Time, Version};
 use parking_lot::Mutex;
 
 use super::FAULTS_END;
-use super::scheduler::{SECOND, Scheduler};
+use super::scheduler::Scheduler;
 
 #[derive(Clone)]
 enum Change {
@@ -22,9 +23,9 @@ pub(super) struct Bucket {
     writes: u64,
     /// The names and sizes as listings show them.
     listed: BTreeMap<String, u64>,
-    late: Vec<(u64, Change)>,
-    fails_until: u64,
-    full_until: u64,
+    late: Vec<(Time, Change)>,
+    fails_until: Time,
+    full_until: Time,
     /// The rate of each fault of a request in this run, per mille.
     fault_rate: u32,
 }
@@ -32,31 +33,31 @@ pub(super) struct Bucket {
 impl Bucket {
     pub(super) fn new(sim: &Scheduler) -> Self {
         Self {
-            fault_rate: [2, 10, 30].into_iter().find(|_| sim.chance(400)).unwrap_or(60),
+            fault_rate: [2, 10, 30].into_iter().find(|_| sim.chance_per_mille(400)).unwrap_or(60),
             ..Self::default()
         }
     }
 
     /// Delivers late requests, and begins faults that last.
     pub(super) fn step(&mut self, sim: &Scheduler) {
-        let now = sim.now().0;
+        let now = sim.now();
         for (_, change) in Vec::from_iter(self.late.extract_if(.., |(at, _)| *at <= now)) {
             sim.count("late requests");
             self.apply(sim, change);
         }
 
-        if sim.chance(150) {
+        if sim.chance_per_mille(150) {
             self.listed.clear();
             for (name, (bytes, _)) in &self.objects {
                 self.listed.insert(name.clone(), bytes.len() as u64);
             }
         }
 
-        let until = FAULTS_END.min(now + sim.below(180 * SECOND));
-        if now < until && sim.chance(2) {
+        let until = FAULTS_END.min(sim.time_within(Duration::from_secs(180)));
+        if now < until && sim.chance_per_mille(2) {
             sim.count("outages");
             self.fails_until = until;
-        } else if sim.chance(2) {
+        } else if sim.chance_per_mille(2) {
             self.full_until = until;
         }
     }
@@ -108,8 +109,8 @@ fn unavailable<T>(cause: &str) -> Result<T, ArchiveError> {
 impl Client {
     fn draws_fault(&self) -> bool {
         self.is_faulty
-            && self.sim.now().0 < FAULTS_END
-            && self.sim.chance(self.bucket.lock().fault_rate)
+            && self.sim.now() < FAULTS_END
+            && self.sim.chance_per_mille(self.bucket.lock().fault_rate)
     }
 
     /// Lets the request travel, or its process stand still.
@@ -117,15 +118,16 @@ impl Client {
         if !self.is_faulty {
             return Ok(());
         }
-        let longest = if self.draws_fault() { 40 * SECOND } else { SECOND / 10 };
-        self.sim.wait(self.sim.below(longest));
-        let is_down = self.sim.now().0 < self.bucket.lock().fails_until;
+        let longest =
+            if self.draws_fault() { Duration::from_secs(40) } else { Duration::from_millis(100) };
+        self.sim.wait(self.sim.duration_below(longest));
+        let is_down = self.sim.now() < self.bucket.lock().fails_until;
         if is_down || self.draws_fault() { unavailable("503") } else { Ok(()) }
     }
 
     fn change(&self, change: Change) -> Result<bool, ArchiveError> {
         let sim = &*self.sim;
-        let now = self.sim.now().0;
+        let now = self.sim.now();
         let is_late = self.draws_fault();
         let is_doubled = self.draws_fault();
         let is_unanswered = self.draws_fault();
@@ -136,9 +138,9 @@ impl Client {
         }
 
         if is_late {
-            bucket.late.push((now + sim.below(60 * SECOND), change.clone()));
+            bucket.late.push((sim.time_within(Duration::from_secs(60)), change.clone()));
             // Either the client gives up, or its retry overtakes the late request.
-            if sim.chance(500) {
+            if sim.chance_per_mille(500) {
                 return unavailable("timeout");
             }
         }

@@ -1,6 +1,8 @@
 //! The parameters of a run of a cluster: hosts, fault rates and scenarios. They are drawn from the
 //! seed.
 
+use std::time::Duration;
+
 use outrigger_replica::Rules;
 use outrigger_wal::Micros;
 
@@ -157,7 +159,7 @@ impl ClusterPlan {
         let mut plan = Self {
             world: draw_world(seed, rng),
             hosts,
-            voters: if rng.chance(500) { 3 } else { hosts },
+            voters: if rng.chance_per_mille(500) { 3 } else { hosts },
             faults: ClusterFaults {
                 kill_promotion: rng.rate(400, 100..500),
                 kill_rebuild: rng.rate(600, 200..800),
@@ -165,8 +167,8 @@ impl ClusterPlan {
                 late_order: rng.rate(500, 20..300),
                 ..ClusterFaults::default()
             },
-            auto_rejoin_millis: rng.chance(400).then(|| rng.range(100..3_000)),
-            takeover_millis: rng.chance(400).then(|| rng.rate(1_000, 200..2_000)),
+            auto_rejoin_millis: rng.chance_per_mille(400).then(|| rng.range(100..3_000)),
+            takeover_millis: rng.chance_per_mille(400).then(|| rng.rate(1_000, 200..2_000)),
             expands: false,
             moves_mirror: false,
             is_unattended: false,
@@ -177,7 +179,7 @@ impl ClusterPlan {
         };
 
         // The scenarios have no periodic faults, which would end them early.
-        if rng.chance(70) {
+        if rng.chance_per_mille(70) {
             plan.faults.force_activation = 1_000;
             plan.faults.admin_requests = 30;
             plan.auto_rejoin_millis = None;
@@ -185,9 +187,9 @@ impl ClusterPlan {
             plan.voters = hosts;
             plan.has_restored_standby = false;
             plan.forced_at = Some(Micros(rng.range(3_000_000..5_000_000)));
-            plan.world.fault_micros = 24_000_000;
+            plan.world.fault_phase = Duration::from_secs(24);
             plan.world.faults.crash_open = 0;
-        } else if rng.chance(40) {
+        } else if rng.chance_per_mille(40) {
             // Nobody helps the cluster back after its reboots.
             plan.world.faults.power_all = 15;
             plan.world.faults.power = 10;
@@ -197,7 +199,7 @@ impl ClusterPlan {
             plan.hosts = 3;
             plan.voters = 3;
             plan.takeover_millis = Some(300);
-            plan.world.fault_micros = 16_000_000;
+            plan.world.fault_phase = Duration::from_secs(16);
             plan.has_restored_voter = true;
         } else {
             plan.draw_periodic_faults(rng);
@@ -245,8 +247,8 @@ impl ClusterPlan {
             ..self.faults
         };
 
-        self.expands = rng.chance(150);
-        self.moves_mirror = rng.chance(300);
+        self.expands = rng.chance_per_mille(150);
+        self.moves_mirror = rng.chance_per_mille(300);
     }
 
     /// Returns the enforced safety rules.
@@ -269,7 +271,7 @@ impl ClusterPlan {
 fn draw_world(seed: u64, rng: &mut Rng) -> Plan {
     let mut world = Plan::quiet(seed, 2);
     world.retain_whole_log();
-    world.fault_micros = rng.range(8_000_000..22_000_000);
+    world.fault_phase = rng.micros(8_000_000..22_000_000);
     world.tick_micros = 100_000;
     world.clients = 1 + rng.index(2);
     world.think_micros = 2_000..rng.range(15_000..90_000);

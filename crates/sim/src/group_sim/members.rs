@@ -1,6 +1,8 @@
 //! Changes of a group's members. The administrator begins one at a time, and every node that serves
 //! as primary continues it with the production decisions.
 
+use std::time::Duration;
+
 use outrigger_net::ReplicaKind;
 use outrigger_replica::voters::{
     Acceptor, Input, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member,
@@ -33,7 +35,7 @@ pub(super) enum MemberChange {
 
 impl GroupSim {
     pub(super) fn change_members(&mut self) {
-        self.after(50_000, Self::change_members);
+        self.after(Duration::from_millis(50), Self::change_members);
         if self.control.change.is_none() && self.happens(self.control.change_per_mille) {
             let change = self.begin_member_change();
             self.trace(|| format!("the members change: {change:?}"));
@@ -56,7 +58,8 @@ impl GroupSim {
             0 if has_spare => {
                 let node = self.start_empty_node(first_address(self.control.nodes.len()))?;
                 let other = [MemberKind::Witness, MemberKind::ReadReplica][self.faults.index(2)];
-                let kind = if self.faults.chance(500) { MemberKind::Replica } else { other };
+                let kind =
+                    if self.faults.chance_per_mille(500) { MemberKind::Replica } else { other };
                 Some(MemberChange::Add { node, kind })
             }
             1 if has_spare && is_redundant => {
@@ -65,7 +68,7 @@ impl GroupSim {
                 Some(MemberChange::Replace { node })
             }
             2 if voters > 3 && is_redundant => {
-                if self.faults.chance(500) {
+                if self.faults.chance_per_mille(500) {
                     self.lose_node(node);
                 }
                 Some(MemberChange::Remove { node })

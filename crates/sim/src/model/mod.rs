@@ -12,12 +12,12 @@ mod steps;
 mod world;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use outrigger_replica::Rules;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-pub use plans::{MODEL_PLANS, ModelPlan, with_links_down, without_rule};
+pub use plans::{LINKS_PLAN, MODEL_PLANS, ModelPlan, without_rule};
 pub use steps::Bounds;
 use steps::Step;
 pub use world::Coverage;
@@ -58,10 +58,10 @@ pub enum StartState {
     Cold,
     /// The first replica serves as primary, and the second one is its mirror.
     Serving,
-    /// The same with two mirrors, and a floor of 2.
+    /// The same with two mirrors, and a `min_in_sync` of 2.
     ThreeServing,
-    /// The same after the last mirror has crashed and left, so that the set is at its floor.
-    AtFloor,
+    /// The same after the last mirror has crashed and left, so that no other may leave.
+    AtMinInSync,
 }
 
 /// The result of an exploration.
@@ -75,8 +75,8 @@ pub struct Exploration {
     pub depth: usize,
     /// Whether all states within the bounds were explored.
     pub exhaustive: bool,
-    /// The duration in seconds.
-    pub seconds: f64,
+    /// How long the exploration took.
+    pub elapsed: Duration,
     /// The violated property and the steps that lead to it, each with its state.
     pub violation: Option<(String, Vec<String>)>,
     /// The events that happened.
@@ -103,8 +103,8 @@ pub fn explore(
         world.settle();
     }
 
-    if start == StartState::AtFloor {
-        world.crash(2, true, true);
+    if start == StartState::AtMinInSync {
+        world.crash(2, node::WriteKinds { blocks: true, control: true });
         world.settle();
     }
 
@@ -129,7 +129,7 @@ pub fn explore(
         steps: checker.state_count(),
         depth: checker.max_depth(),
         exhaustive: checker.state_count() < steps && violation.is_none(),
-        seconds: began.elapsed().as_secs_f64(),
+        elapsed: began.elapsed(),
         violation,
         coverage,
     }

@@ -2,11 +2,12 @@
 //! again.
 //!
 //! A write is answered when the node that committed it has applied it. The answer is the status
-//! that the store has for its name. After an interruption the client asks for the status, sends the
-//! write again, or settles its name, at whichever node serves then. Some answered writes are sent
-//! again too. The checker verifies the answers.
+//! that the store has for its [`WriteId`]. After an interruption the client asks for the status,
+//! sends the write again, or settles it (gives it up for good), at whichever node serves then. Some
+//! answered writes are sent again too. The checker verifies the answers.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_replica::{Input, Role};
@@ -21,6 +22,12 @@ use crate::rng::Rng;
 
 /// The number of rows that clients write.
 const ROWS: u64 = 40;
+const KIB: u64 = 1 << 10;
+/// With this many requests in flight, a client usually waits for their answers.
+const USUAL_IN_FLIGHT: usize = 7;
+/// With this many it always waits, because the store remembers only 64 records of a client, and a
+/// request may have several.
+const MAX_IN_FLIGHT: usize = 24;
 
 #[derive(Clone, Debug)]
 struct ClientRecord {
@@ -32,21 +39,32 @@ struct ClientRecord {
 #[derive(Clone, Debug)]
 struct Request {
     records: Vec<ClientRecord>,
+    attempt: Attempt,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Attempt {
+    First,
     /// The request was sent before, so the log may already contain it or the session table may have
     /// forgotten it.
-    is_resend: bool,
-    /// The client abandons the writes: names without effect can no longer take effect.
-    is_settle: bool,
+    Resend,
+    /// The client gives up a request that it sent before. It appends the same ids without rows, so
+    /// that a write which has not taken effect yet never will.
+    Settle,
 }
 
 impl Request {
     const fn new(records: Vec<ClientRecord>) -> Self {
-        Self { records, is_resend: false, is_settle: false }
+        Self { records, attempt: Attempt::First }
+    }
+
+    fn was_sent_before(&self) -> bool {
+        self.attempt != Attempt::First
     }
 
     fn bodies(&self) -> Vec<Bytes> {
         let body = |record: &ClientRecord| {
-            if self.is_settle {
+            if self.attempt == Attempt::Settle {
                 Write { id: record.write_id, row: None }.encode()
             } else {
                 record.body.clone()
@@ -80,16 +98,16 @@ pub(crate) struct Client {
 impl Client {
     /// Returns the next request: one record, or a batch.
     fn next_request(&mut self) -> Request {
-        let count = if self.rng.chance(100) { self.rng.range(2..6) } else { 1 };
+        let count = if self.rng.chance_per_mille(100) { self.rng.range(2..6) } else { 1 };
         Request::new((0..count).map(|_| self.random_record()).collect())
     }
 
     fn random_record(&mut self) -> ClientRecord {
         let bytes = match self.rng.below(1000) {
-            0..5 => self.rng.range(64 << 10..200 << 10),
-            5..50 => self.rng.range(2 << 10..64 << 10),
+            0..5 => self.rng.range(64 * KIB..200 * KIB),
+            5..50 => self.rng.range(2 * KIB..64 * KIB),
             50..100 => 0,
-            _ => self.rng.range(0..2 << 10),
+            _ => self.rng.range(0..2 * KIB),
         };
         self.put(usize::try_from(bytes).unwrap_or(0))
     }
@@ -126,7 +144,7 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn start_clients(&mut self) {
         self.are_clients_stopped = false;
         for client in 0..self.clients.len() {
-            self.after(10_000, move |world| world.run_client(client));
+            self.after(Duration::from_millis(10), move |world| world.run_client(client));
         }
     }
 
@@ -144,30 +162,34 @@ impl<C: ControlPlane> World<C> {
             return;
         }
 
-        let micros = self.clients[number].rng.range(self.plan.think_micros.clone());
-        self.after(micros, move |world| world.run_client(number));
+        let delay = self.clients[number].rng.micros(self.plan.think_micros.clone());
+        self.after(delay, move |world| world.run_client(number));
         let client = &mut self.clients[number];
 
+        if client.in_flight >= MAX_IN_FLIGHT {
+            return;
+        }
         // Now and then a client does not wait for its writes, so that a primary that was cut off
-        // and replaced still gets some. The store remembers only 64 records of a client.
-        if client.in_flight >= 24 || (client.in_flight >= 7 && !client.rng.chance(50)) {
+        // and replaced still gets some.
+        if client.in_flight >= USUAL_IN_FLIGHT && !client.rng.chance_per_mille(50) {
             return;
         }
 
         let target = client.target;
-        let in_doubt = if client.rng.chance(400) { client.in_doubt.pop_front() } else { None };
+        let in_doubt =
+            if client.rng.chance_per_mille(400) { client.in_doubt.pop_front() } else { None };
         let request = match in_doubt {
             None => Some(client.next_request()),
             Some(in_doubt) => self.resolve_in_doubt(number, in_doubt),
         };
 
-        if let Some(request) = request
-            && let Err(request) = self.append_request(number, target, request)
-        {
+        let Some(request) = request else { return };
+
+        if let Err(refused) = self.append_request(number, target, request) {
             let nodes = self.shard_of(target).nodes.clone();
             let client = &mut self.clients[number];
-            if request.is_resend {
-                client.in_doubt.push_back(request);
+            if refused.was_sent_before() {
+                client.in_doubt.push_back(refused);
             }
             client.target = nodes.start + client.rng.index(nodes.len());
         }
@@ -176,15 +198,16 @@ impl<C: ControlPlane> World<C> {
     /// Returns the next request for a write in doubt, or `None` if its status is known.
     fn resolve_in_doubt(&mut self, client: usize, in_doubt: Request) -> Option<Request> {
         let target = self.clients[client].target;
-        if self.clients[client].rng.chance(600) && self.is_serving(target) {
+        if self.clients[client].rng.chance_per_mille(600) && self.is_serving(target) {
             let status = self.check_write_status(target, &in_doubt);
-            if status != WriteStatus::Unknown && !self.clients[client].rng.chance(150) {
+            if status != WriteStatus::Unknown && !self.clients[client].rng.chance_per_mille(150) {
                 return None;
             }
         }
 
-        let is_settle = self.clients[client].rng.chance(200);
-        Some(Request { is_resend: true, is_settle, ..in_doubt })
+        let gives_up = self.clients[client].rng.chance_per_mille(200);
+        let attempt = if gives_up { Attempt::Settle } else { Attempt::Resend };
+        Some(Request { attempt, ..in_doubt })
     }
 
     /// Appends the records of a client at a node. Returns the request if the node refuses it.
@@ -212,10 +235,10 @@ impl<C: ControlPlane> World<C> {
         let start = appended.start;
         let end = appended.end;
         let epoch = process.core.epoch();
-        if request.is_settle {
-            self.stats.settled += 1;
-        } else if request.is_resend {
-            self.stats.resent += 1;
+        match request.attempt {
+            Attempt::First => {}
+            Attempt::Resend => self.stats.resent += 1,
+            Attempt::Settle => self.stats.settled += 1,
         }
 
         if recorded.number > epoch.number {
@@ -236,8 +259,9 @@ impl<C: ControlPlane> World<C> {
             && core.role() == Role::Primary
             && core.epoch() == epoch
             && core.commit() >= end
+            && let Some(write) = writes.pop_front()
         {
-            committed.extend(writes.pop_front());
+            committed.push_back(write);
             self.stats.commits += 1;
             self.shards[self.nodes[node].shard].commits += 1;
             self.check(node, |checker, shadow| {
@@ -266,17 +290,15 @@ impl<C: ControlPlane> World<C> {
 
             // A write that was sent only once must have taken effect. For every other one the
             // status must be known by now.
-            if status == WriteStatus::Unknown || (!request.is_resend && !took_effect) {
+            if status == WriteStatus::Unknown || (!request.was_sent_before() && !took_effect) {
                 self.record_violation(format!(
-                    "node {node} reports {status:?} for write {:?}, which it committed (sent \
-                     before: {}, settles: {})",
+                    "node {node} reports {status:?} for write {:?}, which it committed ({:?})",
                     request.records.last().map(|record| record.write_id),
-                    request.is_resend,
-                    request.is_settle
+                    request.attempt
                 ));
             }
 
-            if request.is_resend && self.clients[client].rng.chance(100) {
+            if request.was_sent_before() && self.clients[client].rng.chance_per_mille(100) {
                 self.clients[client].in_doubt.push_back(request);
             }
         }
@@ -319,6 +341,6 @@ impl<C: ControlPlane> World<C> {
     fn retry_later(&mut self, write: PendingWrite) {
         let client = &mut self.clients[write.client];
         client.in_flight -= 1;
-        client.in_doubt.push_back(Request { is_resend: true, is_settle: false, ..write.request });
+        client.in_doubt.push_back(Request { attempt: Attempt::Resend, ..write.request });
     }
 }

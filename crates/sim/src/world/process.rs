@@ -2,6 +2,7 @@
 //! is paused, and exits.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use outrigger_replica::{Action, Event as CoreEvent, Input, ReplicaCore, Role};
 use outrigger_wal::disk::Disk as _;
@@ -202,7 +203,7 @@ impl<C: ControlPlane> World<C> {
         let commit = core.commit();
         let serving = core.serving_epoch();
         let primary_epoch = (core.role() == Role::Primary).then(|| core.epoch());
-        let floor = core.config().map_or(1, |config| config.required_copies());
+        let min_copies = core.config().map_or(1, |config| config.required_copies());
 
         self.check(node, |checker, _| checker.check_serving_epoch(node, serving));
         let shadow = &mut self.nodes[node].shadow;
@@ -222,7 +223,7 @@ impl<C: ControlPlane> World<C> {
 
             let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();
             let checker = &mut self.shards[self.nodes[node].shard].checker;
-            let verdict = checker.check_copies(node, commit, &shadows, floor);
+            let verdict = checker.check_copies(node, commit, &shadows, min_copies);
             let verdict =
                 verdict.and(checker.check_commit(node, commit, primary_epoch, &shadows, &in_sync));
             self.record_verdict(verdict);
@@ -239,7 +240,7 @@ impl<C: ControlPlane> World<C> {
 
         // An event is needed only if it comes before the one that is scheduled already.
         let mut new_deadline = None;
-        if let Some(due) = deadline.map(|due| due.max(now.plus(200)))
+        if let Some(due) = deadline.map(|due| due.max(now.plus_span(Duration::from_micros(200))))
             && process.deadline_at.is_none_or(|scheduled| due < scheduled || scheduled < now)
         {
             process.deadline_at = Some(due);
@@ -255,10 +256,12 @@ impl<C: ControlPlane> World<C> {
         }
 
         if let Some(due) = new_deadline {
-            self.after_if_alive(due.since(now), id, move |world| world.on_deadline(node));
+            self.after_if_alive(due.span_since(now), id, move |world| world.on_deadline(node));
         }
         if let Some(due) = new_completion {
-            self.after_if_alive(due.since(now), id, move |world| world.complete_disk_ops(node));
+            self.after_if_alive(due.span_since(now), id, move |world| {
+                world.complete_disk_ops(node)
+            });
         }
     }
 
@@ -287,15 +290,15 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Pauses a process for a while. Returns `false` if there is none, or if it is paused already.
-    pub(crate) fn pause(&mut self, node: usize, kind: Pause, micros: u64) -> bool {
+    pub(crate) fn pause(&mut self, node: usize, kind: Pause, duration: Duration) -> bool {
         if self.is_paused(node) || self.core(node).is_none() {
             return false;
         }
 
-        self.trace(|| format!("n{node} is paused for {micros} us"));
+        self.trace(|| format!("n{node} is paused for {duration:?}"));
         self.stats.pauses += 1;
         self.nodes[node].clock.pause(self.now, kind);
-        self.after_if_alive(micros, self.process_id(node), move |world| world.resume(node));
+        self.after_if_alive(duration, self.process_id(node), move |world| world.resume(node));
         true
     }
 
@@ -330,9 +333,9 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Kills the present process of a node later, unless the faults have ended by then.
-    pub(crate) fn kill_later(&mut self, node: usize, micros: u64) {
+    pub(crate) fn kill_later(&mut self, node: usize, delay: Duration) {
         let id = self.process_id(node);
-        self.after(micros, move |world| {
+        self.after(delay, move |world| {
             if world.process_id(node) == id && !world.healed {
                 world.kill(node);
             }
@@ -344,13 +347,14 @@ impl<C: ControlPlane> World<C> {
         self.stats.power_cuts += 1;
         let report = self.nodes[node].disk.power_cut();
         self.mix_into_hash(node, report.pages_lost);
-        let notice = if self.faults.chance(500) { 1_000..5_000 } else { 10_000..3_000_000 };
+        let notice =
+            if self.faults.chance_per_mille(500) { 1_000..5_000 } else { 10_000..3_000_000 };
         self.clean_up(node, Exit::PowerCut, notice);
     }
 
     /// Lets a process exit by itself. Half of the time its disk loses power right afterwards.
     pub(crate) fn exit(&mut self, node: usize, exit: Exit) {
-        if self.faults.chance(500) {
+        if self.faults.chance_per_mille(500) {
             self.nodes[node].disk.kill();
         } else {
             self.nodes[node].disk.power_cut();
@@ -397,7 +401,7 @@ impl<C: ControlPlane> World<C> {
 
         C::on_exit(self, node, exit);
         if self.happens(self.plan.faults.control_bit_flip) {
-            let slot = u8::from(self.faults.chance(500));
+            let slot = u8::from(self.faults.chance_per_mille(500));
             self.flip_control_bit(node, slot);
         }
     }

@@ -27,7 +27,8 @@ fn a_lost_write_leaves_zeros_and_a_misdirected_one_overwrites_its_target() {
     assert_eq!(firsts(), [1, 0, 3, 4]);
     assert!(disk.misdirect_write(file, 2 * 4096, 3 * 4096));
     assert_eq!(firsts(), [1, 0, 0, 3]);
-    assert!(!disk.lose_write(file, 9 * 4096) && !disk.misdirect_write(file, 0, 9 * 4096));
+    assert!(!disk.lose_write(file, 9 * 4096));
+    assert!(!disk.misdirect_write(file, 0, 9 * 4096));
     assert_eq!(firsts(), [1, 0, 0, 3]);
 }
 
@@ -78,7 +79,7 @@ fn a_failed_durable_write_leaves_any_prefix_that_is_not_durable() {
     for seed in 0..100 {
         let mut disk = disk_with_file(seed);
         disk.fail_nth(OpKind::Write, 1);
-        assert!(is_failed(&run(&mut disk, write_io(0, vec![2; 4 * 4096], true))));
+        assert!(is_failed(&run(&mut disk, dsync_write_io(0, vec![2; 4 * 4096]))));
 
         let written = shard(&disk).iter().position(|byte| *byte == 1).unwrap();
         if written > 0 {
@@ -159,10 +160,10 @@ fn a_full_disk_refuses_growth_and_nothing_else() {
     assert_eq!(shard(&disk).len() as u64, end);
 
     run_ok(&mut disk, DiskOp::Zero { file: FILE, at: end, len: 2 * 4096 });
-    assert!(no_space(run(&mut disk, write_io(end + 2 * 4096, "x", true))));
+    assert!(no_space(run(&mut disk, dsync_write_io(end + 2 * 4096, "x"))));
     assert!(no_space(run(&mut disk, DiskOp::Create(FileId::Prepared(0)))));
 
-    run_ok(&mut disk, write_io(0, vec![7; 4096], true));
+    run_ok(&mut disk, dsync_write_io(0, vec![7; 4096]));
     assert!(run(&mut disk, DiskOp::Read { file: FILE, at: 0, len: 1 }).is_ok());
     disk.set_capacity(None);
     run_ok(&mut disk, DiskOp::Create(FileId::Prepared(0)));
