@@ -5,6 +5,7 @@
 //! [`crate::message::RefusalReason`].
 
 use std::io;
+use std::time::Duration;
 
 use outrigger_wal::Lsn;
 use outrigger_wal::format::BlockError;
@@ -117,12 +118,12 @@ pub enum Error {
     )]
     UnexpectedEnd,
     /// A deadline has passed.
-    #[error("{what} took longer than {millis} ms")]
+    #[error("{what} took longer than {} ms", limit.as_millis())]
     TimedOut {
         /// The operation that took too long.
         what: &'static str,
-        /// The deadline in milliseconds.
-        millis: u64,
+        /// The time that the operation was allowed.
+        limit: Duration,
     },
     /// The TLS handshake failed: one side rejects the other's certificate, or does not use TLS.
     #[error("{text}")]

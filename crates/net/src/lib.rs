@@ -86,6 +86,6 @@ pub use transport::tls::{Credentials, SecureStream, Tls, certificate_uri};
 pub use transport::{
     Backoff, Connection, ConnectionId, Dialer, LastReceived, Listener, OnEvent, Outbox, OutboxFull,
     PeerEvent, Reader, ReceivePermit, Resolver, Side, TcpOptions, TransportConfig,
-    TransportCounters, Writer, backoff_micros, connect_to_any, connect_to_any_with, dial,
-    first_success, join_address, run_connection, run_tcp_connection, split_address,
+    TransportCounters, Writer, connect_to_any, connect_to_any_with, dial, first_success,
+    join_address, redial_delay, run_connection, run_tcp_connection, split_address,
 };

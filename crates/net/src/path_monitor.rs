@@ -8,23 +8,29 @@
 //! A connection is never abandoned before its peer was probed and had time to answer, even if this
 //! process itself was suspended. A connection without another address is never abandoned.
 
+use std::time::Duration;
+
 use outrigger_wal::Micros;
 
-/// Deadlines of a path monitor, in milliseconds.
+/// Deadlines of a path monitor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PathOptions {
-    /// Silence after which a peer that owes an answer is probed. Default 100.
-    pub quiet_millis: u64,
-    /// Time that a probe may stay unanswered before another address is tried. Default 150: a
+    /// Silence after which a peer that owes an answer is probed. Default 100 ms.
+    pub quiet: Duration,
+    /// Time that a probe may stay unanswered before another address is tried. Default 150 ms: a
     /// request can meet two such paths one after the other.
-    pub probe_timeout_millis: u64,
-    /// Delay before the other addresses are tried again when none has answered. Default 200.
-    pub retry_millis: u64,
+    pub probe_timeout: Duration,
+    /// Delay before the other addresses are tried again when none has answered. Default 200 ms.
+    pub retry_delay: Duration,
 }
 
 impl Default for PathOptions {
     fn default() -> Self {
-        Self { quiet_millis: 100, probe_timeout_millis: 150, retry_millis: 200 }
+        Self {
+            quiet: Duration::from_millis(100),
+            probe_timeout: Duration::from_millis(150),
+            retry_delay: Duration::from_millis(200),
+        }
     }
 }
 
@@ -97,22 +103,21 @@ impl PathMonitor {
         answers: bool,
         options: &PathOptions,
     ) -> bool {
-        let again = if answers { now } else { now.plus(millis(options.retry_millis)) };
+        let again = if answers { now } else { now.plus_span(options.retry_delay) };
         self.alternatives = Alternatives::Untested(again);
         answers && self.probe_deadline(options).is_some_and(|at| now >= at)
     }
 
     /// Returns when the first probe is overdue.
     fn probe_deadline(&self, options: &PathOptions) -> Option<Micros> {
-        self.probed.map(|(first, _)| first.plus(millis(options.probe_timeout_millis)))
+        self.probed.map(|(first, _)| first.plus_span(options.probe_timeout))
     }
 
     /// Returns the next step.
     #[must_use]
     pub fn next_action(&self, now: Micros, options: &PathOptions) -> PathAction {
-        let quiet = millis(options.quiet_millis);
-        if now.since(self.last_received) < quiet {
-            return PathAction::Wait(self.last_received.plus(quiet));
+        if !now.has_elapsed(self.last_received, options.quiet) {
+            return PathAction::Wait(self.last_received.plus_span(options.quiet));
         }
         let (Some((_, last)), Some(deadline)) = (self.probed, self.probe_deadline(options)) else {
             return PathAction::Probe;
@@ -126,7 +131,7 @@ impl PathMonitor {
             Alternatives::None | Alternatives::Connecting => None,
         };
 
-        let probe = last.plus(quiet);
+        let probe = last.plus_span(options.quiet);
         if now >= probe {
             return PathAction::Probe;
         }
@@ -134,16 +139,15 @@ impl PathMonitor {
     }
 }
 
-const fn millis(millis: u64) -> u64 {
-    millis.saturating_mul(1000)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const OPTIONS: PathOptions =
-        PathOptions { quiet_millis: 100, probe_timeout_millis: 200, retry_millis: 300 };
+    const OPTIONS: PathOptions = PathOptions {
+        quiet: Duration::from_millis(100),
+        probe_timeout: Duration::from_millis(200),
+        retry_delay: Duration::from_millis(300),
+    };
 
     const fn at(millis: u64) -> Micros {
         Micros(1_000_000 + millis * 1000)

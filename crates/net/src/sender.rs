@@ -9,6 +9,7 @@
 //! (`crates/replica`) decides what is committed.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use outrigger_wal::format::Block;
 use outrigger_wal::{InstanceId, Lsn, Micros, RunningHash};
@@ -311,15 +312,15 @@ impl Sender {
     }
 
     /// Returns a `Commit` message if one is due. It is due when the replica has not known the
-    /// commit LSN for `delay_micros`, or when nothing was sent for `quiet_micros`. The delay avoids
-    /// most of these messages, because the next block contains the commit LSN too.
+    /// commit LSN for `delay`, or when nothing was sent for `quiet`. The delay avoids most of these
+    /// messages, because the next block contains the commit LSN too.
     pub fn due_commit(
         &mut self,
         now: Micros,
         commit: Lsn,
         retain_from: Lsn,
-        delay_micros: u64,
-        quiet_micros: u64,
+        delay: Duration,
+        quiet: Duration,
     ) -> Option<Message> {
         if !matches!(self.stage, SenderStage::Streaming) {
             return None;
@@ -329,8 +330,8 @@ impl Sender {
             self.commit_due_since = Some(now);
         }
 
-        let owed = self.commit_due_since.is_some_and(|since| now.since(since) >= delay_micros);
-        if !owed && now.since(self.last_sent_at) < quiet_micros {
+        let owed = self.commit_due_since.is_some_and(|since| now.has_elapsed(since, delay));
+        if !owed && !now.has_elapsed(self.last_sent_at, quiet) {
             return None;
         }
 

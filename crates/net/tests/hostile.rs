@@ -101,7 +101,7 @@ async fn silent_and_slow_peers_are_dropped_at_the_deadline() {
         assert!(until_dropped(stream).await.is_empty());
     }
     // Timers are rounded up to a millisecond.
-    assert!(began.elapsed() <= Duration::from_millis(settings.handshake_millis + 1));
+    assert!(began.elapsed() <= settings.handshake_timeout + Duration::from_millis(1));
     tokio::time::resume();
 
     send(&dialled, &Message::Commit { commit: Lsn(7), retain_from: Lsn(0) });

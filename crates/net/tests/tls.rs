@@ -432,7 +432,7 @@ async fn the_greeting_deadline_includes_the_tls_handshake() {
     let began = Instant::now();
     drop(silent.read_to_end(&mut Vec::new()).await);
     drop(proved.read_to_end(&mut Vec::new()).await);
-    assert!(began.elapsed() <= Duration::from_millis(b.handshake_millis + 1));
+    assert!(began.elapsed() <= b.handshake_timeout + Duration::from_millis(1));
     assert!(matches!(acceptor.closed().await.1, Some(Error::TimedOut { .. })));
     assert_eq!(listener.counters().timed_out, 2);
 }

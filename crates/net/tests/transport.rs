@@ -283,10 +283,10 @@ async fn an_unidentified_peer_uses_less_than_64_kib() {
 #[tokio::test(start_paused = true)]
 async fn silent_peers_are_dropped_at_the_deadline_of_their_phase() {
     let settings = TransportConfig::default();
-    for (side, sent_bytes, millis) in [
-        (Side::Accepted, 0, settings.handshake_millis),
-        (Side::Accepted, 100, settings.handshake_millis),
-        (Side::Dialled, 0, settings.answer_millis),
+    for (side, sent_bytes, limit) in [
+        (Side::Accepted, 0, settings.handshake_timeout),
+        (Side::Accepted, 100, settings.handshake_timeout),
+        (Side::Dialled, 0, settings.answer_timeout),
     ] {
         let (here, mut raw) = duplex(1024);
         let (_, mut events) = spawn(here, side, &settings);
@@ -294,7 +294,7 @@ async fn silent_peers_are_dropped_at_the_deadline_of_their_phase() {
         let began = Instant::now();
         let _outbox = events.connected().await;
         assert!(matches!(events.closed().await.1, Some(Error::TimedOut { .. })));
-        assert_eq!(began.elapsed().as_millis(), u128::from(millis), "{side:?}");
+        assert_eq!(began.elapsed().as_millis(), limit.as_millis(), "{side:?}");
     }
 }
 
@@ -313,7 +313,10 @@ async fn single_bytes_do_not_extend_the_handshake_deadline() {
     });
 
     let _outbox = events.connected().await;
-    assert!(matches!(events.closed().await.1, Some(Error::TimedOut { millis: 5000, .. })));
+    let error = events.closed().await.1;
+    assert!(
+        matches!(error, Some(Error::TimedOut { limit, .. }) if limit == Duration::from_secs(5))
+    );
     assert_eq!(began.elapsed().as_secs(), 5);
 }
 
@@ -337,7 +340,8 @@ async fn keepalives_keep_an_idle_connection_and_without_them_it_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_reads_nothing_is_dropped() {
-    let settings = TransportConfig { idle_millis: 1_000_000, ..TransportConfig::default() };
+    let settings =
+        TransportConfig { idle_timeout: Duration::from_secs(1_000), ..TransportConfig::default() };
     let (outbox, mut events, _raw) = half(&settings, 64).await;
     let began = Instant::now();
     outbox.try_send(head(&commit(1)), vec![Bytes::from(vec![0; 1000])]).unwrap();

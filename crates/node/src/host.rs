@@ -15,6 +15,7 @@ use outrigger_replica::{
     ClientService, ConfigStore, Event, Identity, Replica, ReplicaError, ReplicaOptions, Role,
     StateStore, Status,
 };
+use outrigger_wal::Micros;
 use outrigger_wal::disk::DirLock;
 use parking_lot::Mutex;
 
@@ -274,7 +275,7 @@ impl ReplicaHost {
     /// Returns for how long a write of the log or of the probe has waited for the disk.
     #[must_use]
     pub fn disk_wait(&self, status: &Status) -> Duration {
-        let unsynced = status.unsynced_since_micros.map(|since| age(status, since));
+        let unsynced = status.unsynced_since.map(|since| age(status, since));
         unsynced.unwrap_or_default().max(self.probe_delay())
     }
 
@@ -286,7 +287,7 @@ impl ReplicaHost {
 
         let me = self.replica.instance();
         let is_in_sync = status.config.as_ref().is_some_and(|config| config.is_in_sync(me));
-        let is_heard = status.primary_heard_micros.is_some_and(|at| age(status, at) <= HANG_LIMIT);
+        let is_heard = status.primary_heard_at.is_some_and(|at| age(status, at) <= HANG_LIMIT);
         match status.role {
             Role::Primary if status.serving_epoch.is_some() => Ok(()),
             Role::Mirror if !is_in_sync => Err(Unhealthy::NotInSync),
@@ -357,6 +358,6 @@ impl ReplicaHost {
     }
 }
 
-const fn age(status: &Status, since_micros: u64) -> Duration {
-    Duration::from_micros(status.at_micros.saturating_sub(since_micros))
+const fn age(status: &Status, since: Micros) -> Duration {
+    status.taken_at.span_since(since)
 }

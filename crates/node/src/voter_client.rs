@@ -53,14 +53,14 @@ pub struct PrimarySilence {
 impl PrimarySilence {
     /// Returns the silence in milliseconds; `None` if the replica `own` has no other primary.
     pub fn measure(&mut self, status: &Status, own: InstanceId) -> Option<u32> {
-        let micros = match status.primary_heard_micros {
+        let micros = match status.primary_heard_at {
             Some(heard) => {
                 self.had_primary = true;
-                status.at_micros.saturating_sub(heard)
+                status.taken_at.0.saturating_sub(heard.0)
             }
             // The connection has closed, as it does when the process of the primary exits.
             None if self.had_primary => u64::MAX,
-            None => status.at_micros,
+            None => status.taken_at.0,
         };
         let has_other = status.config.as_ref().is_some_and(|config| config.primary != own);
         has_other.then(|| u32::try_from(micros / 1_000).unwrap_or(u32::MAX))
@@ -174,7 +174,8 @@ impl VoterClient {
 
     /// Reports how long the replica has not heard its primary; `None` if it has no other primary.
     pub fn report_primary_silence(&self, millis: Option<u32>) {
-        self.send(TaskCommand::Input(Input::PrimarySilence(millis)));
+        let silence = millis.map(|millis| Duration::from_millis(millis.into()));
+        self.send(TaskCommand::Input(Input::PrimarySilence(silence)));
     }
 
     /// Proposes a configuration in the name of an operator.

@@ -81,7 +81,7 @@ pub use core::{
     Action, AtLimit, BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause,
     Fitness, Growth, HostFault, Input, Levels, Limit, LinkId, PauseAt, ReplicaCore, RetainReason,
     Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus, SwitchoverRequest,
-    SyncLevel, slot_millis_left,
+    SyncLevel, slot_time_left,
 };
 pub use log_recovery::recover_log;
 pub use panic::catch_panic;

@@ -4,6 +4,8 @@
 //! it. A replica with a hung disk was silent as well while blocks kept arriving, so it could not be
 //! told apart from a lost path.
 
+use std::time::Duration;
+
 use outrigger_net::{Capabilities, Envelope, History, Message};
 use outrigger_replica::{Action, Event, Input, LinkId};
 use outrigger_wal::Lsn;
@@ -87,9 +89,9 @@ fn in_sync_primary() -> (World, LinkId, Envelope) {
 }
 
 /// Time passes without any message from the replica.
-fn silence(world: &mut World, millis: u64) {
-    for _ in 0..millis / 10 {
-        world.pass(10_000);
+fn silence(world: &mut World, span: Duration) {
+    for _ in 0..span.as_millis() / 10 {
+        world.pass(Duration::from_millis(10));
         world.give(Input::Tick);
     }
 }
@@ -103,7 +105,7 @@ fn reroutes(world: &World) -> usize {
 fn a_stream_moves_to_the_other_address_and_late_acks_commit_nothing() {
     let (mut world, link, envelope) = in_sync_primary();
     let late = ack(&world);
-    silence(&mut world, 320);
+    silence(&mut world, Duration::from_millis(320));
     let (spare, beside) = last_dial(&world);
     assert_eq!(beside, Some(link));
     // The replica reports its position again, because the record was lost with the first
@@ -132,7 +134,7 @@ fn a_replica_with_a_hung_disk_keeps_its_connection() {
     let hash = world.core.log().hash_at(held).unwrap();
     for round in 0..300 {
         let asked = world.actions.len();
-        world.pass(10_000);
+        world.pass(Duration::from_millis(10));
 
         // Blocks keep arriving, so the replica gets messages all the time, but has nothing new to
         // acknowledge.
@@ -161,7 +163,7 @@ fn a_replica_with_a_hung_disk_keeps_its_connection() {
 fn a_replica_receiving_a_large_block_keeps_its_connection() {
     let (mut world, link, envelope) = in_sync_primary();
     for round in 0..400 {
-        silence(&mut world, 50);
+        silence(&mut world, Duration::from_millis(50));
         world.hear(link, envelope, Message::Keepalive);
         assert_eq!(last_dial(&world).0, link, "round {round}");
     }
@@ -177,7 +179,7 @@ fn a_replica_receiving_a_large_block_keeps_its_connection() {
 #[test]
 fn a_connection_that_recovers_before_the_other_answers_is_kept() {
     let (mut world, link, envelope) = in_sync_primary();
-    silence(&mut world, 320);
+    silence(&mut world, Duration::from_millis(320));
     let (spare, _) = last_dial(&world);
     world.hear(link, envelope, ack(&world));
     world.give(Input::Connected(spare));
@@ -187,7 +189,7 @@ fn a_connection_that_recovers_before_the_other_answers_is_kept() {
     assert_eq!((reroutes(&world), last_sent(&world, spare, is_hello)), (0, None));
 
     // The connection is silent again, so the other address is tried again.
-    silence(&mut world, 320);
+    silence(&mut world, Duration::from_millis(320));
     assert_eq!(last_dial(&world).1, Some(link));
     assert_ne!(last_dial(&world).0, spare);
 }
@@ -195,16 +197,16 @@ fn a_connection_that_recovers_before_the_other_answers_is_kept() {
 #[test]
 fn without_another_address_the_connection_is_kept_until_its_timeout() {
     let (mut world, link, _) = in_sync_primary();
-    silence(&mut world, 320);
+    silence(&mut world, Duration::from_millis(320));
     let (spare, _) = last_dial(&world);
     world.give(Input::Closed(spare));
 
     let hung_up = |world: &World| {
         world.actions.iter().any(|action| matches!(action, Action::Hangup(at) if *at == link))
     };
-    silence(&mut world, 100);
+    silence(&mut world, Duration::from_millis(100));
     assert!(!hung_up(&world));
 
-    silence(&mut world, 200);
+    silence(&mut world, Duration::from_millis(200));
     assert!(hung_up(&world), "half a second of silence still closes the connection");
 }

@@ -1,6 +1,8 @@
 //! Reactions of a replica to a configuration: who serves in which epoch, and which connections are
 //! opened or accepted.
 
+use std::time::Duration;
+
 use outrigger_net::{
     AcceptedDataLoss, ConfigVersion, Envelope, Message, RefusalReason, SessionId, ShardConfig,
 };
@@ -180,7 +182,7 @@ fn an_impossible_switchover_is_refused_and_writes_continue() {
     let mut starting = World::started();
     let any = SwitchoverRequest {
         to: PEER,
-        max_pause_millis: 100,
+        max_pause: Duration::from_millis(100),
         epoch: Epoch::NONE,
         version: ConfigVersion(0),
         coordinator_epoch: 1,

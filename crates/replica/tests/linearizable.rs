@@ -4,6 +4,8 @@
 //! successor had committed newer ones. No clock prevents that. Instead, each in-sync replica must
 //! confirm the epoch after the read has arrived.
 
+use std::time::Duration;
+
 use outrigger_net::Message;
 use outrigger_replica::Input;
 
@@ -43,7 +45,7 @@ fn a_deposed_primary_confirms_no_reads() {
     assert!(pair.sides[A].core.serving_epoch().is_some(), "A does not know that it was deposed");
 
     submit_reads(&mut pair, 1);
-    pair.pass(2_000);
+    pair.pass(Duration::from_secs(2));
     assert_eq!(confirmed(&pair), 0);
 
     // They connect again. The epoch of A ends, and so do all reads that wait in it.
@@ -65,13 +67,13 @@ fn a_late_answer_confirms_only_reads_from_before_its_request() {
     pair.config.epoch.number += 1;
     pair.config.primary = pair.config.replicas[B].instance;
     pair.tell();
-    pair.pass(1);
+    pair.pass(Duration::from_millis(1));
 
     let number = |pair: &Pair, at: usize| pair.sides[at].core.epoch().number;
     assert!(number(&pair, B) > number(&pair, A));
     submit_reads(&mut pair, 2);
     pair.deliver(A);
-    pair.pass(50);
+    pair.pass(Duration::from_millis(50));
     assert!(confirmed(&pair) <= 1, "{}", confirmed(&pair));
 }
 
@@ -91,7 +93,7 @@ fn a_replica_proposed_for_the_in_sync_set_must_confirm_reads() {
     assert!(pair.sides[A].core.serving_epoch().is_some());
 
     submit_reads(&mut pair, 1);
-    pair.pass(100);
+    pair.pass(Duration::from_millis(100));
     assert_eq!(confirmed(&pair), 0);
 }
 

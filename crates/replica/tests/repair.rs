@@ -2,6 +2,7 @@
 //! any operation. Blocks that are not proved to be the original ones are never installed.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
@@ -38,7 +39,7 @@ impl Disk for KilledDisk {
 
     fn reap(
         &mut self,
-        wait: Option<Micros>,
+        wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.extend(self.refused.drain(..).map(|op| (op, Err(DiskError::Closed))));

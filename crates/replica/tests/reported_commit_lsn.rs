@@ -5,6 +5,8 @@
 //! promoted replica. It used to take these blocks for committed. So it applied blocks that no other
 //! replica had. And a primary that had stepped down committed beyond the LSN that it had reported.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use outrigger_net::{
     ConfigVersion, Envelope, Message, MinInSync, ReplicaInfo, ReplicaKind, SessionId, ShardConfig,
@@ -131,7 +133,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
 
     world.give(Input::StepDown(SwitchoverRequest {
         to: PEER,
-        max_pause_millis: 100,
+        max_pause: Duration::from_millis(100),
         epoch: both.epoch,
         version: both.version,
         coordinator_epoch: 1,

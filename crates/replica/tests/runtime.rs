@@ -212,7 +212,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
     let (b, b_rows) = open(&homes[1], "0", &register);
     configure_pair(&register, &a, b.local_addr());
     assert!(a.wait_until(TIMEOUT, both_in_sync), "{:?}", a.status());
-    let knows = |status: &Status| status.primary_heard_micros.is_some();
+    let knows = |status: &Status| status.primary_heard_at.is_some();
     assert!(b.wait_until(TIMEOUT, knows), "{:?}", b.status());
 
     let stop = Arc::new(AtomicBool::new(false));
@@ -256,9 +256,8 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
         assert!(to.wait_until(TIMEOUT, both_in_sync), "turn {turn}: {:?}", to.status());
 
         let from = replicas[turn % 2];
-        let follows = |status: &Status| {
-            status.primary_heard_micros.is_some() && status.serving_epoch.is_none()
-        };
+        let follows =
+            |status: &Status| status.primary_heard_at.is_some() && status.serving_epoch.is_none();
         assert!(from.wait_until(TIMEOUT, follows), "turn {turn}: {:?}", from.status());
 
         let known = to.status().config.map(|config| config.version);

@@ -1,6 +1,8 @@
 //! Guarantees of the sync levels: one test for each row of the table in docs/design/replication.md
 //! ("Sync levels").
 
+use std::time::Duration;
+
 use outrigger_replica::{CommitStatus, Input, SyncLevel, commit_status};
 use outrigger_wal::{Epoch, Lsn};
 
@@ -52,7 +54,7 @@ fn local_waits_for_the_disk_of_the_primary() {
     pair.sides[A].disk_stalled = true;
     let end = pair.append(A);
     wait(&mut pair, SyncLevel::Local, end);
-    pair.pass(5);
+    pair.pass(Duration::from_millis(5));
     assert!(reached(&pair, SyncLevel::Local) < end);
 
     pair.resume(A);
@@ -85,7 +87,7 @@ fn received_waits_while_the_mirror_is_down_until_it_has_left_the_set() {
     pair.cut = true;
     let end = pair.append(A);
     wait(&mut pair, SyncLevel::Received, end);
-    pair.pass(50);
+    pair.pass(Duration::from_millis(50));
     assert!(reached(&pair, SyncLevel::Received) < end);
 
     pair.until(|pair| pair.config.in_sync_set().count() == 1);
@@ -98,7 +100,7 @@ fn durable_waits_for_the_mirrors_disk_and_a_failover_keeps_it() {
     let mut pair = Pair::in_sync();
     pair.sides[B].disk_stalled = true;
     let end = pair.append(A);
-    pair.pass(5);
+    pair.pass(Duration::from_millis(5));
     assert!(reached(&pair, SyncLevel::Durable) < end);
 
     pair.resume(B);
@@ -116,7 +118,7 @@ fn applied_waits_for_the_mirrors_store_and_is_told_when_it_is_there() {
     pair.sides[B].store_stalled = true;
     let end = pair.append(A);
     wait(&mut pair, SyncLevel::Applied, end);
-    pair.pass(5);
+    pair.pass(Duration::from_millis(5));
     assert!(reached(&pair, SyncLevel::Durable) >= end, "it is committed");
     assert!(reached(&pair, SyncLevel::Applied) < end);
 
@@ -132,7 +134,7 @@ fn applied_does_not_wait_for_a_mirror_that_has_left_the_set() {
     pair.cut = true;
     let end = pair.append(A);
     wait(&mut pair, SyncLevel::Applied, end);
-    pair.pass(50);
+    pair.pass(Duration::from_millis(50));
     assert!(reached(&pair, SyncLevel::Applied) < end);
 
     pair.until(|pair| pair.config.in_sync_set().count() == 1);

@@ -6,6 +6,8 @@
 
 mod forced_activation;
 
+use std::time::Duration;
+
 use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_replica::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
@@ -17,6 +19,7 @@ use outrigger_wal::{Epoch, InstanceId, Micros};
 use crate::configs::{A, B, C, CLUSTER, epoch, next, pair};
 
 const TAKEOVER_MILLIS: u32 = 1_000;
+const TAKEOVER: Duration = Duration::from_millis(TAKEOVER_MILLIS as u64);
 
 /// A candidate, with its undelivered requests.
 struct Candidate {
@@ -34,7 +37,7 @@ struct TestQuorum {
     /// How long each voter has not heard the primary.
     silence_millis: [u32; 3],
     /// Interval at which a candidate created from now on watches the voters.
-    watch_millis: u64,
+    watch_interval: Duration,
 }
 
 impl TestQuorum {
@@ -46,7 +49,7 @@ impl TestQuorum {
             now: Micros(0),
             seeds: 0,
             silence_millis: [0; 3],
-            watch_millis: 1_000,
+            watch_interval: Duration::from_secs(1),
         }
     }
 
@@ -54,8 +57,8 @@ impl TestQuorum {
         self.seeds += 1;
         let list = list(self.voters.len());
         let options = QuorumOptions {
-            takeover_millis: Some(TAKEOVER_MILLIS),
-            watch_millis: self.watch_millis,
+            takeover: Some(TAKEOVER),
+            watch_interval: self.watch_interval,
             ..QuorumOptions::default()
         };
 
@@ -84,8 +87,8 @@ impl TestQuorum {
         id
     }
 
-    fn advance(&mut self, candidate: &mut Candidate, millis: u64) {
-        self.now = self.now.plus(millis * 1000);
+    fn advance(&mut self, candidate: &mut Candidate, span: Duration) {
+        self.now = self.now.plus_span(span);
         self.step(candidate, Input::Tick);
     }
 
@@ -205,7 +208,7 @@ fn a_start_takes_a_new_epoch_and_version_with_the_requested_nonce() {
     assert_eq!((config.epoch, config.version), (Epoch { number: 2, nonce: 42 }, ConfigVersion(6)));
     assert!(a.is_coordinator());
 
-    quorum.advance(&mut a, 200);
+    quorum.advance(&mut a, Duration::from_millis(200));
     quorum.deliver(&mut a, &ALL);
     assert_eq!(&quorum.voters[2].accepted().config, &config, "a voter that returns catches up");
 }
@@ -216,7 +219,7 @@ fn a_minority_cannot_start_a_coordinator_and_the_missing_voters_are_reported() {
     let mut a = quorum.candidate(A);
     assert_eq!(quorum.start(&mut a, 42, &[1]), None);
 
-    quorum.advance(&mut a, 3000);
+    quorum.advance(&mut a, Duration::from_secs(3));
     let missing = vec![VoterId(0), VoterId(2)];
     let event = Event::NoMajority { answered: 1, voters: 3, missing };
     assert!(a.out.contains(&Action::Event(event)));
@@ -240,7 +243,7 @@ fn changes_are_serialized_and_a_retry_repeats_the_same_proposal() {
         "the next change waits until a majority has accepted the last one"
     );
 
-    quorum.advance(&mut a, 200);
+    quorum.advance(&mut a, Duration::from_millis(200));
     assert_eq!(
         a.requests,
         first[1..],
@@ -295,9 +298,9 @@ fn an_in_sync_standby_is_activated_and_the_old_coordinator_learns_it_from_the_vo
     assert!(config.is_in_sync(A), "the in-sync set does not change with the epoch");
 
     // The old coordinator learns of it at its next check, and takes no new epoch.
-    quorum.advance(&mut a, 1000);
+    quorum.advance(&mut a, Duration::from_secs(1));
     quorum.deliver(&mut a, &ALL);
-    quorum.advance(&mut a, 200);
+    quorum.advance(&mut a, Duration::from_millis(200));
     quorum.deliver(&mut a, &ALL);
     assert_eq!((a.deposed_by(), a.is_coordinator()), (Some(B), false));
     assert_eq!(a.recorded(), Some(config.clone()));
@@ -356,7 +359,7 @@ fn a_preempted_coordinator_takes_a_new_epoch_while_it_is_still_primary() {
     quorum.deliver(&mut a, &ALL);
     assert!(!a.is_coordinator(), "rejected by the voters that promised");
 
-    quorum.advance(&mut a, 200);
+    quorum.advance(&mut a, Duration::from_millis(200));
     quorum.deliver(&mut a, &ALL);
     let config = a.recorded().unwrap();
     assert_eq!((config.primary, config.epoch.number), (A, 4), "above the promised epoch");
@@ -376,8 +379,8 @@ fn two_competing_candidates_end_with_one_coordinator() {
         quorum.swap(&mut a, &config, &without(&config, B));
         quorum.deliver_once(&mut a, &ALL);
         quorum.deliver_once(&mut b, &ALL);
-        quorum.advance(&mut a, 30 + turn);
-        quorum.advance(&mut b, 60);
+        quorum.advance(&mut a, Duration::from_millis(30 + turn));
+        quorum.advance(&mut b, Duration::from_millis(60));
         assert!(
             !(a.is_coordinator() && b.is_coordinator())
                 || a.client.recorded().unwrap().epoch != b.client.recorded().unwrap().epoch
@@ -387,8 +390,8 @@ fn two_competing_candidates_end_with_one_coordinator() {
     for _ in 0..5 {
         quorum.deliver(&mut a, &ALL);
         quorum.deliver(&mut b, &ALL);
-        quorum.advance(&mut a, 1000);
-        quorum.advance(&mut b, 1000);
+        quorum.advance(&mut a, Duration::from_secs(1));
+        quorum.advance(&mut b, Duration::from_secs(1));
     }
     assert!(a.is_coordinator() != b.is_coordinator(), "exactly one of them is the coordinator");
 }
@@ -412,7 +415,7 @@ fn a_value_held_by_a_minority_is_accepted_again_before_its_coordinator_acts() {
         quorum.deliver_once(&mut a, &ALL);
     }
 
-    quorum.advance(&mut a, 0);
+    quorum.advance(&mut a, Duration::ZERO);
     assert!(!a.is_coordinator(), "not before a majority has accepted it again");
     let told = a.recorded();
     assert!(told.is_none_or(|told| told.is_in_sync(B)), "no replica commits alone");
@@ -486,7 +489,7 @@ fn a_version_is_never_used_for_two_values() {
     quorum.vote(&accept(&given_up, 0));
     assert_eq!(quorum.voters[0], before);
 
-    quorum.advance(&mut a, 200);
+    quorum.advance(&mut a, Duration::from_millis(200));
     quorum.deliver(&mut a, &[1]);
     let recorded = a.recorded().unwrap();
     assert!(recorded.version == grown.version && recorded.is_in_sync(B));
@@ -498,7 +501,7 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
     let mut b = quorum.candidate(B);
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &[2]);
-    quorum.advance(&mut b, 3000);
+    quorum.advance(&mut b, Duration::from_secs(3));
     assert!(b.denied().unwrap().contains("1 of 3 voters answered, not 0, 1"));
     assert_eq!(quorum.voters[2].promised(), epoch(1), "no voter promised anything");
 
@@ -527,7 +530,7 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
     );
 
     // The other voters return and accept the value. A majority is required again from now on.
-    quorum.advance(&mut b, 200);
+    quorum.advance(&mut b, Duration::from_millis(200));
     quorum.deliver(&mut b, &ALL);
     assert!(b.out.contains(&Action::Event(Event::MajorityRestored)));
 
@@ -582,13 +585,13 @@ fn a_deposed_forced_coordinator_does_not_force_itself_back() {
     // All voters are back, and A is activated without force.
     quorum.step(&mut a, ACTIVATE);
     quorum.deliver(&mut a, &ALL);
-    quorum.advance(&mut a, 200);
+    quorum.advance(&mut a, Duration::from_millis(200));
     quorum.deliver(&mut a, &ALL);
     assert!(a.is_coordinator());
 
     b.requests.clear();
     for _ in 0..4 {
-        quorum.advance(&mut b, 1000);
+        quorum.advance(&mut b, Duration::from_secs(1));
         quorum.deliver(&mut b, &ALL);
     }
 
@@ -606,7 +609,7 @@ fn force_needs_at_least_one_voter() {
         quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
     }
 
-    quorum.advance(&mut b, 3000);
+    quorum.advance(&mut b, Duration::from_secs(3));
     assert!(b.denied().unwrap().contains("without any voter"));
     assert!(!b.is_coordinator());
 }
@@ -678,7 +681,7 @@ fn a_voter_is_replaced_by_majorities_of_the_old_and_the_new_list() {
     quorum.deliver(&mut a, &[0, 1]);
     assert_eq!(a.recorded().unwrap(), recorded);
 
-    quorum.advance(&mut a, 200);
+    quorum.advance(&mut a, Duration::from_millis(200));
     quorum.deliver(&mut a, &[3]);
     assert!(!a.recorded().unwrap().is_in_sync(B));
 }
@@ -740,7 +743,7 @@ fn a_candidate_with_an_old_list_finds_the_new_voters() {
     quorum.deliver(&mut b, &[0, 1]);
     assert!(b.activated().is_none(), "one of the current voters is no majority");
 
-    quorum.advance(&mut b, 200);
+    quorum.advance(&mut b, Duration::from_millis(200));
     quorum.deliver(&mut b, &[1, 3]);
     assert_eq!(b.activated().unwrap().0.primary, B);
     assert_eq!(voter_ids(&b), [1, 2, 3]);
@@ -761,7 +764,7 @@ fn a_change_of_the_voters_that_a_primary_left_pending_is_finished_by_the_next() 
     quorum.deliver(&mut b, &[0, 1]);
     assert!(b.activated().is_none(), "the new list needs a majority, too");
 
-    quorum.advance(&mut b, 200);
+    quorum.advance(&mut b, Duration::from_millis(200));
     quorum.deliver(&mut b, &[0, 1, 3]);
     assert_eq!(voter_ids(&b), [1, 2, 3]);
 }
@@ -782,10 +785,10 @@ fn primary_and_mirror() -> (TestQuorum, Candidate, Candidate) {
 fn a_mirror_takes_over_when_a_majority_does_not_hear_the_primary() {
     let (mut quorum, mut primary, mut mirror) = primary_and_mirror();
     quorum.silence_millis = [0, TAKEOVER_MILLIS, TAKEOVER_MILLIS];
-    quorum.step(&mut mirror, Input::PrimarySilence(Some(TAKEOVER_MILLIS - 1)));
+    quorum.step(&mut mirror, Input::PrimarySilence(Some(TAKEOVER - Duration::from_millis(1))));
     assert!(mirror.requests.is_empty(), "the mirror has heard its primary");
 
-    quorum.step(&mut mirror, Input::PrimarySilence(Some(TAKEOVER_MILLIS)));
+    quorum.step(&mut mirror, Input::PrimarySilence(Some(TAKEOVER)));
     quorum.deliver(&mut mirror, &[1, 2]);
     let recorded = mirror.recorded().unwrap();
     assert_eq!((recorded.primary, recorded.epoch.number), (B, 3));
@@ -813,9 +816,9 @@ fn a_mirror_that_alone_does_not_hear_the_primary_leaves_it_alone() {
     let (mut quorum, _, mut mirror) = primary_and_mirror();
     quorum.silence_millis = [0, 0, TAKEOVER_MILLIS];
     for _ in 0..20 {
-        quorum.step(&mut mirror, Input::PrimarySilence(Some(u32::MAX)));
+        quorum.step(&mut mirror, Input::PrimarySilence(Some(Duration::MAX)));
         quorum.deliver(&mut mirror, &[0, 1, 2]);
-        quorum.advance(&mut mirror, 100);
+        quorum.advance(&mut mirror, Duration::from_millis(100));
     }
 
     assert_eq!(mirror.recorded().unwrap().primary, A);
@@ -834,7 +837,7 @@ fn a_replica_that_is_not_in_sync_does_not_take_over() {
     quorum.swap(&mut primary, &old, &alone);
     quorum.deliver(&mut primary, &[0, 1, 2]);
     quorum.silence_millis = [u32::MAX; 3];
-    quorum.step(&mut mirror, Input::PrimarySilence(Some(u32::MAX)));
+    quorum.step(&mut mirror, Input::PrimarySilence(Some(Duration::MAX)));
     quorum.deliver(&mut mirror, &[0, 1, 2]);
     assert_eq!(mirror.recorded().unwrap().primary, A);
     assert!(mirror.requests.is_empty());
@@ -842,7 +845,8 @@ fn a_replica_that_is_not_in_sync_does_not_take_over() {
 
 #[test]
 fn a_frequent_watch_does_not_put_off_the_repetition_of_a_lost_request() {
-    let mut quorum = TestQuorum { watch_millis: 100, ..TestQuorum::new(3) };
+    let mut quorum =
+        TestQuorum { watch_interval: Duration::from_millis(100), ..TestQuorum::new(3) };
     let mut primary = quorum.candidate(A);
     let old = quorum.start(&mut primary, 7, &[0, 1, 2]).unwrap();
     let alone = next(&old, |new| new.replicas[1].in_sync = false);
@@ -851,7 +855,7 @@ fn a_frequent_watch_does_not_put_off_the_repetition_of_a_lost_request() {
 
     // The watch is more frequent than the repetition.
     for _ in 0..20 {
-        quorum.advance(&mut primary, 100);
+        quorum.advance(&mut primary, Duration::from_millis(100));
         quorum.deliver(&mut primary, &[0, 1, 2]);
     }
     assert!(!primary.recorded().unwrap().is_in_sync(B));

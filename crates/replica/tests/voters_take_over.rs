@@ -1,6 +1,8 @@
 //! Takeovers with the shipped voters and quorum clients, in simulated time: slow voters, ties, lost
 //! candidates, and replicas whose disks were rolled back.
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
 use outrigger_replica::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
@@ -11,14 +13,14 @@ use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, Micros};
 
 use crate::configs::{A, B, C, CLUSTER, epoch, next, pair, replica};
 
-const TAKEOVER_MILLIS: u32 = 1_000;
+const TAKEOVER: Duration = Duration::from_secs(1);
 const INSTANCES: [InstanceId; 3] = [A, B, C];
 
 struct TestVoter {
     voter: Voter,
     slots: MemorySlots,
     is_dead: bool,
-    save_millis: u64,
+    save_time: Duration,
     saving_until: Micros,
     saves: u32,
 }
@@ -77,7 +79,7 @@ impl Group {
                 voter,
                 slots,
                 is_dead: false,
-                save_millis: 2,
+                save_time: Duration::from_millis(2),
                 saving_until: Micros(0),
                 saves: 0,
             }
@@ -93,8 +95,12 @@ impl Group {
     }
 
     fn start(&mut self, index: usize, position: ReplicaPosition) {
-        let takeover_millis = Some(TAKEOVER_MILLIS);
-        let options = QuorumOptions { takeover_millis, watch_millis: 100, ..Default::default() };
+        let takeover = Some(TAKEOVER);
+        let options = QuorumOptions {
+            takeover,
+            watch_interval: Duration::from_millis(100),
+            ..Default::default()
+        };
         let voters = &self.voters[0].voter.acceptor().accepted().voters;
         let seed = (u128::from(self.now.0) + INSTANCES[index].0) << 80;
         let mut client = QuorumClient::new(
@@ -109,7 +115,7 @@ impl Group {
         client.set_position(position);
         self.processes[index] = Some(Process { client, actions: Vec::new() });
         self.step(index, Input::Read);
-        self.run(20);
+        self.run(Duration::from_millis(20));
     }
 
     /// Restarts A as its replica would, and lets it commit up to `commit`.
@@ -118,7 +124,7 @@ impl Group {
         let seen = self.process(0).notified().unwrap().clone();
         let new = next(&seen, |new| new.epoch = epoch(seen.epoch.number + 1));
         self.step(0, Input::Swap { seen: seen.version, new, by: Initiator::Instance(A) });
-        self.run(20);
+        self.run(Duration::from_millis(20));
         self.commit(commit);
     }
 
@@ -137,7 +143,7 @@ impl Group {
             voter.voter.primary_disconnected();
         }
         for index in [1, 2] {
-            self.step(index, Input::PrimarySilence(Some(u32::MAX)));
+            self.step(index, Input::PrimarySilence(Some(Duration::MAX)));
         }
     }
 
@@ -166,7 +172,8 @@ impl Group {
 
         for action in actions {
             if let Action::Send(request) = action {
-                let due = self.now.plus((self.delay_millis)(index, request.voter.0) * 1_000);
+                let delay = Duration::from_millis((self.delay_millis)(index, request.voter.0));
+                let due = self.now.plus_span(delay);
                 self.in_flight.push((due, Message::Request(index, request)));
             } else {
                 process.actions.push(action);
@@ -174,9 +181,9 @@ impl Group {
         }
     }
 
-    fn run(&mut self, millis: u64) {
-        for _ in 0..millis {
-            self.now = self.now.plus(1_000);
+    fn run(&mut self, span: Duration) {
+        for _ in 0..span.as_millis() {
+            self.now = self.now.plus_span(Duration::from_millis(1));
             for (due, message) in std::mem::take(&mut self.in_flight) {
                 match message {
                     _ if self.now < due => self.in_flight.push((due, message)),
@@ -203,10 +210,11 @@ impl Group {
 
         let reply = voter.voter.handle(now, &request, || {
             voter.saves += 1;
-            voter.saving_until = now.plus(voter.save_millis * 1_000);
+            voter.saving_until = now.plus_span(voter.save_time);
             voter.saving_until
         });
-        let due = now.max(voter.saving_until).plus((self.delay_millis)(from, id.0) * 1_000);
+        let delay = Duration::from_millis((self.delay_millis)(from, id.0));
+        let due = now.max(voter.saving_until).plus_span(delay);
         self.in_flight.push((due, Message::Input(from, Input::Reply(reply.unwrap()))));
     }
 }
@@ -214,20 +222,20 @@ impl Group {
 #[test]
 fn a_takeover_finishes_in_an_epoch_that_its_candidate_holds_however_slow_a_voter_is() {
     // The round times out while the value is saved, or already while the promise is.
-    for save_millis in [1_800, 4_000] {
+    for save_time in [1_800, 4_000].map(Duration::from_millis) {
         let mut group = Group::new(3);
         group.start(1, position(1, 1_000));
-        group.voters[2].save_millis = save_millis;
+        group.voters[2].save_time = save_time;
         group.kill_primary();
 
         for _ in 0..400 {
-            group.run(100);
+            group.run(Duration::from_millis(100));
             let mirror = group.process(1);
             if let Some(config) = mirror.notified().filter(|config| config.primary == B) {
-                assert_eq!(mirror.client.recorded(), Some(config), "{save_millis} ms");
+                assert_eq!(mirror.client.recorded(), Some(config), "{save_time:?}");
             }
         }
-        assert_eq!(group.primary(), Some(1), "{save_millis} ms");
+        assert_eq!(group.primary(), Some(1), "{save_time:?}");
     }
 }
 
@@ -236,7 +244,7 @@ fn a_candidate_that_restarts_after_its_takeover_was_recorded_takes_a_new_epoch()
     let mut group = Group::new(3);
     group.start(1, position(1, 1_000));
     group.kill_primary();
-    group.run(100);
+    group.run(Duration::from_millis(100));
     assert_eq!(group.primary(), Some(1));
 
     // Its log has nothing of epoch 2, so that epoch's configuration could still promote it.
@@ -261,7 +269,7 @@ fn two_candidates_that_tie_need_far_less_than_a_timeout() {
     group.start(1, position(1, 1_000));
     group.start(2, position(1, 1_000));
     group.kill_primary();
-    group.run(30);
+    group.run(Duration::from_millis(30));
 
     for index in [1, 2] {
         let failures =
@@ -269,7 +277,7 @@ fn two_candidates_that_tie_need_far_less_than_a_timeout() {
         assert_eq!(failures, 1, "they tie");
     }
 
-    group.run(u64::from(TAKEOVER_MILLIS) / 2);
+    group.run(TAKEOVER / 2);
     assert!(group.primary().is_some());
 }
 
@@ -281,7 +289,7 @@ fn distant_tie<const ONE_WAY_MILLIS: u64>() -> Group {
     group.delay_millis = |process, voter| if process as u64 == voter { 0 } else { ONE_WAY_MILLIS };
 
     group.kill_primary();
-    group.run(7 * ONE_WAY_MILLIS);
+    group.run(Duration::from_millis(7 * ONE_WAY_MILLIS));
     for mirror in [1, 2] {
         let failures =
             group.process(mirror).count(|event| matches!(event, Event::TakeoverFailed { .. }));
@@ -293,7 +301,7 @@ fn distant_tie<const ONE_WAY_MILLIS: u64>() -> Group {
 #[test]
 fn distant_candidates_preempt_each_other_only_once() {
     for mut group in [distant_tie::<35>(), distant_tie::<75>(), distant_tie::<300>()] {
-        group.run(5_000);
+        group.run(Duration::from_secs(5));
 
         let primary = group.primary().expect("a mirror takes over");
         assert_eq!(group.process(primary).client.recorded().unwrap().epoch.number, 3);
@@ -306,7 +314,7 @@ fn a_candidate_that_gave_way_takes_over_if_its_rival_is_lost() {
         let mut group = distant_tie::<75>();
         group.processes[lost] = None;
 
-        group.run(5_000);
+        group.run(Duration::from_secs(5));
         assert_eq!(group.primary(), Some(survivor));
     }
 }
@@ -323,7 +331,7 @@ fn a_primary_gets_a_new_epoch_although_a_dead_candidate_left_its_value_at_one_vo
 
     let request = PaxosRequest::Accept { value };
     group.vote(1, VoterRequest { cluster: CLUSTER, voter: VoterId(0), from: B, op: 0, request });
-    group.run(3_000);
+    group.run(Duration::from_secs(3));
     assert!(group.process(0).client.recorded().is_some_and(|config| config.epoch.number > 3));
 }
 
@@ -336,7 +344,7 @@ fn a_primary_on_a_slow_link_learns_that_it_was_deposed() {
     // A round trip takes longer than the interval of its watch.
     group.delay_millis = |index, _| if index == 0 { 80 } else { 1 };
     group.step(1, Input::Activate { op: 1, force: false });
-    group.run(2_000);
+    group.run(Duration::from_secs(2));
     assert_eq!(group.process(0).notified().unwrap().primary, B);
 }
 
@@ -347,10 +355,10 @@ fn voters_save_the_commit_lsn_once_a_second_and_nothing_while_it_stands_still() 
     let before = group.voters[2].saves;
     for tenth in 1..=50 {
         group.commit(1_000 + tenth);
-        group.run(100);
+        group.run(Duration::from_millis(100));
     }
 
-    group.run(1_200);
+    group.run(Duration::from_millis(1_200));
     let saves = group.voters[2].saves;
     assert!(saves - before <= 6, "{} saves", saves - before);
     assert_eq!(
@@ -358,7 +366,7 @@ fn voters_save_the_commit_lsn_once_a_second_and_nothing_while_it_stands_still() 
         DurableMark { epoch: 2, lsn: Lsn(1_050) }
     );
 
-    group.run(5_000);
+    group.run(Duration::from_secs(5));
     assert_eq!(group.voters[2].saves, saves);
 }
 
@@ -367,7 +375,7 @@ fn a_voter_that_was_rolled_back_gets_the_value_and_the_commit_lsn_again() {
     let mut group = Group::new(3);
     group.start_primary(5_000);
     group.voters[2] = Group::new(3).voters.remove(2);
-    group.run(3_000);
+    group.run(Duration::from_secs(3));
     let [_, sound, restored] = [0, 1, 2].map(|index| group.voters[index].voter.acceptor());
     assert_eq!((restored.accepted(), restored.commit()), (sound.accepted(), sound.commit()));
 }
@@ -376,11 +384,11 @@ fn a_voter_that_was_rolled_back_gets_the_value_and_the_commit_lsn_again() {
 fn rolled_back_mirror(position: ReplicaPosition) -> Group {
     let mut group = Group::new(3);
     group.start_primary(5_000);
-    group.run(2_000);
+    group.run(Duration::from_secs(2));
     group.restart_voters();
     group.start(1, position);
     group.kill_primary();
-    group.run(3_000);
+    group.run(Duration::from_secs(3));
     group
 }
 
@@ -396,8 +404,8 @@ fn a_rolled_back_mirror_says_why_it_does_not_take_over_and_leaves_the_way_to_oth
         assert_eq!(reasons, 1, "{rolled_back:?}");
 
         group.start(2, position(2, 5_000));
-        group.step(2, Input::PrimarySilence(Some(u32::MAX)));
-        group.run(50);
+        group.step(2, Input::PrimarySilence(Some(Duration::MAX)));
+        group.run(Duration::from_millis(50));
         assert_eq!(group.primary(), Some(2), "{rolled_back:?}");
     }
 }
@@ -406,12 +414,12 @@ fn a_rolled_back_mirror_says_why_it_does_not_take_over_and_leaves_the_way_to_oth
 fn only_force_activates_a_rolled_back_mirror_and_it_records_the_loss() {
     let mut group = rolled_back_mirror(position(2, 3_000));
     group.step(1, Input::Activate { op: 1, force: false });
-    group.run(50);
+    group.run(Duration::from_millis(50));
 
     let is_data_loss = |action: &Action| matches!(action, Action::Denied { denial, .. } if denial.reason == DenialReason::DataLoss);
     assert!(group.process(1).actions.iter().any(is_data_loss));
     group.step(1, Input::Activate { op: 2, force: true });
-    group.run(50);
+    group.run(Duration::from_millis(50));
 
     let config = group.process(1).client.recorded().unwrap();
     let loss = config.accepted_loss.unwrap();
@@ -428,14 +436,14 @@ fn only_force_activates_a_rolled_back_mirror_and_it_records_the_loss() {
 fn a_rolled_back_primary_restarts_below_its_floor_and_does_not_hold_up_a_takeover() {
     let mut group = Group::new(3);
     group.start_primary(5_000);
-    group.run(2_000);
+    group.run(Duration::from_secs(2));
     group.restart_voters();
     group.start(0, position(1, 1_000));
 
     let config = group.process(0).notified().unwrap();
     assert_eq!(config.replica(A).unwrap().durable, DurableMark { epoch: 2, lsn: Lsn(5_000) });
     group.start(1, position(2, 5_000));
-    group.step(1, Input::PrimarySilence(Some(u32::MAX)));
-    group.run(2_000);
+    group.step(1, Input::PrimarySilence(Some(Duration::MAX)));
+    group.run(Duration::from_secs(2));
     assert_eq!(group.primary(), Some(1));
 }

@@ -1,5 +1,7 @@
 //! Scripted runs of excluded replicas and of losses that an operator accepts (S10).
 
+use std::time::Duration;
+
 use outrigger_replica::{Role, Rule, Rules, SwitchoverRequest};
 use outrigger_sim::ShardSim;
 use outrigger_wal::Epoch;
@@ -305,8 +307,13 @@ fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
         let epoch = config.epoch;
         let version = config.version;
         let to = config.replicas[1].instance;
-        let old =
-            SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
+        let old = SwitchoverRequest {
+            to,
+            max_pause: Duration::from_millis(500),
+            epoch,
+            version,
+            coordinator_epoch: 1,
+        };
 
         shard.restart_coordinator();
         shard.run_millis(400);

@@ -1,6 +1,7 @@
 //! Conformance tests of the `Disk` trait, for plain files, memory and the simulated disk.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_sim::{SimDisk, SimDiskOptions};
@@ -187,7 +188,7 @@ fn many_durable_page_writes_in_any_layout_complete(mut target: DiskUnderTest) {
 
     let mut done = Vec::new();
     while done.len() < usize::try_from(WRITES).unwrap() {
-        target.disk.reap(Some(Micros(1_000_000)), &mut done);
+        target.disk.reap(Some(Duration::from_secs(1)), &mut done);
     }
     assert!(done.iter().all(|(_, result)| *result == Ok(DiskOutput::Done)), "{done:?}");
     assert_eq!(done.iter().map(|(op, _)| op.0).collect::<BTreeSet<_>>(), (0..WRITES).collect());
@@ -342,7 +343,7 @@ fn each_operation_in_flight_is_answered_once(target: DiskUnderTest) {
     let mut done = Vec::new();
     let mut seen = BTreeSet::new();
     while seen.len() < 100 {
-        target.disk.reap(Some(Micros(1_000_000)), &mut done);
+        target.disk.reap(Some(Duration::from_secs(1)), &mut done);
         for (op, result) in done.drain(..) {
             assert_eq!(result, Ok(DiskOutput::Done));
             assert!(seen.insert(op), "{op:?} completed twice");
@@ -366,6 +367,6 @@ fn a_reopened_disk_has_its_files(target: DiskUnderTest) {
 fn reaping_nothing_returns(mut target: DiskUnderTest) {
     let mut done = Vec::new();
     target.disk.reap(None, &mut done);
-    target.disk.reap(Some(Micros(0)), &mut done);
+    target.disk.reap(Some(Duration::ZERO), &mut done);
     assert_eq!(done, []);
 }

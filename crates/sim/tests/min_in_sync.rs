@@ -1,5 +1,7 @@
 //! Three replicas with a floor of two: who leaves the in-sync set, when, and who may not.
 
+use std::time::Duration;
+
 use outrigger_net::{Copies, MinInSync};
 use outrigger_replica::{Fitness, HostFault};
 use outrigger_sim::{Latency, Plan, ShardSim};
@@ -9,7 +11,7 @@ use crate::scripted::{WaitUntil, append_records, assert_converges, serving};
 fn three_replicas(seed: u64) -> ShardSim {
     let mut plan = Plan::quiet(seed, 3);
     plan.min_in_sync = MinInSync::new(Copies::Majority);
-    plan.core.step_down_millis = Some(700);
+    plan.core.step_down_after = Some(Duration::from_millis(700));
     let mut shard = serving(plan);
     append_records(&mut shard, 0, 3);
     shard.run_millis(100);

@@ -1,5 +1,7 @@
 //! Scripted runs of switchovers (S9) with a fault at each step.
 
+use std::time::Duration;
+
 use outrigger_replica::{Rule, Rules, SwitchoverRequest};
 use outrigger_sim::{Latency, ShardSim};
 use outrigger_wal::Epoch;
@@ -279,8 +281,13 @@ fn switchover_requests_for_older_versions_are_ignored() {
         let epoch = config.epoch;
         let version = config.version;
         let to = config.replicas[1].instance;
-        let old =
-            SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
+        let old = SwitchoverRequest {
+            to,
+            max_pause: Duration::from_millis(500),
+            epoch,
+            version,
+            coordinator_epoch: 1,
+        };
 
         if seed % 2 == 0 {
             // The epoch is current, but the version is old.
@@ -319,8 +326,13 @@ fn switchover_requests_of_a_deposed_coordinator_are_ignored() {
 
         shard.restart_coordinator();
         shard.run_millis(500);
-        let old =
-            SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
+        let old = SwitchoverRequest {
+            to,
+            max_pause: Duration::from_millis(500),
+            epoch,
+            version,
+            coordinator_epoch: 1,
+        };
         shard.deliver_switchover(usize::from(seed % 2 == 1), old);
         shard.run_millis(50);
         assert_eq!(shard.stats().step_downs, 0, "seed {seed}");

@@ -257,6 +257,14 @@ impl Micros {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
+    /// Returns whether `span` has passed since `earlier`. Unlike a comparison with
+    /// [`Self::span_since`], this holds at the deadline `earlier.plus_span(span)` even if `span` is
+    /// no whole number of microseconds.
+    #[must_use]
+    pub const fn has_elapsed(self, earlier: Self, span: Duration) -> bool {
+        self.0.saturating_sub(earlier.0) >= Self::from_elapsed(span).0
+    }
+
     /// Returns the moment `micros` microseconds later.
     #[must_use]
     pub const fn plus(self, micros: u64) -> Self {

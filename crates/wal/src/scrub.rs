@@ -14,6 +14,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -25,9 +26,9 @@ use crate::recover::is_zero;
 /// Bytes per read, unless a block is larger. The value is small because commits share the device.
 const READ_BYTES: u64 = 256 << 10;
 /// Minimum time between the starts of two passes, so that a short log is not read endlessly.
-const PASS_INTERVAL_MICROS: u64 = 3_600_000_000;
+const PASS_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Interval between checks for newly sealed segments.
-const POLL_MICROS: u64 = 10_000_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Corrupt bytes of the log on the disk of this replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -165,9 +166,9 @@ impl Scrub {
         }
 
         if self.at >= sealed.end {
-            let due_at = self.pass_started_at.map_or(now, |began| began.plus(PASS_INTERVAL_MICROS));
+            let due_at = self.pass_started_at.map_or(now, |began| began.plus_span(PASS_INTERVAL));
             if now < due_at || sealed.is_empty() {
-                let next_look = now.plus(POLL_MICROS);
+                let next_look = now.plus_span(POLL_INTERVAL);
                 self.next_pass_at = if now < due_at { due_at.min(next_look) } else { next_look };
                 return ScrubStep::Wait { until: self.next_pass_at };
             }
@@ -189,8 +190,8 @@ impl Scrub {
     /// after the read.
     pub fn complete_read(&mut self, now: Micros, start: Lsn, read: Result<&Bytes, &DiskError>) {
         let asked = self.read_bytes.min(self.segment_end().since(self.at));
-        self.next_read_at =
-            now.plus(asked.saturating_mul(1_000_000).div_ceil(self.bytes_per_second.max(1)));
+        let pause_micros = asked.saturating_mul(1_000_000).div_ceil(self.bytes_per_second.max(1));
+        self.next_read_at = now.plus_span(Duration::from_micros(pause_micros));
 
         if self.at < start {
             // The segment was recycled and its file may hold later blocks, so the bytes prove

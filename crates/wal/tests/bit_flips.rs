@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_wal::disk::{
@@ -192,7 +193,7 @@ impl Disk for Files {
 
     fn reap(
         &mut self,
-        _wait: Option<Micros>,
+        _wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.append(&mut self.done);

@@ -1,5 +1,7 @@
 //! Logs with plain and compressed blocks: reads, crashes, truncation and verification.
 
+use std::time::Duration;
+
 use outrigger_wal::disk::{Disk, DiskOp, FileId, MemoryDisk, OpId, PlainDisk, PlainOptions};
 use outrigger_wal::format::{Block, COMPRESSION_ZSTD, Kind};
 use outrigger_wal::{
@@ -59,7 +61,7 @@ fn crash_at_every_operation(sweep: Sweep) {
                 let body = body(turn);
                 let at = story.log.appender().append(&body).unwrap();
                 story.known.push_back(Known { at, body, batch: at.start });
-                story.step(150);
+                story.step(Duration::from_micros(150));
             }
 
             let is_over = !story.disk.is_crashed();
@@ -95,7 +97,7 @@ fn a_compressed_backlog_that_nobody_waits_for_becomes_durable() {
     }
 
     let drained = (0..10_000).any(|_| {
-        story.step(100);
+        story.step(Duration::from_micros(100));
         story.log.is_drained()
     });
     assert!(drained, "{} of {}", story.log.durable(), story.log.end());
@@ -244,8 +246,8 @@ impl SlowDiskHarness {
     }
 
     /// Completes the oldest write after this time.
-    fn complete_write(&mut self, micros: u64) {
-        self.now += micros;
+    fn complete_write(&mut self, took: Duration) {
+        self.now = Micros(self.now).plus_span(took).0;
         let (op, io) = self.writes.remove(0);
         self.disk.submit(op, io);
         self.reap();
@@ -263,7 +265,7 @@ fn full_blocks_are_compressed_while_the_disk_is_busy() {
     let full = [7; 250_000];
     let mut harness = SlowDiskHarness::new(options);
     harness.step();
-    harness.complete_write(100);
+    harness.complete_write(Duration::from_micros(100));
 
     // The third block may still grow, so it waits for a write slot.
     for _ in 0..3 {
@@ -280,7 +282,7 @@ fn full_blocks_are_compressed_while_the_disk_is_busy() {
     assert!(harness.compressed() >= 7, "only {} of 7 full blocks", harness.compressed());
 
     while !harness.writes.is_empty() {
-        harness.complete_write(20_000);
+        harness.complete_write(Duration::from_millis(20));
         harness.step();
     }
     assert_eq!(harness.log.durable(), harness.log.end());
@@ -293,7 +295,7 @@ fn a_step_compresses_one_block_and_asks_to_be_called_again() {
     options.compress = Compress::On;
     let mut harness = SlowDiskHarness::new(options);
     harness.step();
-    harness.complete_write(100);
+    harness.complete_write(Duration::from_micros(100));
 
     for _ in 0..6 {
         harness.append(&[7; 250_000]);

@@ -1,6 +1,8 @@
 //! Recovery accepts only bytes that the device has, whatever the page cache shows, and it writes no
 //! more than necessary. The row ids are those of docs/design/recovery.md.
 
+use std::time::Duration;
+
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
 use outrigger_wal::{
@@ -58,7 +60,7 @@ impl Disk for WatchedDisk {
 
     fn reap(
         &mut self,
-        wait: Option<Micros>,
+        wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         let unknown = || DiskError::NotFound { file: "a device".to_owned() };

@@ -2,6 +2,7 @@
 //! those of docs/design/recovery.md.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, MemoryDisk, OpId};
@@ -93,7 +94,7 @@ impl Disk for ReadOnlyFiles {
 
     fn reap(
         &mut self,
-        _wait: Option<Micros>,
+        _wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.append(&mut self.done);

@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_wal::disk::{DiskError, FileId};
@@ -17,7 +18,8 @@ use outrigger_wal::{CorruptRange, LogId, Lsn, Micros, Scrub, ScrubStep, Wal, Wal
 
 const SEGMENT: u64 = 1 << 20;
 const RATE: u64 = 4 << 20;
-const HOUR: u64 = 3_600_000_000;
+/// Ends just before the next pass would begin.
+const ALMOST_AN_HOUR: Duration = Duration::from_micros(3_600_000_000 - 1);
 
 /// The files of a log with three sealed segments, and a scrub of it.
 struct ScrubHarness {
@@ -34,7 +36,7 @@ struct ScrubHarness {
 /// positions.
 fn grow(dir: &Path, to: u64, byte: u8) -> LogId {
     let mut options = WalOptions { create: true, segment_bytes: SEGMENT, ..WalOptions::default() };
-    options.log.idle_micros = u64::MAX / 2;
+    options.log.idle_time = Duration::MAX;
     let wal = Wal::open(dir, &options).unwrap();
 
     let mut n = 0;
@@ -109,7 +111,7 @@ impl ScrubHarness {
     }
 
     fn pass(&mut self) -> &[CorruptRange] {
-        self.run_until(self.now.plus(HOUR - 1))
+        self.run_until(self.now.plus_span(ALMOST_AN_HOUR))
     }
 }
 
@@ -230,7 +232,7 @@ fn unreadable_segment_is_one_range_and_the_scrub_continues() {
     let mut harness = ScrubHarness::new();
     harness.flip(Lsn(2 * SEGMENT + 70_000));
     let fault = DiskError::NotFound { file: "it".to_owned() };
-    let end = harness.now.plus(HOUR - 1);
+    let end = harness.now.plus_span(ALMOST_AN_HOUR);
 
     while harness.now < end {
         match harness.scrub.next_step(harness.now, &harness.sealed) {

@@ -7,6 +7,8 @@
     reason = "a test fails by panicking"
 )]
 
+use std::time::Duration;
+
 use outrigger_sim::SimDisk;
 use outrigger_wal::disk::{DiskExt, FileId, OpId};
 use outrigger_wal::format::{CleanMark, HEADER_BYTES, Kind};
@@ -32,7 +34,7 @@ impl Story {
     fn drain(&mut self) {
         let last = self.known.back().map_or(Lsn::ZERO, |known| known.at.end);
         while !self.log.is_drained() || self.log.durable() < last {
-            self.step(100);
+            self.step(Duration::from_micros(100));
         }
     }
 
@@ -46,7 +48,7 @@ impl Story {
                 self.put_bytes(len);
             }
 
-            self.step(300);
+            self.step(Duration::from_micros(300));
             if !self.disk.is_crashed() {
                 self.delete_below(self.log.durable());
             }
@@ -275,7 +277,7 @@ fn cleanly_closed_log_keeps_and_uses_its_spare_files() {
     story.drain();
     story.delete_below(story.log.durable());
     while !story.log.is_idle() {
-        story.step(100);
+        story.step(Duration::from_micros(100));
     }
     let mark = CleanMark { log: story.log.id(), end: story.log.end(), hash: story.log.hash() };
     let mut disk = story.disk.reopen();

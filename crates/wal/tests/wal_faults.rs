@@ -6,6 +6,8 @@
     reason = "a test fails by panicking"
 )]
 
+use std::time::Duration;
+
 use outrigger_sim::OpKind;
 use outrigger_wal::disk::{DiskError, FileId};
 use outrigger_wal::format::Kind;
@@ -16,9 +18,9 @@ use crate::wal_support::{self, SEGMENT, Story};
 impl Story {
     /// Continues until the log has nothing more to do, even later.
     fn settle(&mut self) {
-        self.step(100);
+        self.step(Duration::from_micros(100));
         while !self.log.is_idle() || self.log.deadline().is_some() {
-            self.step(100);
+            self.step(Duration::from_micros(100));
         }
     }
 
@@ -42,14 +44,14 @@ fn a_failed_write_poisons_the_log_for_good() {
             if story.put(5000).is_err() {
                 break durable;
             }
-            story.step(300);
+            story.step(Duration::from_micros(300));
         };
 
         let fault = story.log.poison().cloned().expect("the write failed");
         assert!(matches!(fault, DiskError::Failed { .. }), "{fault}");
         for _ in 0..50 {
             // The disk works again, but nothing is retried.
-            story.step(1000);
+            story.step(Duration::from_millis(1));
             assert_eq!(story.put(10), Err(Error::Poisoned { cause: fault.clone() }));
         }
 
@@ -70,7 +72,7 @@ fn assert_stays_poisoned(mut story: Story, of: &str) {
     let operations = story.disk.operations();
 
     for _ in 0..50 {
-        story.step(100_000);
+        story.step(Duration::from_millis(100));
         assert_eq!(story.put(10), Err(Error::Poisoned { cause: fault.clone() }), "{of}");
         story.delete_below(durable);
     }
@@ -112,7 +114,7 @@ fn error_while_recycling_a_segment_poisons_the_log() {
         story.delete_below(Lsn(2 * SEGMENT));
 
         while story.log.is_busy() {
-            story.step(100);
+            story.step(Duration::from_micros(100));
         }
         assert_stays_poisoned(story, &format!("{kind:?}"));
     }
@@ -127,17 +129,17 @@ fn full_disk_pauses_writes_between_segments() {
     let mut waiting = Lsn::ZERO;
     while waiting < Lsn(2 * SEGMENT + SEGMENT / 4) {
         waiting = story.put(50_000).expect("appends are accepted until too much is pending");
-        story.step(200);
+        story.step(Duration::from_micros(200));
     }
     for _ in 0..30 {
-        story.step(100_000);
+        story.step(Duration::from_millis(100));
     }
     assert!(matches!(story.log.space_fault(), Some(DiskError::NoSpace { .. })));
     assert_eq!(story.log.poison(), None);
     // The partial file of the next segment takes no space from others. The store may need that
     // space before the log can be recycled.
     while story.log.is_busy() {
-        story.step(100);
+        story.step(Duration::from_micros(100));
     }
     let is_made = |file: &FileId| matches!(file, FileId::Prepared(_));
     assert!(!story.disk.files().iter().any(is_made));
@@ -146,7 +148,7 @@ fn full_disk_pauses_writes_between_segments() {
     assert!(story.log.fetch(Lsn::ZERO, 100_000).is_ok());
 
     story.disk.set_capacity(None);
-    story.step(1_000_000);
+    story.step(Duration::from_secs(1));
     story.settle();
     assert!(story.log.durable() >= waiting);
     assert_eq!(story.log.space_fault(), None);
@@ -234,12 +236,12 @@ fn idle_log_seals_a_watermark_that_covers_the_last_acked_block() {
     let mut story = Story::new(6);
     let acked = story.put(100).unwrap();
     for _ in 0..100 {
-        story.step(1000);
+        story.step(Duration::from_millis(1));
     }
     let quiet = story.log.end();
     assert_eq!(story.log.deadline(), None);
     for _ in 0..100 {
-        story.step(1000);
+        story.step(Duration::from_millis(1));
     }
     assert_eq!(story.log.end(), quiet, "one watermark a quiet period");
     let last = scan_blocks(&mut story.handle, Lsn::ZERO).unwrap().last().unwrap().unwrap();

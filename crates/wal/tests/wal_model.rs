@@ -7,6 +7,8 @@
     reason = "a test fails by panicking"
 )]
 
+use std::time::Duration;
+
 use outrigger_wal::{LogOptions, Lsn};
 
 use crate::sweep::Sweep;
@@ -84,7 +86,7 @@ fn one_sync_makes_a_backlog_durable_that_nobody_waits_for() {
         }
 
         while !story.log.is_drained() {
-            story.step(100);
+            story.step(Duration::from_micros(100));
         }
         assert_eq!(story.log.durable(), story.log.end());
 
@@ -120,7 +122,7 @@ fn crash_while_recycling(sweep: Sweep) {
 
         story.delete_below(durable);
         for _ in 0..story.rng.below(20) {
-            story.step(100);
+            story.step(Duration::from_micros(100));
         }
 
         story.crash();

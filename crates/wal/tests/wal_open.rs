@@ -10,6 +10,7 @@ use std::fs::{self, OpenOptions};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::Duration;
 
 use outrigger_wal::format::Record;
 use outrigger_wal::{Error, Lsn, Wal, WalOptions};
@@ -17,7 +18,7 @@ use outrigger_wal::{Error, Lsn, Wal, WalOptions};
 fn options() -> WalOptions {
     let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
     // No watermark is sealed between two steps of a test.
-    options.log.idle_micros = u64::MAX / 2;
+    options.log.idle_time = Duration::MAX;
     options
 }
 
@@ -246,7 +247,7 @@ fn interrupted_creation_is_restarted() {
 fn idle_log_records_that_its_last_record_is_durable() {
     let dir = tempfile::tempdir().unwrap();
     let mut quick = options();
-    quick.log.idle_micros = 1000;
+    quick.log.idle_time = Duration::from_millis(1);
 
     let wal = Wal::open(dir.path(), &quick).unwrap();
     let mut durable = wal.subscribe();

@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
+use std::time::Duration;
 
 use outrigger_wal::format::RecordFlag;
 use outrigger_wal::{Error, Lsn, LsnRange, Wal, WalOptions};
@@ -21,7 +22,7 @@ use crate::inputs_support::{all, must_finish, record};
 
 fn options() -> WalOptions {
     let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
-    options.log.idle_micros = u64::MAX / 2;
+    options.log.idle_time = Duration::MAX;
     options
 }
 

@@ -1,6 +1,7 @@
 //! A log on a simulated disk, and the events of its history.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskExt, FileId, OpId};
@@ -72,7 +73,7 @@ impl LogScenario {
 
         let mut options = LogOptions::default();
         options.standalone = true;
-        options.idle_micros = 3_000;
+        options.idle_time = Duration::from_millis(3);
         options.max_writes_in_flight = usize::from(1 + (flags >> 2) % 4);
         options.tail_bytes = u64::from(flags >> 4) << 14;
         options.target_block_bytes = 256 << (sizes % 10);
@@ -123,9 +124,9 @@ impl LogScenario {
         self.log.begin_epoch(epoch, HERE).unwrap();
     }
 
-    /// Advances the time by `micros` and executes the actions of the log.
-    pub(super) fn step(&mut self, micros: u64) {
-        self.now = self.now.plus(micros);
+    /// Advances the time by `span` and executes the actions of the log.
+    pub(super) fn step(&mut self, span: Duration) {
+        self.now = self.now.plus_span(span);
         self.disk.advance(self.now);
         let mut done = Vec::new();
         let mut sealed = Vec::new();
@@ -148,10 +149,10 @@ impl LogScenario {
     /// Runs until everything is durable or the log has failed. Returns whether everything is
     /// durable.
     pub(super) fn settle(&mut self) -> bool {
-        self.step(0);
+        self.step(Duration::ZERO);
         while self.log.is_busy() {
             let due = self.disk.next_due().unwrap_or(self.now);
-            self.step(due.since(self.now));
+            self.step(due.span_since(self.now));
         }
         self.log.poison().is_none() && self.log.durable() == self.log.appender().end()
     }
@@ -171,7 +172,7 @@ impl LogScenario {
     pub(super) fn fill(&mut self, count: u8, len: usize) {
         for _ in 0..count {
             self.append(1, len);
-            self.step(400);
+            self.step(Duration::from_micros(400));
         }
     }
 

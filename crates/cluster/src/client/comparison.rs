@@ -31,8 +31,8 @@ pub async fn compare_replicas(
     loop {
         match comparison.next() {
             ComparisonAction::Done => return Ok(comparison.report().clone()),
-            ComparisonAction::Wait(millis) if last_progress.elapsed() < time_limit => {
-                sleep(Duration::from_millis(millis)).await;
+            ComparisonAction::Wait(pause) if last_progress.elapsed() < time_limit => {
+                sleep(pause).await;
             }
             ComparisonAction::Wait(_) => {
                 let cause = format!("it made no progress within {} ms", time_limit.as_millis());

@@ -92,14 +92,14 @@ impl RecoverySchedule {
         let by_error = cause == ExitCause::Failed;
         if attempts.failures == 0 || attempts.run < run {
             // A new failure: the next attempt follows after a pause that grows.
-            let pause = RESTART_BACKOFF.delay_micros(attempts.failures);
+            let pause = RESTART_BACKOFF.delay(attempts.failures);
             let full = wanted == DesiredState::Rebuild(Rebuild::Full) && by_error;
             let first = attempts.failures == 0;
             *attempts = Attempts {
                 run,
                 failures: attempts.failures.saturating_add(1),
                 full_failures: attempts.full_failures.saturating_add(u32::from(full)),
-                retry_at: if first { now } else { now.plus(pause) },
+                retry_at: if first { now } else { now.plus_span(pause) },
             };
         }
 

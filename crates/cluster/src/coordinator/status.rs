@@ -1,7 +1,9 @@
 //! The state of the cluster, for `outrigger state` and `outrigger recover`.
 
+use std::time::Duration;
+
 use outrigger_net::ShardConfig;
-use outrigger_replica::{SlotNeed, slot_millis_left};
+use outrigger_replica::{SlotNeed, slot_time_left};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::{CATALOG, Coordinator};
@@ -229,7 +231,7 @@ impl Coordinator {
             let need = SlotNeed {
                 blocks_commits: replica.in_sync,
                 behind_bytes: lag_bytes,
-                away_micros: 0,
+                away: Duration::ZERO,
             };
 
             ReplicaState {
@@ -243,7 +245,8 @@ impl Coordinator {
                 commit: progress.commit,
                 applied: progress.applied,
                 lag_bytes,
-                slot_left_ms: slot_millis_left(&need, &budget, free_bytes_of(config.primary), rate),
+                slot_left_ms: slot_time_left(&need, &budget, free_bytes_of(config.primary), rate)
+                    .map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
                 free_bytes: free_bytes_of(instance),
                 usage: heartbeat_of(instance).map(|heartbeat| heartbeat.usage),
             }

@@ -5,6 +5,7 @@
 //! coordinator keeps reports only in memory until a configuration change records them.
 
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::{
@@ -21,15 +22,18 @@ use crate::failover::detect::DiskVerdict;
 
 /// A connection that delivers nothing for this long is abandoned. An idle coordinator sends a
 /// keepalive every second.
-const IDLE_TIMEOUT_MILLIS: u64 = 3_000;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for connecting to one address of a coordinator or its standby, and again for the TLS
 /// handshake: the host may be far away. The next address is tried long before that.
-const CONNECT_TIMEOUT_MILLIS: u64 = 3_000;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// When an address is given up in favour of another one. The coordinator keeps a connection to each
 /// instance and must answer on all of them. Half a second of silence and two round trips suffice if
 /// another address answers.
-const PATH_OPTIONS: PathOptions =
-    PathOptions { quiet_millis: 200, probe_timeout_millis: 300, retry_millis: 300 };
+const PATH_OPTIONS: PathOptions = PathOptions {
+    quiet: Duration::from_millis(200),
+    probe_timeout: Duration::from_millis(300),
+    retry_delay: Duration::from_millis(300),
+};
 
 /// The coordinator, as the configuration store of this instance.
 pub(crate) struct CoordinatorClient {
@@ -105,8 +109,8 @@ impl CoordinatorClient {
         // A coordinator that is cut off is abandoned long before TCP would notice, so that the
         // instance soon hears from the next one.
         let settings = TransportConfig {
-            idle_millis: IDLE_TIMEOUT_MILLIS,
-            connect_millis: CONNECT_TIMEOUT_MILLIS,
+            idle_timeout: IDLE_TIMEOUT,
+            connect_timeout: CONNECT_TIMEOUT,
             tls: tls.cloned(),
             path_failover: Some(PATH_OPTIONS),
             ..TransportConfig::default()
@@ -331,7 +335,7 @@ const fn switchover_request(
 ) -> SwitchoverRequest {
     SwitchoverRequest {
         to,
-        max_pause_millis,
+        max_pause: Duration::from_millis(max_pause_millis),
         epoch: envelope.epoch,
         version: envelope.version,
         coordinator_epoch: envelope.coordinator_epoch,

@@ -237,13 +237,11 @@ impl ResponderState {
             phase: status.map_or(InstancePhase::Recovering, phase),
             progress: status.map(replica_progress),
             oldest_write_micros: status.map(|status| {
-                status
-                    .unsynced_since_micros
-                    .map_or(0, |since| status.at_micros.saturating_sub(since))
+                status.unsynced_since.map_or(0, |since| status.taken_at.0.saturating_sub(since.0))
             }),
             stream_age_micros: status.and_then(|status| {
-                let heard = status.primary_heard_micros?;
-                Some(status.at_micros.saturating_sub(heard))
+                let heard = status.primary_heard_at?;
+                Some(status.taken_at.0.saturating_sub(heard.0))
             }),
             recovering_at: match status {
                 // Relaxed: the number is only displayed; nothing depends on its order.

@@ -49,10 +49,10 @@ impl Backoff {
         self.next = self.first;
     }
 
-    /// Returns the delay before retry number `attempt`, starting at 0, in microseconds. This is for
-    /// callers that count their attempts themselves.
+    /// Returns the delay before retry number `attempt`, starting at 0. This is for callers that
+    /// count their attempts themselves.
     #[must_use]
-    pub fn delay_micros(&self, attempt: u32) -> u64 {
+    pub fn delay(&self, attempt: u32) -> Duration {
         let mut delay = self.first;
         for _ in 0..attempt {
             let longer = self.grow(delay);
@@ -62,7 +62,7 @@ impl Backoff {
             delay = longer;
         }
 
-        u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)
+        delay
     }
 
     fn grow(&self, delay: Duration) -> Duration {
@@ -71,19 +71,20 @@ impl Backoff {
     }
 }
 
-/// Returns the delay before retry number `attempt`, starting at 0, in microseconds: 10 ms, doubling
-/// up to 1 s. `random` determines the upper half of it, so that peers of a failed host do not all
-/// return at once.
+/// Returns the delay before retry number `attempt`, starting at 0: 10 ms, doubling up to 1 s.
+/// `random` determines the upper half of it, so that peers of a failed host do not all return at
+/// once.
 ///
 /// ```
-/// use outrigger_net::backoff_micros;
-/// assert_eq!(backoff_micros(0, 0), 5_000);
-/// assert!((500_000..=1_000_000).contains(&backoff_micros(40, 12345)));
+/// use outrigger_net::redial_delay;
+/// assert_eq!(redial_delay(0, 0).as_millis(), 5);
+/// assert!((500..=1_000).contains(&redial_delay(40, 12345).as_millis()));
 /// ```
 #[must_use]
-pub fn backoff_micros(attempt: u32, random: u64) -> u64 {
-    let half = REDIAL.delay_micros(attempt) / 2;
-    half + random % (half + 1)
+pub fn redial_delay(attempt: u32, random: u64) -> Duration {
+    let half = REDIAL.delay(attempt) / 2;
+    let half_micros = u64::try_from(half.as_micros()).unwrap_or(u64::MAX);
+    half + Duration::from_micros(random % half_micros.saturating_add(1))
 }
 
 #[cfg(test)]
@@ -92,13 +93,14 @@ mod tests {
 
     #[test]
     fn waits_double_to_the_cap_and_jitter_by_half() {
-        for (attempt, full) in
+        for (attempt, full_micros) in
             [(0, 10_000), (1, 20_000), (6, 640_000), (7, 1_000_000), (u32::MAX, 1_000_000)]
         {
-            assert_eq!(backoff_micros(attempt, 0), full / 2);
-            assert_eq!(backoff_micros(attempt, full / 2), full);
+            let full = Duration::from_micros(full_micros);
+            assert_eq!(redial_delay(attempt, 0), full / 2);
+            assert_eq!(redial_delay(attempt, full_micros / 2), full);
             for random in [1, 77, 123_456_789, u64::MAX] {
-                assert!((full / 2..=full).contains(&backoff_micros(attempt, random)));
+                assert!((full / 2..=full).contains(&redial_delay(attempt, random)));
             }
         }
     }

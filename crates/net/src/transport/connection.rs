@@ -274,6 +274,6 @@ fn write_failed(source: io::Error) -> Error {
     Error::Io { doing: "writing", source }
 }
 
-pub(super) fn timed_out(what: &'static str, deadline: Duration) -> Error {
-    Error::TimedOut { what, millis: u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX) }
+pub(super) fn timed_out(what: &'static str, limit: Duration) -> Error {
+    Error::TimedOut { what, limit }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::admission::PeerClass;
 use super::connection::{Connection, Reader, Writer, timed_out};
@@ -30,9 +30,9 @@ const LINGER_BYTES: usize = 64 * 1024;
 /// Which side opened a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Side {
-    /// The peer opened it; its `Hello` must arrive within `handshake_millis`.
+    /// The peer opened it; its `Hello` must arrive within `handshake_timeout`.
     Accepted,
-    /// This side opened it and sends the `Hello`; the answer must arrive within `answer_millis`.
+    /// This side opened it and sends the `Hello`; the answer must arrive within `answer_timeout`.
     Dialled,
 }
 
@@ -87,8 +87,8 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
 ) -> ConnectionEnd {
     let mut closing = ClosedEventGuard { shared: &shared, on_event, error: None };
     on_event(PeerEvent::Connected { outbox: Outbox::new(Arc::clone(&shared)), remote, side });
-    let idle = Duration::from_millis(settings.idle_millis);
-    let stall = Duration::from_millis(settings.stall_millis);
+    let idle = settings.idle_timeout;
+    let stall = settings.stall_timeout;
     let Connection { mut reader, mut writer } = Connection::new(io, idle, stall);
     reader.last_received = shared.last_received.clone();
     reader.progress = Some(ProgressNotifier::new(&shared));
@@ -101,7 +101,7 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
             ended = &mut reading => ended.map(|()| ClosedBy::Peer),
             ended = &mut writing => match ended {
                 Ok(()) => Ok(ClosedBy::LocalSide),
-                Err(Error::TimedOut { what, millis }) => Err(Error::TimedOut { what, millis }),
+                Err(error @ Error::TimedOut { .. }) => Err(error),
                 Err(error) => {
                     // The peer's last message, such as a refusal, explains more than the broken
                     // pipe.
@@ -157,16 +157,16 @@ struct Task<'a, W> {
 impl<W: ConnectionObserver> Task<'_, W> {
     async fn read<R: AsyncRead + Unpin>(&self, reader: &mut Reader<R>) -> Result<(), Error> {
         let window = Arc::new(Semaphore::new(self.window_permits()));
-        let (what, since, millis) = match self.side {
+        let (what, since, deadline) = match self.side {
             Side::Accepted => {
-                ("the peer's greeting", self.shared.created_at, self.settings.handshake_millis)
+                ("the peer's greeting", self.shared.created_at, self.settings.handshake_timeout)
             }
             Side::Dialled => {
-                ("the peer's answer to the greeting", Instant::now(), self.settings.answer_millis)
+                ("the peer's answer to the greeting", Instant::now(), self.settings.answer_timeout)
             }
         };
-        let deadline = Duration::from_millis(millis);
-        let greeting = timeout_at(since + deadline, reader.next()).await;
+
+        let greeting = timeout(deadline.saturating_sub(since.elapsed()), reader.next()).await;
         let Some(frame) = greeting.map_err(|_| timed_out(what, deadline))?? else {
             return Ok(());
         };
@@ -186,7 +186,7 @@ impl<W: ConnectionObserver> Task<'_, W> {
         self.deliver(frame, &window).await;
 
         // Nothing more is read until the greeting was accepted.
-        let deadline = Duration::from_millis(self.settings.answer_millis);
+        let deadline = self.settings.answer_timeout;
         let limits = timeout(deadline, async {
             loop {
                 if let Some(limits) = self.shared.limits() {
@@ -240,7 +240,7 @@ impl<W: ConnectionObserver> Task<'_, W> {
     }
 
     async fn write<Io: AsyncWrite + Unpin>(&self, writer: &mut Writer<Io>) -> Result<(), Error> {
-        let keepalive = Duration::from_millis(self.settings.keepalive_millis);
+        let keepalive = self.settings.keepalive_interval;
         loop {
             let (mut batch, closing) = self.shared.take(BATCH_BYTES);
             if batch.pieces.is_empty() {

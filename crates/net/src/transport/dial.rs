@@ -21,7 +21,7 @@ use super::connection::timed_out;
 use super::connection_task::{ConnectionEnd, ConnectionObserver, Side, new_shared};
 use super::establish::establish_and_run;
 use super::path_failover::wait_for_path_failover;
-use super::{OnEvent, PeerEvent, TransportConfig, backoff_micros, first_success, happy_eyeballs};
+use super::{OnEvent, PeerEvent, TransportConfig, first_success, happy_eyeballs, redial_delay};
 use crate::error::Error;
 use crate::path_monitor::PathOptions;
 
@@ -162,7 +162,7 @@ impl DialTask {
     }
 
     async fn connect(&self, address: &str) -> Result<TcpStream, Error> {
-        let deadline = Duration::from_millis(self.settings.connect_millis);
+        let deadline = self.settings.connect_timeout;
         timeout(deadline, happy_eyeballs::connect(address, &self.settings.tcp))
             .await
             .map_err(|_| timed_out("connecting", deadline))?
@@ -173,16 +173,14 @@ impl DialTask {
 async fn back_off(failures: u32) {
     // Without randomness, the delay is the shortest one.
     let random = getrandom::u64().unwrap_or(0);
-    sleep(Duration::from_micros(backoff_micros(failures, random))).await;
+    sleep(redial_delay(failures, random)).await;
 }
 
 /// Extends the probe's deadline by two connect times: an answer takes one round trip, and the first
 /// one under TLS takes two. So a distant peer does not count as silent.
 fn extend_probe_timeout(path: PathOptions, connect_time: Duration) -> PathOptions {
-    let connect_millis = u64::try_from(connect_time.as_millis()).unwrap_or(u64::MAX);
-    let probe_timeout_millis =
-        path.probe_timeout_millis.saturating_add(connect_millis.saturating_mul(2));
-    PathOptions { probe_timeout_millis, ..path }
+    let probe_timeout = path.probe_timeout.saturating_add(connect_time.saturating_mul(2));
+    PathOptions { probe_timeout, ..path }
 }
 
 #[cfg(test)]
@@ -207,7 +205,10 @@ mod tests {
             }
         });
         // Only the very first attempt can reach the slow address, because it never times out.
-        let settings = TransportConfig { connect_millis: 3_600_000, ..TransportConfig::default() };
+        let settings = TransportConfig {
+            connect_timeout: Duration::from_secs(3_600),
+            ..TransportConfig::default()
+        };
         let _dialer =
             dial(vec![slow_address.clone(), refusing_address.clone()], settings, on_event);
 

@@ -61,11 +61,10 @@ async fn handshake_tls<W: ConnectionObserver>(
     use super::admission::PeerClass;
     use super::connection::timed_out;
 
-    let millis = match side {
-        Side::Accepted => settings.handshake_millis,
-        Side::Dialled => settings.connect_millis,
+    let deadline = match side {
+        Side::Accepted => settings.handshake_timeout,
+        Side::Dialled => settings.connect_timeout,
     };
-    let deadline = std::time::Duration::from_millis(millis);
     let handshake = async {
         match side {
             Side::Accepted => tls.accept(stream).await,

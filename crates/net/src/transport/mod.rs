@@ -9,7 +9,7 @@
 //! 3. Then frames are delivered as they arrive, until `Closed`, which is always the last event.
 //!
 //! A peer that has not sent its greeting uses less than 64 KiB of memory, and is dropped after
-//! `handshake_millis` at the latest. After the greeting, a peer uses at most its windows and one
+//! `handshake_timeout` at the latest. After the greeting, a peer uses at most its windows and one
 //! frame. Nothing is retried on a connection.
 //!
 //! With TLS (see [`TransportConfig`]), there is no event before both sides are authenticated. A
@@ -30,10 +30,11 @@ mod tcp;
 pub(crate) mod tls;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-pub use backoff::{Backoff, backoff_micros};
+pub use backoff::{Backoff, redial_delay};
 pub use connection::{Connection, Reader, Writer};
 pub use connection_task::{Side, run_connection};
 pub use dial::{Dialer, dial};
@@ -56,22 +57,21 @@ pub struct ConnectionId(pub u64);
 /// Deadlines, windows and limits of connections.
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
-    /// Time for the complete first frame of a connecting peer, in milliseconds. Default 5,000.
-    pub handshake_millis: u64,
-    /// Time for the answer to a `Hello`, on both sides, in milliseconds. A replica finishes its
-    /// disk writes and persists the epoch before it answers. Default 30,000.
-    pub answer_millis: u64,
-    /// Longest silence of an open connection, in milliseconds; then it is closed. Default 10,000.
-    pub idle_millis: u64,
-    /// Time without an outgoing frame after which a keepalive is sent, in milliseconds. Default
-    /// 1,000.
-    pub keepalive_millis: u64,
-    /// Longest time in which a write may make no progress, in milliseconds. Default 30,000.
-    pub stall_millis: u64,
-    /// Time for connecting, in milliseconds. Default 3,000.
-    pub connect_millis: u64,
+    /// Time for the complete first frame of a connecting peer. Default 5 s.
+    pub handshake_timeout: Duration,
+    /// Time for the answer to a `Hello`, on both sides. A replica finishes its disk writes and
+    /// persists the epoch before it answers. Default 30 s.
+    pub answer_timeout: Duration,
+    /// Longest silence of an open connection; then it is closed. Default 10 s.
+    pub idle_timeout: Duration,
+    /// Time without an outgoing frame after which a keepalive is sent. Default 1 s.
+    pub keepalive_interval: Duration,
+    /// Longest time in which a write may make no progress. Default 30 s.
+    pub stall_timeout: Duration,
+    /// Time for connecting. Default 3 s.
+    pub connect_timeout: Duration,
     /// For a [`Dialer`] with several addresses: when a silent connection fails over to another
-    /// address that answers. Default `None`: a silent connection is closed after `idle_millis`.
+    /// address that answers. Default `None`: a silent connection is closed after `idle_timeout`.
     pub path_failover: Option<PathOptions>,
     /// Options of TCP sockets.
     pub tcp: TcpOptions,
@@ -96,12 +96,12 @@ pub struct TransportConfig {
 impl Default for TransportConfig {
     fn default() -> Self {
         Self {
-            handshake_millis: 5_000,
-            answer_millis: 30_000,
-            idle_millis: 10_000,
-            keepalive_millis: 1_000,
-            stall_millis: 30_000,
-            connect_millis: 3_000,
+            handshake_timeout: Duration::from_secs(5),
+            answer_timeout: Duration::from_secs(30),
+            idle_timeout: Duration::from_secs(10),
+            keepalive_interval: Duration::from_secs(1),
+            stall_timeout: Duration::from_secs(30),
+            connect_timeout: Duration::from_secs(3),
             path_failover: None,
             tcp: TcpOptions::default(),
             send_window_bytes: 4 * 1024 * 1024,

@@ -31,7 +31,7 @@ impl Default for LastReceived {
 
 impl LastReceived {
     fn now(&self) -> Micros {
-        Micros(u64::try_from(self.created_at.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Micros::from_elapsed(self.created_at.elapsed())
     }
 
     /// Records that something has arrived.
@@ -72,7 +72,7 @@ pub(crate) async fn wait_for_path_failover(
 
         match path.next_action(last_received.now(), options) {
             PathAction::Wait(at) => {
-                sleep(Duration::from_micros(at.since(last_received.now()).max(1_000))).await
+                sleep(at.span_since(last_received.now()).max(Duration::from_millis(1))).await
             }
             PathAction::Probe => {
                 path.on_probe_sent(last_received.now());

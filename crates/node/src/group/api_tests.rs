@@ -62,7 +62,7 @@ fn replica(node: &Node<Journal>) -> Replica {
 }
 
 fn pause_apply(node: &Node<Journal>) {
-    replica(node).pause_apply(PauseAt::Here, 120_000);
+    replica(node).pause_apply(PauseAt::Here, Duration::from_secs(120));
 }
 
 async fn count(node: &Node<Journal>, level: ReadLevel) -> Result<usize, ErrorKind> {

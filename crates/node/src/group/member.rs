@@ -37,7 +37,7 @@ use crate::voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterEvent};
 /// asked for this long cannot be reached.
 const UNASKED_LIMIT: Duration = Duration::from_millis(1_300);
 /// Interval at which a primary shows the voters that it is alive.
-const ALIVE_MILLIS: u64 = 100;
+const ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause before a question to another node is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -88,14 +88,14 @@ impl Member {
         let listen = [config.listen_address().to_owned()];
         let mut options = locked.options(&listen, local.tls(), config.tcp);
         // No coordinator watches the disks of the mirrors, so their primary judges by progress.
-        options.core.replica_stall_millis = millis(config.settings.disk_probe_timeout);
+        options.core.replica_stall_timeout = config.settings.disk_probe_timeout;
         // A primary that has just taken over must not wait long for the one that it replaces.
-        options.core.startup_grace_millis = options.core.replica_grace_millis;
+        options.core.startup_grace = options.core.replica_grace;
         // Nobody counts the ticks of a node, and each one wakes it.
-        options.tick_millis = 500;
+        options.tick = Duration::from_millis(500);
         options.core.log.spare_segments = config.spare_segments();
         options.metrics = super::metrics::of_replica(locked.identity().cluster);
-        options.core.step_down_millis = Some(millis(config.takeover));
+        options.core.step_down_after = Some(config.takeover);
         options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
         let parts = ReplicaParts {
             options,
@@ -227,7 +227,7 @@ impl Member {
         let has_place = |config: &ShardConfig| config.replica(self.replica().instance()).is_some();
         // A replica that was just accepted may serve or follow before the voters tell this node.
         status.serving_epoch.is_some()
-            || status.primary_heard_micros.is_some()
+            || status.primary_heard_at.is_some()
             || (*self.membership.lock() != Some(Membership::Missing)
                 && status.config.as_ref().is_some_and(|config| has_place(config)))
     }
@@ -438,7 +438,7 @@ impl Member {
     fn show_rollback(&self, status: &Status) {
         let mut rollback = self.rollback.lock();
         if rollback.is_some() {
-            if status.serving_epoch.is_some() || status.primary_heard_micros.is_some() {
+            if status.serving_epoch.is_some() || status.primary_heard_at.is_some() {
                 *rollback = None;
             }
             self.local.set_waiting(rollback.clone());
@@ -514,8 +514,8 @@ fn voter_client(
     rollback: Arc<Mutex<Option<String>>>,
 ) -> Result<Arc<VoterClient>, Error> {
     let options = QuorumOptions {
-        watch_millis: ALIVE_MILLIS,
-        takeover_millis: Some(u32::try_from(millis(local.config.takeover)).unwrap_or(u32::MAX)),
+        watch_interval: ALIVE_INTERVAL,
+        takeover: Some(local.config.takeover),
         is_group: true,
         ..QuorumOptions::default()
     };

@@ -78,11 +78,10 @@ impl ReplicaSettings {
     #[doc(hidden)]
     #[must_use]
     pub fn slot_budget(&self) -> SlotBudget {
-        let max_age_millis =
-            if self.slot_max_age.is_zero() { u64::MAX } else { millis(self.slot_max_age) };
+        let max_age = if self.slot_max_age.is_zero() { None } else { Some(self.slot_max_age) };
         SlotBudget {
             max_bytes: self.slot_max_bytes,
-            max_age_millis,
+            max_age,
             min_free_bytes: self.slot_min_free_bytes,
             at_limit: self.slot_at_limit,
         }
@@ -92,7 +91,7 @@ impl ReplicaSettings {
         options.checkpoint_bytes = self.checkpoint_bytes;
         options.core.log.compress = self.compress;
         options.core.log.compress_level = self.compress_level.into();
-        options.core.replica_grace_millis = millis(self.replica_grace);
+        options.core.replica_grace = self.replica_grace;
         options.core.retain_bytes = self.retain_bytes;
         options.core.slots = self.slot_budget();
         options.net.max_clients = self.max_connections as usize;

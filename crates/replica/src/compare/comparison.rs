@@ -7,6 +7,8 @@
 //! - the stored bytes of every block that both have are the same,
 //! - the states at one LSN are the same.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use outrigger_wal::{Lsn, RunningHash};
 
@@ -21,7 +23,7 @@ use crate::transfer::{
 /// How long a store pauses at most, in case nobody takes its snapshot.
 const PAUSE_MILLIS: u32 = 2_000;
 /// Interval between two requests for a snapshot, while a store has not reached the LSN yet.
-const POLL_MILLIS: u64 = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How often the stores may miss their common LSN because one of them moved on.
 const MAX_MISSES: u32 = 20;
 
@@ -31,8 +33,8 @@ pub enum ComparisonAction {
     /// Send the requests, at most one to each replica, and pass the responses to
     /// [`Comparison::handle_responses`].
     Send([Option<TransferRequest>; 2]),
-    /// Wait for this number of milliseconds.
-    Wait(u64),
+    /// Wait for this long.
+    Wait(Duration),
     /// The comparison is complete.
     Done,
 }
@@ -155,7 +157,7 @@ impl Comparison {
     )]
     pub fn next(&mut self) -> ComparisonAction {
         if std::mem::take(&mut self.must_wait) {
-            return ComparisonAction::Wait(POLL_MILLIS);
+            return ComparisonAction::Wait(POLL_INTERVAL);
         }
 
         let both = |request: TransferRequest| [Some(request.clone()), Some(request)];

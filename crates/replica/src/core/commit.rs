@@ -4,6 +4,8 @@
 //! acknowledged in this epoch. Replicas that are joining count as well (S4). Every replica applies
 //! only committed records, and so does the primary.
 
+use std::time::Duration;
+
 use outrigger_wal::disk::{DiskOp, OpId};
 use outrigger_wal::{Fetch, Lsn};
 
@@ -43,30 +45,30 @@ impl ReplicaCore {
             self.commit = commit;
             self.log.set_commit(commit);
         }
-        self.notify_commit(self.options.commit_notice_micros, out);
+        self.notify_commit(self.options.commit_notice_delay, out);
     }
 
-    /// Announces the commit LSN to mirrors that have not learned it within `delay` microseconds.
-    pub(super) fn notify_commit(&mut self, delay: u64, out: &mut Vec<Action>) {
-        let quiet = self.options.keepalive_millis.saturating_mul(1000);
+    /// Announces the commit LSN to mirrors that have not learned it within `delay`.
+    pub(super) fn notify_commit(&mut self, delay: Duration, out: &mut Vec<Action>) {
+        let quiet = self.options.keepalive_interval;
         let mut output = self.output(out);
         if let Some(primary) = self.phase.primary_mut() {
             primary.peers.notify_commit(delay, quiet, &mut output);
         }
     }
 
-    /// Stops applying records beyond `at`, for `max_millis` or until [`ReplicaCore::resume_apply`].
+    /// Stops applying records beyond `at`, for `max_pause` or until [`ReplicaCore::resume_apply`].
     /// Returns the LSN at which the store stops.
     ///
     /// Commits continue. Writers that wait for [`SyncLevel::Applied`](super::SyncLevel::Applied)
     /// wait until applying resumes.
-    pub fn pause_apply(&mut self, at: PauseAt, max_millis: u64) -> Lsn {
+    pub fn pause_apply(&mut self, at: PauseAt, max_pause: Duration) -> Lsn {
         let at = match at {
             PauseAt::Here => Lsn::ZERO,
             PauseAt::End => self.log.end(),
             PauseAt::At(at) => at,
         };
-        self.apply_queue.pause(at, self.now.plus(max_millis.saturating_mul(1000)))
+        self.apply_queue.pause(at, self.now.plus_span(max_pause))
     }
 
     /// Ends the pause with the next step.

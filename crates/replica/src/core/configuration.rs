@@ -47,8 +47,8 @@ impl ReplicaCore {
 
         let stale = config.version < known.unwrap_or(self.control.version);
         if stale && self.rules.enforces(Rule::S0Version) {
-            // A delayed message with an older version must not release any waiting commit.
-            // A replica without a configuration asks again after `config_retry_millis`.
+            // A delayed message with an older version must not release any waiting commit. A
+            // replica without a configuration asks again after `config_retry_interval`.
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return;
         }
@@ -212,10 +212,9 @@ impl ReplicaCore {
             return;
         }
 
-        let limit = self.options.keepalive_millis.saturating_add(self.options.replica_grace_millis);
-        let was_silent = self
-            .primary_heard_at()
-            .is_some_and(|heard_at| self.now.since(heard_at) / 1000 >= limit);
+        let limit = self.options.keepalive_interval.saturating_add(self.options.replica_grace);
+        let was_silent =
+            self.primary_heard_at().is_some_and(|heard_at| self.now.has_elapsed(heard_at, limit));
 
         self.dismiss_primary(out);
         self.primary_marks.commit = self.commit;

@@ -88,8 +88,7 @@ impl ReplicaCore {
 
     /// Persists and reports the durable LSN at regular intervals.
     pub(super) fn poll_report(&mut self, out: &mut Vec<Action>) {
-        let interval = self.options.report_millis.saturating_mul(1000);
-        if self.now.since(self.reported_at) < interval {
+        if !self.now.has_elapsed(self.reported_at, self.options.report_interval) {
             return;
         }
 

@@ -8,6 +8,8 @@
 //! and closes its connections, which to the others is a crash: a higher epoch fences it (S0), and
 //! it serves again only in a new one.
 
+use std::time::Duration;
+
 use outrigger_wal::{Epoch, Lsn, Micros};
 
 use super::ReplicaCore;
@@ -16,7 +18,7 @@ use super::peers::Peer;
 use super::phase::Phase;
 
 /// A store that is busy with a snapshot may stall this many times longer than the limit.
-const BUSY_FACTOR: u64 = 64;
+const BUSY_FACTOR: u32 = 64;
 
 /// What a replica does in an epoch in which it is the recorded primary.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
@@ -54,12 +56,11 @@ pub(super) struct Stalls {
 struct Stall(Option<(Lsn, Micros)>);
 
 impl Stall {
-    /// Returns how long the stall has lasted, in milliseconds. Progress beyond `at` starts a new
-    /// one.
-    fn measure(&mut self, now: Micros, at: Lsn, is_stalled: bool) -> u64 {
+    /// Returns how long the stall has lasted. Progress beyond `at` starts a new one.
+    fn measure(&mut self, now: Micros, at: Lsn, is_stalled: bool) -> Duration {
         if !is_stalled {
             self.0 = None;
-            return 0;
+            return Duration::ZERO;
         }
 
         let since = match self.0 {
@@ -67,7 +68,7 @@ impl Stall {
             _ => now,
         };
         self.0 = Some((at, since));
-        now.since(since) / 1_000
+        now.span_since(since)
     }
 }
 
@@ -104,7 +105,7 @@ impl ReplicaCore {
     fn measure_stalls(&mut self) -> Option<&'static str> {
         let peers = if self.phase.has_stepped_down() { None } else { self.phase.peers() };
         let (Some(limit), Some(peers), Some(config)) =
-            (self.options.step_down_millis, peers, &self.config)
+            (self.options.step_down_after, peers, &self.config)
         else {
             self.stalls = Stalls::default();
             return None;

@@ -12,7 +12,7 @@ use outrigger_wal::{Epoch, Lsn, Micros};
 use super::ReplicaCore;
 use super::event::{Action, Event};
 use super::phase::Phase;
-use super::switchover::{MAX_PAUSE_MICROS, SwitchoverRequest};
+use super::switchover::{MAX_PAUSE, SwitchoverRequest};
 use crate::rules::Rule;
 
 /// Epoch that was ended by force and has no known successor yet.
@@ -70,8 +70,8 @@ impl ReplicaCore {
         self.control.stepped_down_epoch = request.epoch;
 
         let generation = self.control_writer.persist();
-        let micros = request.max_pause_millis.saturating_mul(1000).min(MAX_PAUSE_MICROS);
-        let until = self.now.plus(micros.saturating_mul(2));
+        let max_pause = request.max_pause.min(MAX_PAUSE);
+        let until = self.now.plus_span(max_pause.saturating_mul(2));
 
         // Everything that this epoch took over counts as committed, even if it was not committed in
         // it. An earlier primary that was suspended may still receive the acknowledgements for it,

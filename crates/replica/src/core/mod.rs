@@ -75,6 +75,7 @@ mod switchover;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use outrigger_net::{Envelope, History, Message, RefusalReason, SessionId, ShardConfig};
 use outrigger_wal::disk::{DiskError, DiskOutput, OpId};
@@ -92,7 +93,7 @@ pub use options::CoreOptions;
 pub use peers::{StreamState, StreamStatus};
 pub use phase::Role;
 pub use slots::{
-    AtLimit, Growth, Limit, SlotBudget, SlotNeed, SlotStatus, millis_left as slot_millis_left,
+    AtLimit, Growth, Limit, SlotBudget, SlotNeed, SlotStatus, time_left as slot_time_left,
 };
 pub use switchover::SwitchoverRequest;
 
@@ -219,7 +220,7 @@ impl ReplicaCore {
             rules,
             random: fastrand::Rng::with_seed(seed),
             now,
-            startup_grace_until: now.plus(options.startup_grace_millis.saturating_mul(1000)),
+            startup_grace_until: now.plus_span(options.startup_grace),
             wall_micros: 0,
             control_writer,
             log_generation: 0,
@@ -328,7 +329,7 @@ impl ReplicaCore {
         let mut report = None;
         let mut log = None;
         if !self.is_truncating() {
-            report = Some(self.reported_at.plus(self.options.report_millis.saturating_mul(1000)));
+            report = Some(self.reported_at.plus_span(self.options.report_interval));
             log = self.log.deadline();
             if log.is_some() && self.are_writes_paused() {
                 log = None;
@@ -336,9 +337,9 @@ impl ReplicaCore {
         }
 
         let config_retry = match self.phase {
-            Phase::Waiting | Phase::ProposingEpoch(_) => self
-                .config_requested_at
-                .map(|at| at.plus(self.options.config_retry_millis.saturating_mul(1000))),
+            Phase::Waiting | Phase::ProposingEpoch(_) => {
+                self.config_requested_at.map(|at| at.plus_span(self.options.config_retry_interval))
+            }
             _ => None,
         };
         let phase = self.phase.deadline(self.now, self.config.as_deref(), &self.options);
@@ -461,7 +462,7 @@ impl ReplicaCore {
 
     fn on_close(&mut self, out: &mut Vec<Action>) {
         // Announce the last commit LSN while the connections still exist.
-        self.notify_commit(0, out);
+        self.notify_commit(Duration::ZERO, out);
         self.step_down("the replica is shutting down", out);
         // Further blocks from the primary would keep the disk busy.
         self.dismiss_primary(out);

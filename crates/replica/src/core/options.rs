@@ -2,6 +2,8 @@
 //!
 //! The defaults suit a 10 Gbit/s network.
 
+use std::time::Duration;
+
 use outrigger_wal::LogOptions;
 
 use super::slots::SlotBudget;
@@ -13,33 +15,30 @@ pub struct CoreOptions {
     /// The log's options. The in-memory tail defaults to 32 MiB here, so that a mirror within its
     /// window is served from memory.
     pub log: LogOptions,
-    /// How long a disconnected replica stays in the in-sync set before the primary removes it (S2),
-    /// in milliseconds. Default 200.
-    pub replica_grace_millis: u64,
-    /// Minimum grace period after a restart of the primary, in milliseconds, for replicas that have
-    /// not connected since. They may have been started together with the primary. Default 3,000.
-    pub startup_grace_millis: u64,
-    /// After this silence a connection counts as lost, in milliseconds. Default 500.
-    pub silence_millis: u64,
+    /// How long a disconnected replica stays in the in-sync set before the primary removes it (S2).
+    /// Default 200 ms.
+    pub replica_grace: Duration,
+    /// Minimum grace period after a restart of the primary, for replicas that have not connected
+    /// since. They may have been started together with the primary. Default 3 s.
+    pub startup_grace: Duration,
+    /// After this silence a connection counts as lost. Default 500 ms.
+    pub silence_timeout: Duration,
     /// How long a replica may leave a keepalive request unanswered before the primary tries its
-    /// other addresses, in milliseconds. The request is sent after `keepalive_millis` of silence.
-    /// Default 200.
-    pub path_timeout_millis: u64,
-    /// How long an in-sync replica may stay connected without acknowledging anything new, in
-    /// milliseconds. Then its connection is closed, and it leaves the in-sync set unless it catches
-    /// up. Default 5,000.
-    pub replica_stall_millis: u64,
-    /// Interval of messages on an otherwise quiet connection, in milliseconds. Default 100.
-    pub keepalive_millis: u64,
-    /// Maximum delay until mirrors learn a new commit LSN that no block carries, in microseconds.
-    /// Default 1,000.
-    pub commit_notice_micros: u64,
-    /// How long to wait for an answer of the configuration store before asking again, in
-    /// milliseconds. Default 200.
-    pub config_retry_millis: u64,
-    /// Interval at which the replica persists and reports its durable LSN if nothing else does, in
-    /// milliseconds. Default 1,000.
-    pub report_millis: u64,
+    /// other addresses. The request is sent after `keepalive_interval` of silence. Default 200 ms.
+    pub path_timeout: Duration,
+    /// How long an in-sync replica may stay connected without acknowledging anything new. Then its
+    /// connection is closed, and it leaves the in-sync set unless it catches up. Default 5 s.
+    pub replica_stall_timeout: Duration,
+    /// Interval of messages on an otherwise quiet connection. Default 100 ms.
+    pub keepalive_interval: Duration,
+    /// Maximum delay until mirrors learn a new commit LSN that no block carries. Default 1 ms.
+    pub commit_notice_delay: Duration,
+    /// How long to wait for an answer of the configuration store before asking again. Default 200
+    /// ms.
+    pub config_retry_interval: Duration,
+    /// Interval at which the replica persists and reports its durable LSN if nothing else does.
+    /// Default 1 s.
+    pub report_interval: Duration,
     /// Maximum lag of a replica that begins to join the in-sync set (S4), in bytes of log space.
     /// The lag is the distance of its durable LSN from the end of the log. Default 1 MiB.
     pub join_lag_bytes: u64,
@@ -57,21 +56,15 @@ pub struct CoreOptions {
     /// Maximum stored bytes queued for the store. Default 2 MiB.
     pub apply_bytes: u64,
     /// How long a mirror may delay commits that enough other replicas hold already, before the
-    /// primary removes it from an in-sync set whose floor is at least 2, in milliseconds. Shorter
-    /// delays add up if each exceeds a tenth of this. Default 100.
-    pub replica_lag_millis: u64,
+    /// primary removes it from an in-sync set whose floor is at least 2. Shorter delays add up if
+    /// each exceeds a tenth of this. Default 100 ms.
+    pub replica_lag: Duration,
     /// How much less than its primary an in-sync mirror may have applied, in bytes of log space.
     /// Beyond that it leaves the set, or writes wait if the floor forbids that. Default: no limit.
     pub max_apply_lag_bytes: u64,
     /// How long a primary may be unable to work while a mirror could take over, before it steps
-    /// down, in milliseconds. Default `None`: a coordinator judges the primary.
-    pub step_down_millis: Option<u64>,
-}
-
-impl CoreOptions {
-    pub(super) const fn replica_lag_micros(&self) -> u64 {
-        self.replica_lag_millis.saturating_mul(1000)
-    }
+    /// down. Default `None`: a coordinator judges the primary.
+    pub step_down_after: Option<Duration>,
 }
 
 impl Default for CoreOptions {
@@ -80,24 +73,24 @@ impl Default for CoreOptions {
         log.tail_bytes = 32 << 20;
         Self {
             log,
-            replica_grace_millis: 200,
-            startup_grace_millis: 3_000,
-            silence_millis: 500,
-            path_timeout_millis: 200,
-            replica_stall_millis: 5_000,
-            keepalive_millis: 100,
-            commit_notice_micros: 1_000,
-            config_retry_millis: 200,
-            report_millis: 1_000,
+            replica_grace: Duration::from_millis(200),
+            startup_grace: Duration::from_secs(3),
+            silence_timeout: Duration::from_millis(500),
+            path_timeout: Duration::from_millis(200),
+            replica_stall_timeout: Duration::from_secs(5),
+            keepalive_interval: Duration::from_millis(100),
+            commit_notice_delay: Duration::from_millis(1),
+            config_retry_interval: Duration::from_millis(200),
+            report_interval: Duration::from_secs(1),
             join_lag_bytes: 1 << 20,
             window_bytes: 24 << 20,
             retain_bytes: 1 << 30,
             max_backup_retain_bytes: 64 << 30,
             slots: SlotBudget::default(),
             apply_bytes: 2 << 20,
-            replica_lag_millis: 100,
+            replica_lag: Duration::from_millis(100),
             max_apply_lag_bytes: u64::MAX,
-            step_down_millis: None,
+            step_down_after: None,
         }
     }
 }

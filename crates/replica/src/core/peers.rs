@@ -24,6 +24,7 @@ mod progress;
 mod status;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_net::{
     History, Message, PathMonitor, ReplicaInfo, Sender, SenderStage, SessionId, ShardConfig,
@@ -345,12 +346,12 @@ impl ConnectedPeer {
         output.send(self.link, self.session, message);
     }
 
-    /// Announces the commit LSN, unless the replica has learned it within `delay` microseconds or a
-    /// message within `quiet` microseconds. Returns whether a message was sent.
+    /// Announces the commit LSN, unless the replica has learned it within `delay` or a message
+    /// within `quiet`. Returns whether a message was sent.
     pub(super) fn notify_commit(
         &mut self,
-        delay: u64,
-        quiet: u64,
+        delay: Duration,
+        quiet: Duration,
         output: &mut Output<'_>,
     ) -> bool {
         let Output { now, commit, retain_from, .. } = *output;

@@ -151,9 +151,10 @@ impl Phase {
                 let peers = &primary.peers;
                 let has_stepped_down = primary.has_stepped_down();
                 let connections = peers.deadline(now, config, options, has_stepped_down);
-                let switchover = primary.switchover.as_ref().and_then(|switchover| {
-                    switchover.deadline(peers, options.commit_notice_micros)
-                });
+                let switchover = primary
+                    .switchover
+                    .as_ref()
+                    .and_then(|switchover| switchover.deadline(peers, options.commit_notice_delay));
                 [connections, switchover].into_iter().flatten().min()
             }
             _ => None,

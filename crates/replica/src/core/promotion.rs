@@ -21,9 +21,9 @@ use crate::rules::Rule;
 impl ReplicaCore {
     /// Takes the next step towards becoming primary, if this replica is on that way.
     pub(super) fn poll_promotion(&mut self, out: &mut Vec<Action>) {
-        let retry_micros = self.options.config_retry_millis.saturating_mul(1000);
+        let retry_interval = self.options.config_retry_interval;
         let is_request_due = self.pending_configs.is_empty()
-            && self.config_requested_at.is_none_or(|at| self.now.since(at) >= retry_micros);
+            && self.config_requested_at.is_none_or(|at| self.now.has_elapsed(at, retry_interval));
 
         match &self.phase {
             Phase::Waiting if is_request_due => {

@@ -5,6 +5,7 @@
 //! budget limits it, so that an absent mirror cannot fill the primary's disk.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_net::{SenderStage, ShardConfig};
 use outrigger_wal::{InstanceId, Log, Lsn, Micros};
@@ -15,9 +16,9 @@ use super::peers::{ConnectedPeer, Peer, Peers};
 use crate::control::ControlFile;
 
 /// Interval between checks. Slots are also checked whenever the log has grown by a segment.
-const CHECK_MICROS: u64 = 50_000;
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Time over which the log's growth is measured.
-const MEASURE_MICROS: u64 = 1_000_000;
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits of the log retained for replicas that commits do not wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,9 +26,9 @@ pub struct SlotBudget {
     /// Maximum distance of the replica from the end of the log, in bytes of log space. Default 64
     /// GiB.
     pub max_bytes: u64,
-    /// Maximum time since the replica last streamed, or since this process started, in
-    /// milliseconds. Default: unlimited.
-    pub max_age_millis: u64,
+    /// Maximum time since the replica last streamed, or since this process started. Default `None`:
+    /// unlimited.
+    pub max_age: Option<Duration>,
     /// Free space on the log's disk, in bytes, below which only needed log is retained, and none
     /// for absent replicas. Default 1 GiB.
     pub min_free_bytes: u64,
@@ -39,7 +40,7 @@ impl Default for SlotBudget {
     fn default() -> Self {
         Self {
             max_bytes: 64 << 30,
-            max_age_millis: u64::MAX,
+            max_age: None,
             min_free_bytes: 1 << 30,
             at_limit: AtLimit::Drop,
         }
@@ -65,7 +66,7 @@ pub enum Limit {
     /// [`SlotBudget::max_bytes`].
     #[error("the replica is too far behind")]
     Lag,
-    /// [`SlotBudget::max_age_millis`].
+    /// [`SlotBudget::max_age`].
     #[error("the replica has been away for too long")]
     Age,
 }
@@ -77,14 +78,14 @@ pub struct SlotNeed {
     pub blocks_commits: bool,
     /// Distance from the end of the log, in bytes of log space.
     pub behind_bytes: u64,
-    /// Time since it last streamed, in microseconds.
-    pub away_micros: u64,
+    /// Time since it last streamed.
+    pub away: Duration,
 }
 
 /// Returns the limit that a slot exceeds, if any. `free_bytes` is the free space on the log's disk,
 /// if known.
 #[must_use]
-pub(crate) const fn exceeded_limit(
+pub(crate) fn exceeded_limit(
     need: &SlotNeed,
     budget: &SlotBudget,
     segment_bytes: u64,
@@ -103,33 +104,33 @@ pub(crate) const fn exceeded_limit(
         return Some(Limit::Lag);
     }
 
-    if need.away_micros >= budget.max_age_millis.saturating_mul(1000) {
+    if budget.max_age.is_some_and(|max_age| need.away >= max_age) {
         return Some(Limit::Age);
     }
     None
 }
 
-/// Returns the time until a slot exceeds a limit at this growth rate, in milliseconds. `None`: no
-/// limit is in sight.
+/// Returns the time until a slot exceeds a limit at this growth rate. `None`: no limit is in sight.
 #[must_use]
-pub fn millis_left(
+pub fn time_left(
     need: &SlotNeed,
     budget: &SlotBudget,
     free_bytes: Option<u64>,
     bytes_per_second: u64,
-) -> Option<u64> {
+) -> Option<Duration> {
     if need.blocks_commits {
         return None;
     }
 
-    let millis_to_grow = |bytes: u64| bytes.saturating_mul(1000).checked_div(bytes_per_second);
-    let bytes = millis_to_grow(budget.max_bytes.saturating_sub(need.behind_bytes));
+    let time_to_grow = |bytes: u64| {
+        bytes.saturating_mul(1000).checked_div(bytes_per_second).map(Duration::from_millis)
+    };
+    let bytes = time_to_grow(budget.max_bytes.saturating_sub(need.behind_bytes));
     let disk_space =
-        free_bytes.and_then(|free| millis_to_grow(free.saturating_sub(budget.min_free_bytes)));
-    let age = if budget.max_age_millis < u64::MAX && need.away_micros > 0 {
-        Some(budget.max_age_millis.saturating_sub(need.away_micros / 1000))
-    } else {
-        None
+        free_bytes.and_then(|free| time_to_grow(free.saturating_sub(budget.min_free_bytes)));
+    let age = match budget.max_age {
+        Some(max_age) if !need.away.is_zero() => Some(max_age.saturating_sub(need.away)),
+        _ => None,
     };
 
     [bytes, disk_space, age].into_iter().flatten().min()
@@ -150,11 +151,12 @@ impl Growth {
             return;
         };
 
-        let micros = now.since(at);
-        if micros < MEASURE_MICROS {
+        let elapsed = now.span_since(at);
+        if elapsed < MEASURE_INTERVAL {
             return;
         }
 
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         let grown = end.since(before).saturating_mul(1_000_000).checked_div(micros);
         // The previous rate has a weight of three quarters, so that a short pause or burst hardly
         // changes the forecast.
@@ -175,9 +177,8 @@ impl Growth {
 pub struct SlotStatus {
     /// Distance of the replica from the end of the log, in bytes of log space.
     pub behind_bytes: u64,
-    /// Time until a limit is exceeded at the current growth rate, in milliseconds. `None`: no limit
-    /// is in sight.
-    pub left_millis: Option<u64>,
+    /// Time until a limit is exceeded at the current growth rate. `None`: no limit is in sight.
+    pub time_left: Option<Duration>,
     /// The exceeded limit, if log is no longer retained for the replica.
     pub dropped: Option<Limit>,
 }
@@ -318,7 +319,7 @@ impl Slots {
         SlotNeed {
             blocks_commits: in_sync || peer.is_some_and(Peer::is_joining),
             behind_bytes: end.since(observed.max(recorded_need(control, replica))),
-            away_micros: now.since(since),
+            away: now.span_since(since),
         }
     }
 
@@ -337,7 +338,7 @@ impl Slots {
         let end = log.end();
         let segment_bytes = log.segment_bytes();
         let mut dropped_links = Vec::new();
-        if now.since(checked_at) < CHECK_MICROS && end.since(checked_end) < segment_bytes {
+        if now.span_since(checked_at) < CHECK_INTERVAL && end.since(checked_end) < segment_bytes {
             return dropped_links;
         }
 
@@ -416,11 +417,11 @@ impl Slots {
         let need = self.need(replica, in_sync, Some(peer), control, now, end);
         let dropped = self.dropped.get(&replica).copied();
         let rate = self.growth.bytes_per_second();
-        let left_millis = match dropped {
+        let time_left = match dropped {
             Some(_) => None,
-            None => millis_left(&need, &self.budget, self.free_bytes, rate),
+            None => time_left(&need, &self.budget, self.free_bytes, rate),
         };
-        SlotStatus { behind_bytes: need.behind_bytes, left_millis, dropped }
+        SlotStatus { behind_bytes: need.behind_bytes, time_left, dropped }
     }
 }
 
@@ -437,13 +438,13 @@ mod tests {
     const SEGMENT: u64 = 1 << 20;
     const BUDGET: SlotBudget = SlotBudget {
         max_bytes: 100 << 20,
-        max_age_millis: 60_000,
+        max_age: Some(Duration::from_secs(60)),
         min_free_bytes: 1 << 30,
         at_limit: AtLimit::Drop,
     };
     const PLENTY: Option<u64> = Some(1 << 40);
     const OUT: SlotNeed =
-        SlotNeed { blocks_commits: false, behind_bytes: 50 << 20, away_micros: 1_000_000 };
+        SlotNeed { blocks_commits: false, behind_bytes: 50 << 20, away: Duration::from_secs(1) };
 
     #[test]
     fn log_is_retained_within_the_budget_for_a_replica_that_is_away() {
@@ -453,7 +454,7 @@ mod tests {
 
     #[test]
     fn log_for_a_replica_that_blocks_commits_is_always_retained() {
-        let need = SlotNeed { blocks_commits: true, behind_bytes: u64::MAX, away_micros: u64::MAX };
+        let need = SlotNeed { blocks_commits: true, behind_bytes: u64::MAX, away: Duration::MAX };
         assert_eq!(exceeded_limit(&need, &BUDGET, SEGMENT, Some(0)), None);
     }
 
@@ -479,19 +480,30 @@ mod tests {
 
     #[test]
     fn a_replica_away_for_too_long_loses_its_slot() {
-        let need = SlotNeed { away_micros: 60_000_000, ..OUT };
+        let need = SlotNeed { away: Duration::from_secs(60), ..OUT };
         assert_eq!(exceeded_limit(&need, &BUDGET, SEGMENT, PLENTY), Some(Limit::Age));
     }
 
     #[test]
     fn the_time_left_is_that_of_the_nearest_limit() {
-        let budget = SlotBudget { max_age_millis: u64::MAX, ..BUDGET };
-        let left = |budget: &SlotBudget, free, rate| millis_left(&OUT, budget, free, rate);
-        assert_eq!(left(&budget, PLENTY, 10 << 20), Some(5_000), "50 MiB at 10 MiB a second");
-        assert_eq!(left(&budget, Some((1 << 30) + (20 << 20)), 10 << 20), Some(2_000));
-        assert_eq!(left(&BUDGET, PLENTY, 1 << 10), Some(59_000), "it has been away for a second");
+        let budget = SlotBudget { max_age: None, ..BUDGET };
+        let left = |budget: &SlotBudget, free, rate| time_left(&OUT, budget, free, rate);
+        assert_eq!(
+            left(&budget, PLENTY, 10 << 20),
+            Some(Duration::from_secs(5)),
+            "50 MiB at 10 MiB a second"
+        );
+        assert_eq!(
+            left(&budget, Some((1 << 30) + (20 << 20)), 10 << 20),
+            Some(Duration::from_secs(2))
+        );
+        assert_eq!(
+            left(&BUDGET, PLENTY, 1 << 10),
+            Some(Duration::from_secs(59)),
+            "it has been away for a second"
+        );
         assert_eq!(left(&budget, PLENTY, 0), None, "nothing is written");
-        assert_eq!(millis_left(&SlotNeed { blocks_commits: true, ..OUT }, &BUDGET, None, 1), None);
+        assert_eq!(time_left(&SlotNeed { blocks_commits: true, ..OUT }, &BUDGET, None, 1), None);
     }
 
     #[test]

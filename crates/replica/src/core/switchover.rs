@@ -8,6 +8,8 @@
 //! a new epoch. Once the end is announced, nothing is sealed, committed or served in that epoch,
 //! whatever crashes.
 
+use std::time::Duration;
+
 use outrigger_net::{ConfigVersion, Envelope, Message, ShardConfig};
 use outrigger_wal::{Epoch, InstanceId, Micros};
 
@@ -17,8 +19,8 @@ use super::peers::{ConnectedPeer, Peer, Peers};
 use super::phase::Phase;
 use crate::rules::Rule;
 
-/// LIMIT: the longest pause of writes, in microseconds, whatever the request allows.
-pub(super) const MAX_PAUSE_MICROS: u64 = 60_000_000;
+/// LIMIT: the longest pause of writes, whatever the request allows.
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// Request for a switchover (S9), or for a forced step-down in favour of a replica that may lack
 /// commits (S10).
@@ -26,9 +28,9 @@ pub(super) const MAX_PAUSE_MICROS: u64 = 60_000_000;
 pub struct SwitchoverRequest {
     /// The replica that takes over. For a switchover it must be an in-sync mirror.
     pub to: InstanceId,
-    /// Maximum pause of writes in milliseconds, at most one minute. If the switchover takes longer,
-    /// it is abandoned and the primary continues.
-    pub max_pause_millis: u64,
+    /// Maximum pause of writes, at most one minute. If the switchover takes longer, it is abandoned
+    /// and the primary continues.
+    pub max_pause: Duration,
     /// The epoch that is to end. No other epoch is affected.
     pub epoch: Epoch,
     /// The configuration version that the request is based on. If it is not the current one, the
@@ -43,11 +45,11 @@ impl SwitchoverRequest {
     pub(super) const fn from_mirror(
         envelope: &Envelope,
         to: InstanceId,
-        max_pause_millis: u64,
+        timeout_millis: u64,
     ) -> Self {
         Self {
             to,
-            max_pause_millis,
+            max_pause: Duration::from_millis(timeout_millis),
             epoch: envelope.epoch,
             version: envelope.version,
             coordinator_epoch: envelope.coordinator_epoch,
@@ -82,7 +84,7 @@ impl Requesters {
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Switchover {
     to: InstanceId,
-    max_pause_micros: u64,
+    max_pause: Duration,
     requesters: Requesters,
     stage: SwitchoverStage,
 }
@@ -110,13 +112,13 @@ impl Switchover {
     }
 
     /// Returns when the switchover must be continued. The successor is asked for its progress every
-    /// `notice_micros`.
-    pub(super) fn deadline(&self, peers: &Peers, notice_micros: u64) -> Option<Micros> {
+    /// `notice_delay`.
+    pub(super) fn deadline(&self, peers: &Peers, notice_delay: Duration) -> Option<Micros> {
         match self.stage {
             SwitchoverStage::Frozen(until) => {
                 let successor = peers.get(self.to).and_then(Peer::connection);
                 let asked_at = successor.map(ConnectedPeer::last_sent_at);
-                Some(asked_at.map_or(until, |at| at.plus(notice_micros).min(until)))
+                Some(asked_at.map_or(until, |at| at.plus_span(notice_delay).min(until)))
             }
             SwitchoverStage::SteppingDown(_) => None,
             SwitchoverStage::SteppedDown(until) => Some(until),
@@ -179,8 +181,8 @@ impl ReplicaCore {
         check_current(request, self.control.epoch, self.config.as_deref())?;
         let stream = self.phase.stream().filter(|stream| stream.is_following(self.control.epoch));
         let stream = stream.ok_or("the primary does not stream to this replica")?;
-        let SwitchoverRequest { to, max_pause_millis: timeout_millis, .. } = request;
-        stream.send(Message::Switchover { to, timeout_millis }, &mut self.output(out));
+        let timeout_millis = u64::try_from(request.max_pause.as_millis()).unwrap_or(u64::MAX);
+        stream.send(Message::Switchover { to: request.to, timeout_millis }, &mut self.output(out));
         Ok(())
     }
 
@@ -232,14 +234,13 @@ impl ReplicaCore {
         }
 
         check_successor(request.to, self.config.as_deref(), self.phase.peers())?;
-        let max_pause_micros = request.max_pause_millis.saturating_mul(1000).min(MAX_PAUSE_MICROS);
+        let max_pause = request.max_pause.min(MAX_PAUSE);
         if let Some(primary) = self.phase.primary_mut() {
             if let Some(active) = &primary.switchover {
                 return Err(format!("a switchover to instance {} is already under way", active.to));
             }
-            let stage = SwitchoverStage::Frozen(self.now.plus(max_pause_micros));
-            primary.switchover =
-                Some(Switchover { to: request.to, max_pause_micros, requesters, stage });
+            let stage = SwitchoverStage::Frozen(self.now.plus_span(max_pause));
+            primary.switchover = Some(Switchover { to: request.to, max_pause, requesters, stage });
         }
 
         self.log.freeze();
@@ -268,7 +269,7 @@ impl ReplicaCore {
                 } else {
                     // Ask the mirror to report its applied LSN. Otherwise it would do so only with
                     // its next acknowledgement.
-                    let delay = self.options.commit_notice_micros;
+                    let delay = self.options.commit_notice_delay;
                     let mut output = self.output(out);
                     if let Some(connection) =
                         self.phase.peers_mut().and_then(|peers| peers.connected(to))
@@ -280,7 +281,7 @@ impl ReplicaCore {
             SwitchoverStage::SteppingDown(generation)
                 if self.control_writer.is_persisted(generation) =>
             {
-                let until = self.now.plus(switchover.max_pause_micros.saturating_mul(2));
+                let until = self.now.plus_span(switchover.max_pause.saturating_mul(2));
                 switchover.stage = SwitchoverStage::SteppedDown(until);
                 let requesters = switchover.requesters;
                 let epoch = self.control.epoch;

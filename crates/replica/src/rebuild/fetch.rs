@@ -5,6 +5,7 @@
 //! data.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_wal::Micros;
@@ -24,13 +25,13 @@ use crate::transfer::{RangeDigest, TransferRequest};
 const MAX_RANGE_BYTES: u64 = 64 << 20;
 /// Interval between two updates of the progress in the directory. Each update is synced, and the
 /// transfer waits for it.
-const PROGRESS_MICROS: u64 = 1_000_000;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RebuildTarget {
-    /// Returns the request that [`RebuildTarget::next`] will make `ahead` requests after the current one,
-    /// if all responses are as expected. A caller that sends requests ahead does not wait for a
-    /// round trip between two ranges. Ignore the response to a request that `next` does not make
-    /// after all.
+    /// Returns the request that [`RebuildTarget::next`] will make `ahead` requests after the
+    /// current one, if all responses are as expected. A caller that sends requests ahead does not
+    /// wait for a round trip between two ranges. Ignore the response to a request that `next` does
+    /// not make after all.
     #[must_use]
     pub fn prefetch_request(&self, ahead: usize) -> Option<TransferRequest> {
         let session = self.session.as_ref()?.info.session;
@@ -236,7 +237,7 @@ impl RebuildTarget {
         if !*last {
             self.phase = Phase::List(window.saturating_add(1));
             // This makes the progress visible to other processes.
-            if now.since(self.last_progress_write) < PROGRESS_MICROS {
+            if now.span_since(self.last_progress_write) < PROGRESS_INTERVAL {
                 return Ok(());
             }
             self.last_progress_write = now;

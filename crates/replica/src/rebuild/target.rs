@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::rpc::Encoding;
@@ -29,9 +30,9 @@ use crate::transfer::{
 };
 
 /// Delay before the next attempt after a temporary refusal or a broken connection.
-const RETRY_MICROS: u64 = 300_000;
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Interval between two checks of a full disk.
-const FULL_DISK_POLL_MICROS: u64 = 2_000_000;
+const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of failed verifications after which the rebuild ends.
 const MAX_MISMATCHES: u32 = 5;
 
@@ -312,8 +313,8 @@ impl RebuildTarget {
         self.received_bytes = self.received_bytes.saturating_add(bytes);
         if let Some(rate) = self.plan.bytes_per_second {
             let micros = u128::from(bytes).saturating_mul(1_000_000) / u128::from(rate.max(1));
-            let micros = u64::try_from(micros).unwrap_or(u64::MAX);
-            self.not_before = self.not_before.max(now).plus(micros);
+            let pause = Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX));
+            self.not_before = self.not_before.max(now).plus_span(pause);
         }
 
         let response = TransferResponse::decode(&body)?;
@@ -395,7 +396,7 @@ impl RebuildTarget {
     /// rebuild can continue without its response.
     pub fn connection_lost(&mut self, now: Micros) {
         self.after_release();
-        self.not_before = self.not_before.max(now.plus(RETRY_MICROS));
+        self.not_before = self.not_before.max(now.plus_span(RETRY_DELAY));
     }
 
     #[must_use]
@@ -429,7 +430,7 @@ impl RebuildTarget {
     }
 
     fn retry_later(&mut self, now: Micros, reason: String) {
-        self.not_before = self.not_before.max(now.plus(RETRY_MICROS));
+        self.not_before = self.not_before.max(now.plus_span(RETRY_DELAY));
         self.waiting_for = Some(reason);
     }
 
@@ -459,7 +460,7 @@ impl RebuildTarget {
                  {free}; free some space"
             );
             self.retry_later(now, reason);
-            self.not_before = now.plus(FULL_DISK_POLL_MICROS);
+            self.not_before = now.plus_span(FULL_DISK_POLL_INTERVAL);
             return Ok(());
         }
 

@@ -262,7 +262,7 @@ impl Connections {
         let weak = Arc::downgrade(shared);
         let settings = self.settings.clone();
         self.handle.spawn(async move {
-            let timeout = Duration::from_millis(settings.connect_millis);
+            let timeout = settings.connect_timeout;
             if let Ok((stream, address)) =
                 connect_to_any_with(&settings.tcp, &addresses, timeout).await
             {

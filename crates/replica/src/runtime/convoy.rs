@@ -7,12 +7,13 @@
 //! write that may never come, and a lone writer is never held.
 
 use std::task::Waker;
+use std::time::Duration;
 
 use outrigger_wal::{Lsn, Micros};
 
 /// How long after a block was sealed the next one may still be held. Beyond that, overlapping the
 /// blocks gains more, and a writer that is not polled must not stop the others.
-const MAX_HOLD_MICROS: u64 = 2_000;
+const MAX_HOLD: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 pub(super) struct Convoy {
@@ -73,7 +74,7 @@ impl Convoy {
         if sealed > self.sealed {
             self.holding_after = std::mem::replace(&mut self.sealed, sealed);
             self.holding = self.unsealed.extract_if(.., |end| *end <= sealed).count();
-            self.deadline = if self.holding > 0 { Some(now.plus(MAX_HOLD_MICROS)) } else { None };
+            self.deadline = if self.holding > 0 { Some(now.plus_span(MAX_HOLD)) } else { None };
             self.starter = None;
         }
         self.deadline
@@ -93,7 +94,7 @@ mod tests {
         let mut convoy = Convoy::default();
         convoy.join(Lsn(1));
         assert!(convoy.should_start(Lsn(1), Waker::noop()));
-        assert_eq!(convoy.after_step(Micros(0), Lsn(10)), Some(Micros(MAX_HOLD_MICROS)));
+        assert_eq!(convoy.after_step(Micros(0), Lsn(10)), Some(Micros::from_elapsed(MAX_HOLD)));
 
         convoy.join(Lsn(2));
         convoy.join(Lsn(11));
@@ -112,7 +113,7 @@ mod tests {
     #[test]
     fn a_writer_that_never_resumes_delays_only_one_block() {
         let mut convoy = held();
-        let now = Micros(MAX_HOLD_MICROS);
+        let now = Micros::from_elapsed(MAX_HOLD);
         assert!(!convoy.before_step(now));
         convoy.after_step(now, Lsn(20));
         convoy.leave(Lsn(11));

@@ -33,7 +33,7 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>) -> std::io::Result<()> {
                 labels.push(Label::new("replica", stream.replica.to_string()));
                 let behind = number(stream.slot.behind_bytes);
                 gauge!("outrigger_slot_behind_bytes", labels.iter()).set(behind);
-                let left = stream.slot.left_millis.map_or(f64::INFINITY, |left| number(left) / 1e3);
+                let left = stream.slot.time_left.map_or(f64::INFINITY, |left| left.as_secs_f64());
                 gauge!("outrigger_slot_left_seconds", labels).set(left);
             }
 

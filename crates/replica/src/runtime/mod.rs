@@ -39,7 +39,7 @@ use ::metrics::{Label, counter};
 use driver::Shared;
 use outrigger_net::{ConfigVersion, RebuildRisk, ShardConfig, TransportConfig};
 use outrigger_wal::disk::{DirLock, DiskError, InlineDisk, MethodConstraints, WriteMethod};
-use outrigger_wal::{Epoch, InstanceId, Lsn, SavedRange};
+use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, SavedRange};
 
 use crate::control::{ControlFile, Identity};
 use crate::core::{
@@ -80,9 +80,9 @@ pub struct ReplicaOptions {
     /// Log space after which the store writes a checkpoint, in bytes. A restart replays about this
     /// much. Default 64 MiB.
     pub checkpoint_bytes: u64,
-    /// Maximum time between two steps of the core, in milliseconds. [`Status::ticks`] rises at this
-    /// rate. Default 100.
-    pub tick_millis: u64,
+    /// Maximum time between two steps of the core. [`Status::ticks`] rises at this rate. Default
+    /// 100 ms.
+    pub tick: Duration,
     /// The cause, if the store is known to be corrupt. The replica then follows no primary, reports
     /// that it needs a base backup, and becomes primary only if no other replica can. Default: the
     /// store is intact.
@@ -113,7 +113,7 @@ impl ReplicaOptions {
             disk_threads: 3,
             disk: MethodConstraints::default(),
             checkpoint_bytes: 64 << 20,
-            tick_millis: 100,
+            tick: Duration::from_millis(100),
             store_corruption: None,
             recovery_progress: None,
             is_archived: false,
@@ -145,17 +145,17 @@ pub struct Status {
     /// Durable writes to the log since it was opened or last truncated. Each one contains one or
     /// more blocks.
     pub writes: u64,
-    /// Time of this status, in microseconds since the replica was opened.
-    pub at_micros: u64,
+    /// Time of this status, on a clock that started when the replica was opened.
+    pub taken_at: Micros,
     /// Rises at least ten times a second by default, as long as the network thread runs and the
     /// core is stepped. If it stops, the process hangs.
     pub ticks: u64,
-    /// Since when part of the log is waiting to become durable, on the clock of `at_micros`.
-    /// `None`: all of it is durable.
-    pub unsynced_since_micros: Option<u64>,
-    /// When a mirror last received something from its primary, on the clock of `at_micros`. `None`:
+    /// Since when part of the log is waiting to become durable, on the clock of `taken_at`. `None`:
+    /// all of it is durable.
+    pub unsynced_since: Option<Micros>,
+    /// When a mirror last received something from its primary, on the clock of `taken_at`. `None`:
     /// no primary streams to it.
-    pub primary_heard_micros: Option<u64>,
+    pub primary_heard_at: Option<Micros>,
     /// The mirror with the most connections lost without progress, and their number. Only on a
     /// primary.
     pub flapping: Option<(InstanceId, u32)>,
@@ -351,7 +351,7 @@ impl Replica {
     ///
     /// Records that are written together share a block of at least 4 KiB. The record is written and
     /// replicated when someone waits for it, when the [`PendingCommit`] is dropped, or when its
-    /// block is full. This happens within [`ReplicaOptions::tick_millis`] at the latest.
+    /// block is full. This happens within [`ReplicaOptions::tick`] at the latest.
     pub fn append(&self, record: impl AsRef<[u8]>) -> Result<PendingCommit, ReplicaError> {
         self.append_batch_in(None, &[record.as_ref()])
     }
@@ -544,7 +544,7 @@ impl Replica {
     }
 
     /// Reports a fault that only the host can see, or its end. A primary steps down for it as
-    /// [`CoreOptions::step_down_millis`] describes.
+    /// [`CoreOptions::step_down_after`] describes.
     pub fn set_host_fault(&self, fault: Option<HostFault>) {
         self.shared.push(Input::HostFault(fault));
     }
@@ -565,11 +565,11 @@ impl Replica {
         self.shared.links.count_sent(replica, bytes);
     }
 
-    /// Stops applying records beyond `at`, for `max_millis` or until [`Replica::resume_apply`].
+    /// Stops applying records beyond `at`, for `max_pause` or until [`Replica::resume_apply`].
     /// Returns the LSN at which the store stops. This makes the states of two replicas comparable
     /// at one LSN.
-    pub fn pause_apply(&self, at: PauseAt, max_millis: u64) -> Lsn {
-        self.shared.pause_apply(at, max_millis)
+    pub fn pause_apply(&self, at: PauseAt, max_pause: Duration) -> Lsn {
+        self.shared.pause_apply(at, max_pause)
     }
 
     /// Resumes applying records.

@@ -241,7 +241,7 @@ pub(super) fn open(
         applier,
         lock,
         applied,
-        Duration::from_millis(options.tick_millis.max(1)),
+        options.tick.max(Duration::from_millis(1)),
         options.metrics,
     ));
 

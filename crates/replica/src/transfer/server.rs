@@ -8,6 +8,7 @@
 //! can take any time. The connection's keepalives reveal a client that has gone.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_net::ConnectionId;
 use outrigger_wal::{InstanceId, Lsn, Micros};
@@ -29,9 +30,9 @@ const MAX_BACKUPS: usize = 2;
 /// Snapshots for comparisons. Nobody releases them, so a further one displaces the most idle.
 const MAX_COMPARISONS: usize = 4;
 /// How long a snapshot outlives its connection, so that the client can continue on another one.
-const RECONNECT_MICROS: u64 = 60_000_000;
+const RECONNECT_TIME: Duration = Duration::from_secs(60);
 /// How long the log is retained for a replica that has its base backup and has disconnected.
-const LOG_RETENTION_MICROS: u64 = 1_800_000_000;
+const LOG_RETENTION: Duration = Duration::from_secs(1_800);
 /// Approximate size of a window of a base backup, in bytes. The next one is prepared in advance.
 const WINDOW_BYTES: u64 = 4 << 20;
 const MIN_CHUNK_BYTES: u64 = 4096;
@@ -119,7 +120,8 @@ impl TransferServer {
             source.count_sent(target, bytes);
             if let Some(micros) = bytes.saturating_mul(1_000_000).checked_div(self.bytes_per_second)
             {
-                self.next_response_at = self.next_response_at.max(now).plus(micros);
+                self.next_response_at =
+                    self.next_response_at.max(now).plus_span(Duration::from_micros(micros));
             }
         }
         response
@@ -145,9 +147,8 @@ impl TransferServer {
         self.sessions.retain(|_, session| {
             let Client::GoneSince(closed_at) = session.client else { return true };
 
-            let limit =
-                if session.ranges.is_some() { RECONNECT_MICROS } else { LOG_RETENTION_MICROS };
-            let is_alive = now.since(closed_at) < limit;
+            let limit = if session.ranges.is_some() { RECONNECT_TIME } else { LOG_RETENTION };
+            let is_alive = now.span_since(closed_at) < limit;
             if !is_alive && let Some(target) = session.target {
                 tracing::info!(%target, "a base backup has expired; its log is no longer retained");
                 source.retain_log(target, None);
@@ -193,7 +194,8 @@ impl TransferServer {
                 read_blocks(source, range)
             }
             TransferRequest::PauseApply { at, max_millis } => {
-                TransferResponse::ApplyPaused(source.pause_apply(at, max_millis.into()))
+                let max_pause = Duration::from_millis(max_millis.into());
+                TransferResponse::ApplyPaused(source.pause_apply(at, max_pause))
             }
             TransferRequest::TakeSnapshot(at) => self.open_comparison(arrival, source, at)?,
             TransferRequest::OpenBackup(params) => self.open_backup(arrival, source, &params)?,

@@ -1,6 +1,7 @@
 //! What the service needs of the replica that it reads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_wal::disk::{DiskError, DiskExt, FileId, InlineDisk};
@@ -28,9 +29,9 @@ pub trait TransferSource: LogSource {
     /// Returns the corrupt ranges of the log that are not repaired yet.
     fn corrupt_ranges(&self) -> Vec<UnrepairedRange>;
 
-    /// Pauses the store until [`Self::resume_apply`], or for at most `millis` milliseconds. Returns
-    /// the LSN at which it pauses.
-    fn pause_apply(&mut self, at: PauseAt, millis: u64) -> Lsn;
+    /// Pauses the store until [`Self::resume_apply`], or for at most `max_pause`. Returns the LSN
+    /// at which it pauses.
+    fn pause_apply(&mut self, at: PauseAt, max_pause: Duration) -> Lsn;
 
     /// Ends the pause of the store.
     fn resume_apply(&mut self);
@@ -98,8 +99,8 @@ impl TransferSource for ReplicaSource {
         self.replica.corrupt_ranges()
     }
 
-    fn pause_apply(&mut self, at: PauseAt, millis: u64) -> Lsn {
-        self.replica.pause_apply(at, millis)
+    fn pause_apply(&mut self, at: PauseAt, max_pause: Duration) -> Lsn {
+        self.replica.pause_apply(at, max_pause)
     }
 
     fn resume_apply(&mut self) {

@@ -1,5 +1,7 @@
 //! Inputs, actions, events and options of the [`QuorumClient`](super::QuorumClient).
 
+use std::time::Duration;
+
 use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_wal::{Epoch, InstanceId};
 
@@ -13,37 +15,37 @@ use crate::config::register::{DurableReport, Initiator};
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct QuorumOptions {
     /// Time after which a request is resent to voters that have not replied; default 200 ms.
-    pub resend_millis: u64,
+    pub resend_interval: Duration,
     /// Time to wait for a majority; default 3 s. An activation fails then; a start reports the
     /// missing voters and continues. A start or takeover whose voters were too slow to save it gets
     /// twice the time for its next round, up to eight times this.
-    pub quorum_timeout_millis: u64,
+    pub quorum_timeout: Duration,
     /// Interval at which a coordinator asks the voters whether it was deposed, and tells them its
     /// commit LSN; default 1 s.
-    pub watch_millis: u64,
+    pub watch_interval: Duration,
     /// Delay before a preempted candidate tries again, randomized to one to two times this; default
     /// 50 ms.
-    pub back_off_millis: u64,
+    pub back_off: Duration,
     /// Maximum attempts of an activation against a competing candidate; default 5.
     pub max_attempts: u32,
     /// Silence of a primary after which an in-sync replica takes over by itself, if a majority of
     /// the voters does not hear the primary either; default `None`: only an operator activates a
     /// replica.
-    pub takeover_millis: Option<u32>,
+    pub takeover: Option<Duration>,
     /// Whether a primary that cannot work gives way, and mirrors take over in the order of their
-    /// progress, as the nodes of a group do. It needs `takeover_millis`; default `false`.
+    /// progress, as the nodes of a group do. It needs `takeover`; default `false`.
     pub is_group: bool,
 }
 
 impl Default for QuorumOptions {
     fn default() -> Self {
         Self {
-            resend_millis: 200,
-            quorum_timeout_millis: 3000,
-            watch_millis: 1000,
-            back_off_millis: 50,
+            resend_interval: Duration::from_millis(200),
+            quorum_timeout: Duration::from_secs(3),
+            watch_interval: Duration::from_secs(1),
+            back_off: Duration::from_millis(50),
             max_attempts: 5,
-            takeover_millis: None,
+            takeover: None,
             is_group: false,
         }
     }
@@ -77,9 +79,9 @@ pub enum Input {
         /// Accepts fewer voters than a majority, and a replica that is not known to be in sync.
         force: bool,
     },
-    /// How long the process's own replica has not heard its primary, in milliseconds; `None` if
-    /// it has no other primary.
-    PrimarySilence(Option<u32>),
+    /// How long the process's own replica has not heard its primary; `None` if it has no other
+    /// primary.
+    PrimarySilence(Option<Duration>),
     /// The primary has ended its epoch in favour of the process's own replica (S9).
     PrimarySteppedDown,
     /// A voter has replied.

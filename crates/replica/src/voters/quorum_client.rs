@@ -7,7 +7,7 @@
 //! - The replica learns only recorded configurations.
 //! - A process starts as coordinator only if it is the primary of the newest value. Otherwise an
 //!   operator activates it, or it takes over because a majority does not hear the primary
-//!   ([`QuorumOptions::takeover_millis`]).
+//!   ([`QuorumOptions::takeover`]).
 //! - Only the process that has recorded an epoch can record changes in it. So the replica is never
 //!   promoted in an epoch that the proposer does not hold, and a proposer that has lost its epoch
 //!   keeps asking until it has a new one or knows its successor.
@@ -15,6 +15,7 @@
 //! - Time decides only when to retry, when to report a timeout, and when to give way.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Micros};
@@ -68,14 +69,17 @@ enum Hearing {
     Epoch(u64),
 }
 
-/// Limit of the factor by which slow voters prolong [`QuorumOptions::quorum_timeout_millis`].
-const MAX_TIMEOUT_FACTOR: u64 = 8;
+/// Limit of the factor by which slow voters prolong [`QuorumOptions::quorum_timeout`].
+const MAX_TIMEOUT_FACTOR: u32 = 8;
 /// Longest pause between two polls of the voters, before its random part.
-const MAX_POLL_PAUSE_MILLIS: u64 = 100;
-const MIN_POLL_PAUSE_MICROS: u64 = 5_000;
+const MAX_POLL_PAUSE: Duration = Duration::from_millis(100);
+const MIN_POLL_PAUSE: Duration = Duration::from_millis(5);
 /// A candidate that gives way leaves its rival this many times the duration of the failed round.
 /// That round took two round trips, and the voters hear the rival again within about four.
-const GIVE_WAY_ROUNDS: u64 = 3;
+const GIVE_WAY_ROUNDS: u32 = 3;
+/// The longest silence that a voter can report. It also stands for a closed connection, so it
+/// counts as too long under any limit.
+const MAX_SILENCE: Duration = Duration::from_millis(u32::MAX as u64);
 /// Id of an activation that no operator has requested.
 const TAKEOVER_OP: u64 = u64::MAX;
 
@@ -101,11 +105,11 @@ pub struct QuorumClient {
     requested_at: Micros,
     goal_since: Micros,
     /// Doubles whenever a start or takeover times out while voters save it.
-    timeout_factor: u64,
+    timeout_factor: u32,
     pub(super) retry_at: Option<Micros>,
     watched_at: Micros,
     /// How long the process's own replica has not heard its primary.
-    primary_silence: Option<u32>,
+    primary_silence: Option<Duration>,
     /// The answers to the current poll.
     heard: BTreeMap<VoterId, Hearing>,
     /// When the voters may be polled again.
@@ -176,7 +180,7 @@ impl QuorumClient {
             Input::Activate { op, force } => self.activate(op, force, &mut proposer_actions, out),
             Input::PrimarySilence(silence) => self.primary_silence = silence,
             Input::PrimarySteppedDown => {
-                if self.options.takeover_millis.is_some()
+                if self.options.takeover.is_some()
                     && self.goal.is_passive()
                     && self.proposer.recorded().is_none()
                 {
@@ -209,13 +213,12 @@ impl QuorumClient {
         let resend = self
             .proposer
             .is_waiting()
-            .then(|| self.after(self.requested_at, self.options.resend_millis));
-        let timeout =
-            (self.goal != Goal::Idle).then(|| self.after(self.goal_since, self.timeout_millis()));
+            .then(|| self.requested_at.plus_span(self.options.resend_interval));
+        let timeout = (self.goal != Goal::Idle).then(|| self.goal_since.plus_span(self.timeout()));
         let watch = self
             .proposer
             .recorded()
-            .map(|_| self.after(self.watched_at, self.options.watch_millis));
+            .map(|_| self.watched_at.plus_span(self.options.watch_interval));
         [resend, timeout, watch, self.retry_at, self.next_read_without_epoch()]
             .into_iter()
             .flatten()
@@ -259,10 +262,11 @@ impl QuorumClient {
         }
 
         if let PaxosReply::Current { promised, .. } = &reply.reply
-            && self.options.takeover_millis.is_some()
+            && self.options.takeover.is_some()
             && self.proposer.awaits(reply.op)
         {
-            let hearing = if self.is_too_long(reply.primary_silence_millis) {
+            let silence = Duration::from_millis(reply.primary_silence_millis.into());
+            let hearing = if self.is_too_long(silence) {
                 Hearing::Silence
             } else {
                 Hearing::Epoch(promised.number)
@@ -532,7 +536,7 @@ impl QuorumClient {
             && self.proposer.recorded().is_none()
             && self.last_notified.as_ref().is_some_and(is_primary)
             && self.rules.enforces(Rule::S8OwnEpoch);
-        has_lost_epoch.then(|| self.after(self.goal_since, self.options.resend_millis))
+        has_lost_epoch.then(|| self.goal_since.plus_span(self.options.resend_interval))
     }
 
     /// Logs the evidence once, because the replica keeps trying.
@@ -600,8 +604,7 @@ impl QuorumClient {
             }
         }
 
-        let back_off = self.options.back_off_millis.saturating_mul(1000);
-        self.retry_at = Some(self.after_random_pause(back_off));
+        self.retry_at = Some(self.after_random_pause(self.options.back_off));
     }
 
     /// Leaves the next attempt to a rival. The wait follows the duration of the failed round,
@@ -609,11 +612,12 @@ impl QuorumClient {
     ///
     /// Polls continue meanwhile, since they tell the voters that this candidate has given up.
     fn give_way(&mut self) {
-        let longest_round = self.options.quorum_timeout_millis.saturating_mul(1000);
-        let round = self.now.since(self.goal_since).min(longest_round);
-        let takeover = u64::from(self.options.takeover_millis.unwrap_or(0)) * 1000;
+        let longest_round = self.options.quorum_timeout;
+        let round = self.now.span_since(self.goal_since).min(longest_round);
+        let takeover = self.options.takeover.unwrap_or_default();
 
-        self.give_way_until = self.now.plus(takeover).plus(round.saturating_mul(GIVE_WAY_ROUNDS));
+        self.give_way_until =
+            self.now.plus_span(takeover).plus_span(round.saturating_mul(GIVE_WAY_ROUNDS));
     }
 
     fn tick(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
@@ -622,7 +626,7 @@ impl QuorumClient {
         }
 
         if self.proposer.is_waiting()
-            && self.has_elapsed(self.requested_at, self.options.resend_millis)
+            && self.has_elapsed(self.requested_at, self.options.resend_interval)
         {
             self.requested_at = self.now;
             // While a value is undecided, a read would wait for the voter of a silent primary.
@@ -633,13 +637,13 @@ impl QuorumClient {
         }
 
         if self.proposer.recorded().is_some()
-            && self.has_elapsed(self.watched_at, self.options.watch_millis)
+            && self.has_elapsed(self.watched_at, self.options.watch_interval)
         {
             self.watched_at = self.now;
             self.proposer.watch(self.is_at_work(), proposer_actions);
         }
 
-        if self.goal != Goal::Idle && self.has_elapsed(self.goal_since, self.timeout_millis()) {
+        if self.goal != Goal::Idle && self.has_elapsed(self.goal_since, self.timeout()) {
             self.on_quorum_timeout(proposer_actions, out);
         }
         if self.next_read_without_epoch().is_some_and(|due| due <= self.now) {
@@ -649,12 +653,12 @@ impl QuorumClient {
 
     /// Returns the time limit of the current goal. A round starts over after it, so a fixed limit
     /// would never let one finish on voters whose disks are slower than that.
-    fn timeout_millis(&self) -> u64 {
+    fn timeout(&self) -> Duration {
         let is_operator_waiting =
             matches!(self.goal, Goal::Activate { op, .. } if op != TAKEOVER_OP);
         let is_prolonged = self.proposer.is_writing() && !is_operator_waiting;
         let factor = if is_prolonged { self.timeout_factor } else { 1 };
-        self.options.quorum_timeout_millis.saturating_mul(factor)
+        self.options.quorum_timeout.saturating_mul(factor)
     }
 
     fn on_quorum_timeout(
@@ -709,7 +713,7 @@ impl QuorumClient {
         };
 
         matches!(position.fitness, Fitness::Working(_) | Fitness::Blocked(_))
-            || !self.has_elapsed(succession.elected_at, self.options.quorum_timeout_millis)
+            || !self.has_elapsed(succession.elected_at, self.options.quorum_timeout)
     }
 
     /// Lets go of an epoch in which the replica has stepped down, or in which it needs a change
@@ -717,15 +721,14 @@ impl QuorumClient {
     /// that still hear this primary would keep a majority from replacing it.
     fn consider_step_down(&mut self, out: &mut Vec<Action>) {
         let Some(succession) = &mut self.succession else { return };
-        let Some(takeover) = self.options.takeover_millis else { return };
+        let Some(takeover) = self.options.takeover else { return };
         let Some(position) = self.proposer.position() else { return };
 
-        let takeover = u64::from(takeover) * 1_000;
         let held_epoch = self.proposer.recorded().map(|config| config.epoch);
 
         // Voters that are slow to save a change answer nobody meanwhile, so each step-down allows
         // them more time, until the replica works again.
-        let patience = takeover * succession.patience_factor(position.fitness);
+        let patience = takeover.saturating_mul(succession.patience_factor(position.fitness));
         let epoch = match position.fitness {
             Fitness::SteppedDown(epoch) if held_epoch == Some(epoch) => {
                 succession.hold_off(self.now, takeover);
@@ -733,7 +736,7 @@ impl QuorumClient {
             }
             Fitness::Blocked(epoch)
                 if !self.proposer.is_forced()
-                    && self.now.since(succession.elected_at) >= patience
+                    && self.now.span_since(succession.elected_at) >= patience
                     && !self.proposer.is_majority(&succession.answering(self.now, patience)) =>
             {
                 epoch
@@ -750,9 +753,9 @@ impl QuorumClient {
 
     /// Polls the voters if the process's own replica has not heard its primary for too long.
     fn consider_takeover(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
-        let Some(limit) = self.options.takeover_millis else { return };
+        let Some(limit) = self.options.takeover else { return };
         let is_silent = self.primary_silence.is_some_and(|silence| self.is_too_long(silence));
-        let mut pause = u64::from(limit).min(MAX_POLL_PAUSE_MILLIS).saturating_mul(1000);
+        let mut pause = limit.min(MAX_POLL_PAUSE);
         if let (Some(succession), Some(config)) = (&mut self.succession, &self.last_notified) {
             let unapplied = self.proposer.position().map_or(0, |position| position.unapplied_bytes);
             let waited = succession.orphaned_for(self.now, is_silent);
@@ -762,7 +765,7 @@ impl QuorumClient {
 
             // The voters miss the primary at nearly the same time, so an early poll is soon
             // repeated.
-            pause = pause.min(waited / 4 + MIN_POLL_PAUSE_MICROS);
+            pause = pause.min(waited / 4 + MIN_POLL_PAUSE);
         }
 
         if is_silent
@@ -800,8 +803,8 @@ impl QuorumClient {
         self.addresses(voter).first().cloned().unwrap_or_else(|| voter.to_string())
     }
 
-    fn is_too_long(&self, silence_millis: u32) -> bool {
-        self.options.takeover_millis.is_some_and(|limit| silence_millis >= limit)
+    fn is_too_long(&self, silence: Duration) -> bool {
+        self.options.takeover.is_some_and(|limit| silence >= limit.min(MAX_SILENCE))
     }
 
     /// Stops waiting once every voter has either replied or is unreachable.
@@ -816,19 +819,16 @@ impl QuorumClient {
         out.push(Action::Recorded { config });
     }
 
-    fn has_elapsed(&self, since: Micros, millis: u64) -> bool {
-        self.after(since, millis) <= self.now
+    fn has_elapsed(&self, since: Micros, span: Duration) -> bool {
+        since.plus_span(span) <= self.now
     }
 
-    const fn after(&self, since: Micros, millis: u64) -> Micros {
-        since.plus(millis.saturating_mul(1000))
-    }
-
-    /// Returns a time that is one to two times `pause_micros` from now.
-    fn after_random_pause(&mut self, pause_micros: u64) -> Micros {
+    /// Returns a time that is one to two times `pause` from now.
+    fn after_random_pause(&mut self, pause: Duration) -> Micros {
         let random = u64::try_from(self.next_random() >> 64).unwrap_or_default();
-        let jitter = random % pause_micros.max(1);
-        self.now.plus(pause_micros.saturating_add(jitter))
+        let pause_micros = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
+        let jitter = Duration::from_micros(random % pause_micros.max(1));
+        self.now.plus_span(pause.saturating_add(jitter))
     }
 
     fn next_random(&mut self) -> u128 {

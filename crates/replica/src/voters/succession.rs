@@ -4,6 +4,7 @@
 //! serves.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, Micros, PAGE_BYTES};
@@ -13,12 +14,12 @@ use crate::core::Fitness;
 
 /// A mirror waits this long for each one before it in the configuration. That is about the time in
 /// which the voters hear of a candidate, so that two of them rarely compete.
-const RANK_MICROS: u64 = 25_000;
+const DELAY_PER_RANK: Duration = Duration::from_millis(25);
 /// A mirror waits this long for each doubling of the log that it has yet to apply.
-const BACKLOG_MICROS: u64 = 40_000;
+const DELAY_PER_DOUBLING: Duration = Duration::from_millis(40);
 /// A primary that could not work leaves the others this many takeover times. After that it is
 /// better than none, because its successor may have failed too.
-const HOLD_OFF_FACTOR: u64 = 4;
+const HOLD_OFF_FACTOR: u32 = 4;
 /// How often a primary's wait for a majority can double.
 const MAX_DOUBLINGS: u32 = 5;
 
@@ -39,23 +40,23 @@ impl Succession {
         self.answered_at.insert(voter, now);
     }
 
-    /// Returns the voters that have answered within this time.
-    pub(super) fn answering(&self, now: Micros, micros: u64) -> BTreeSet<VoterId> {
+    /// Returns the voters that have answered within the last `span`.
+    pub(super) fn answering(&self, now: Micros, span: Duration) -> BTreeSet<VoterId> {
         let recent =
-            self.answered_at.iter().filter(|(_, answered_at)| now.since(**answered_at) < micros);
+            self.answered_at.iter().filter(|(_, answered_at)| now.span_since(**answered_at) < span);
         recent.map(|(voter, _)| *voter).collect()
     }
 
     /// Returns for how many takeover times a primary waits for a majority.
-    pub(super) fn patience_factor(&mut self, fitness: Fitness) -> u64 {
+    pub(super) fn patience_factor(&mut self, fitness: Fitness) -> u32 {
         if matches!(fitness, Fitness::Working(_)) {
             self.step_downs = 0;
         }
         1 << self.step_downs.min(MAX_DOUBLINGS)
     }
 
-    pub(super) const fn hold_off(&mut self, now: Micros, takeover_micros: u64) {
-        self.hold_off_until = now.plus(takeover_micros.saturating_mul(HOLD_OFF_FACTOR));
+    pub(super) const fn hold_off(&mut self, now: Micros, takeover: Duration) {
+        self.hold_off_until = now.plus_span(takeover.saturating_mul(HOLD_OFF_FACTOR));
     }
 
     /// Returns whether this process leaves the next epoch to the others.
@@ -63,22 +64,27 @@ impl Succession {
         now < self.hold_off_until
     }
 
-    /// Returns for how many microseconds the primary has counted as lost.
-    pub(super) fn orphaned_for(&mut self, now: Micros, is_primary_lost: bool) -> u64 {
+    /// Returns for how long the primary has counted as lost.
+    pub(super) fn orphaned_for(&mut self, now: Micros, is_primary_lost: bool) -> Duration {
         if !is_primary_lost {
             self.orphaned_at = None;
-            return 0;
+            return Duration::ZERO;
         }
-        now.since(*self.orphaned_at.get_or_insert(now))
+        now.span_since(*self.orphaned_at.get_or_insert(now))
     }
 }
 
-/// Returns how many microseconds the mirror `me` leaves to better candidates. A new primary serves
-/// only when it has applied its whole log, so the one with the least left goes first. No mirror
-/// needs to hear from another one for that.
-pub(super) fn takeover_delay(config: &ShardConfig, me: InstanceId, unapplied_bytes: u64) -> u64 {
+/// Returns how long the mirror `me` leaves to better candidates. A new primary serves only when it
+/// has applied its whole log, so the one with the least left goes first. No mirror needs to hear
+/// from another one for that.
+pub(super) fn takeover_delay(
+    config: &ShardConfig,
+    me: InstanceId,
+    unapplied_bytes: u64,
+) -> Duration {
     let mirrors = config.in_sync_set().filter(|instance| *instance != config.primary);
-    let rank = mirrors.take_while(|instance| *instance != me).count() as u64;
+    let rank = mirrors.take_while(|instance| *instance != me).count();
+    let rank = u32::try_from(rank).unwrap_or(u32::MAX);
     let doublings = (unapplied_bytes.div_ceil(PAGE_BYTES) + 1).ilog2();
-    rank * RANK_MICROS + u64::from(doublings) * BACKLOG_MICROS
+    DELAY_PER_RANK * rank + DELAY_PER_DOUBLING * doublings
 }

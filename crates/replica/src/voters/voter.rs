@@ -2,6 +2,8 @@
 //!
 //! Time is an argument, so production and the simulators make the same decisions.
 
+use std::time::Duration;
+
 use outrigger_wal::{DurableMark, InstanceId, Micros};
 
 use super::acceptor::Acceptor;
@@ -10,10 +12,10 @@ use super::message::{PaxosReply, PaxosRequest, VoterReply, VoterRequest};
 use crate::config::ConfigError;
 
 /// Shortest pause between a save and the next save of the commit LSN alone.
-const COMMIT_SAVE_PAUSE_MICROS: u64 = 1_000_000;
+const COMMIT_SAVE_PAUSE: Duration = Duration::from_secs(1);
 /// On a slow disk that pause is this multiple of the last save's duration. A voter answers nobody
 /// while it saves, so it must not spend most of its time on commit LSNs.
-const COMMIT_SAVE_PAUSE_FACTOR: u64 = 4;
+const COMMIT_SAVE_PAUSE_FACTOR: u32 = 4;
 
 /// The voter of an agent, or of a node of a group.
 #[derive(Debug)]
@@ -74,8 +76,8 @@ impl Voter {
         if self.file.saves() != saves {
             debug_assert!(may_save, "the voter saved although it had promised not to block");
             finished = now_after_save();
-            let pause = finished.since(now).saturating_mul(COMMIT_SAVE_PAUSE_FACTOR);
-            self.next_commit_save = finished.plus(pause.max(COMMIT_SAVE_PAUSE_MICROS));
+            let pause = finished.span_since(now).saturating_mul(COMMIT_SAVE_PAUSE_FACTOR);
+            self.next_commit_save = finished.plus_span(pause.max(COMMIT_SAVE_PAUSE));
         }
         match reply.reply {
             PaxosReply::Promised { .. } => self.candidate = Some((request.from, finished)),
@@ -104,7 +106,7 @@ impl Voter {
     fn silence_millis(&self, now: Micros) -> u32 {
         let candidate_heard = self.candidate.map(|(_, heard)| heard);
         match self.primary_heard.max(candidate_heard) {
-            Some(heard) => u32::try_from(now.since(heard) / 1_000).unwrap_or(u32::MAX),
+            Some(heard) => u32::try_from(now.span_since(heard).as_millis()).unwrap_or(u32::MAX),
             None => u32::MAX,
         }
     }

@@ -3,6 +3,7 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::{ConfigVersion, Message, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
@@ -202,8 +203,8 @@ impl Pair {
     }
 
     /// Lets time pass in steps of a millisecond.
-    pub(crate) fn pass(&mut self, millis: u64) {
-        for _ in 0..millis {
+    pub(crate) fn pass(&mut self, span: Duration) {
+        for _ in 0..span.as_millis() {
             self.now += 1000;
             for at in [A, B] {
                 self.due.push_back((at, Input::Tick));
@@ -217,7 +218,7 @@ impl Pair {
             if done(self) {
                 return;
             }
-            self.pass(1);
+            self.pass(Duration::from_millis(1));
         }
         panic!("the condition is never met: {:?}", self.sides.each_ref().map(|side| &side.events));
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use outrigger_wal::Micros;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, MemoryDisk, OpId};
@@ -44,7 +45,7 @@ impl Disk for KillableDisk {
 
     fn reap(
         &mut self,
-        wait: Option<Micros>,
+        wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.extend(self.refused.drain(..).map(|op| (op, Err(DiskError::Closed))));

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
@@ -186,7 +187,7 @@ impl TransferSource for Primary {
         Vec::new()
     }
 
-    fn pause_apply(&mut self, at: PauseAt, _: u64) -> Lsn {
+    fn pause_apply(&mut self, at: PauseAt, _: Duration) -> Lsn {
         self.is_paused = true;
         match at {
             PauseAt::Here => self.store.applied(),

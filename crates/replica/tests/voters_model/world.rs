@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
+use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::voters::{
@@ -459,9 +460,9 @@ impl World {
 
     pub(crate) fn restart(&mut self, index: usize, rules: Rules) {
         let seed = self.draw() << 72;
-        let takeover_millis = self.takes_over.then_some(0);
+        let takeover = self.takes_over.then_some(Duration::ZERO);
         let options =
-            QuorumOptions { back_off_millis: 0, takeover_millis, ..QuorumOptions::default() };
+            QuorumOptions { back_off: Duration::ZERO, takeover, ..QuorumOptions::default() };
         let quorum_client =
             QuorumClient::new(CLUSTER, NODES[index], &list(), options, rules, seed, NOW);
         self.nodes[index].client = Some(Arc::new(quorum_client));
@@ -491,7 +492,7 @@ impl World {
     /// The replica misses its primary for a moment, and asks the voters whether they hear it.
     pub(crate) fn suspect(&mut self, index: usize) {
         self.takeovers += 1;
-        self.step_client(index, Input::PrimarySilence(Some(0)));
+        self.step_client(index, Input::PrimarySilence(Some(Duration::ZERO)));
         self.step_client(index, Input::PrimarySilence(None));
         self.prune();
     }

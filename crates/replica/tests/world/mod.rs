@@ -1,6 +1,8 @@
 //! Test support: a single replica over a disk in memory, stepped by the test.
 #![allow(dead_code, reason = "each test file uses its part")]
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outrigger_net::{
     Capabilities, ConfigVersion, Envelope, History, Message, MinInSync, ReplicaInfo, ReplicaKind,
@@ -152,8 +154,8 @@ impl World {
     }
 
     /// Lets time pass.
-    pub(crate) const fn pass(&mut self, micros: u64) {
-        self.now += micros;
+    pub(crate) const fn pass(&mut self, span: Duration) {
+        self.now = Micros(self.now).plus_span(span).0;
     }
 
     /// Passes an event to the replica, and performs the resulting work on the disk and in the

@@ -4,6 +4,8 @@
 //! current connection. It repeats the report of a truncation on each new connection until the next
 //! epoch begins. The replica core decides on requests, the coordinator on responses.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outrigger_cluster::{DiskVerdict, HeartbeatRequest};
 use outrigger_net::rpc::{Encoding, Service};
@@ -186,7 +188,13 @@ impl ClusterSim {
         connection.last_received = now;
         let request = |to, max_pause_millis| {
             let Envelope { epoch, version, coordinator_epoch, .. } = envelope;
-            SwitchoverRequest { to, max_pause_millis, epoch, version, coordinator_epoch }
+            SwitchoverRequest {
+                to,
+                max_pause: Duration::from_millis(max_pause_millis),
+                epoch,
+                version,
+                coordinator_epoch,
+            }
         };
 
         match message {

@@ -18,6 +18,7 @@
 //! fails. Tests of `outrigger_wal::disk::plain` cover them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_wal::Micros;
@@ -266,7 +267,7 @@ impl Disk for SimDisk {
 
     fn reap(
         &mut self,
-        wait: Option<Micros>,
+        wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.extend(self.rejected.drain(..).map(|op| (op, Err(DiskError::Closed))));

@@ -8,6 +8,8 @@ mod lasting_faults;
 mod members;
 mod rollback;
 
+use std::time::Duration;
+
 use outrigger_net::{Copies, MinInSync, ReplicaKind, ShardConfig};
 use outrigger_replica::voters::{
     Acceptor, Action, Event, Input, QuorumClient, QuorumOptions, RegisterValue, Voter, VoterFile,
@@ -51,10 +53,10 @@ impl GroupPlan {
         let partition = world.faults.partition / 2;
         world.faults = Faults { partition, split: partition, bit_flip: 0, ..world.faults };
         world.retain_whole_log();
-        world.core.startup_grace_millis = world.core.replica_grace_millis;
+        world.core.startup_grace = world.core.replica_grace;
         let nodes = [3, 3, 3, 4, 5][rng.index(5)];
         let takeover_millis: u32 = [150, 300, 1_000][rng.index(3)];
-        world.core.step_down_millis = Some(takeover_millis.into());
+        world.core.step_down_after = Some(Duration::from_millis(takeover_millis.into()));
         if rng.fork("floor").chance(600) {
             world.replicas = nodes;
             world.min_in_sync = MinInSync::new(Copies::Majority);
@@ -157,10 +159,10 @@ impl ControlPlane for Group {
         let rules = world.plan.rules;
         let running = world.present_nodes().filter(|other| world.is_up(*other));
         let Some(known) = world.newest_value(running) else { return };
-        let takeover_millis = Some(world.control.takeover_millis);
+        let takeover = Some(Duration::from_millis(world.control.takeover_millis.into()));
         let options = QuorumOptions {
-            watch_millis: 100,
-            takeover_millis,
+            watch_interval: Duration::from_millis(100),
+            takeover,
             is_group: true,
             ..Default::default()
         };

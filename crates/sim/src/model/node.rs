@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_replica::{
@@ -306,7 +307,7 @@ impl Node {
 /// Commits are sent at once. All other timers wait until the model lets them expire.
 fn core_options() -> CoreOptions {
     let mut options = CoreOptions::default();
-    options.commit_notice_micros = 0;
-    options.log.idle_micros = u64::MAX / 4;
+    options.commit_notice_delay = Duration::ZERO;
+    options.log.idle_time = Duration::from_micros(u64::MAX / 4);
     options
 }

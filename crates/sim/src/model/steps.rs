@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use outrigger_replica::{Initiator, Input, Role, SwitchoverRequest, Timer};
 use outrigger_wal::Lsn;
@@ -477,7 +478,7 @@ impl World {
 
         let request = SwitchoverRequest {
             to: instance(self.next_node(primary)),
-            max_pause_millis: 1_000,
+            max_pause: Duration::from_secs(1),
             epoch: config.epoch,
             version: config.version,
             coordinator_epoch: self.config_store.coordinator_epoch,

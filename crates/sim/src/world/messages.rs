@@ -2,6 +2,8 @@
 //!
 //! They come from the host after the last node, and may be lost, repeated or very late.
 
+use std::time::Duration;
+
 use outrigger_replica::{Input, SwitchoverRequest};
 
 use super::node::instance;
@@ -45,7 +47,13 @@ impl<C: ControlPlane> World<C> {
     ) -> SwitchoverRequest {
         let epoch = self.shards[0].config.epoch;
         let version = self.shards[0].config.version;
-        SwitchoverRequest { to: instance(to), max_pause_millis, epoch, version, coordinator_epoch }
+        SwitchoverRequest {
+            to: instance(to),
+            max_pause: Duration::from_millis(max_pause_millis),
+            epoch,
+            version,
+            coordinator_epoch,
+        }
     }
 
     pub(crate) fn deliver_request(&mut self, node: usize, request: Input) {

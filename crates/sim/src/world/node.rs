@@ -1,6 +1,7 @@
 //! A simulated instance: a disk and a store that survive crashes, and a process that does not.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use outrigger_replica::{
     ControlError, ControlFile, Identity, LinkId, ReplicaCore, Rules, recover_log,
@@ -290,7 +291,7 @@ impl Disk for ExclusiveDisk<'_> {
         self.disk.submit(op, io);
     }
 
-    fn reap(&mut self, wait: Option<Micros>, done: &mut Vec<Completion>) {
+    fn reap(&mut self, wait: Option<Duration>, done: &mut Vec<Completion>) {
         let mut all = Vec::new();
         self.disk.reap(wait, &mut all);
         for (op, result) in all {

@@ -4,6 +4,7 @@
 //! but its voter answers nobody for as long as the save would take.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use outrigger_replica::voters::{Input, PaxosRequest, Voter, VoterReply, VoterRequest};
 use outrigger_replica::{Action, DurableReport, Initiator};
@@ -89,7 +90,7 @@ impl<C: Voters> World<C> {
         let now = self.nodes[node].clock.node_now(self.now);
         let millis = core.primary_heard_at().map_or(u64::MAX, |at| now.since(at) / 1_000);
         let has_other = core.config().is_some_and(|config| config.primary != instance(node));
-        let silence = has_other.then(|| u32::try_from(millis).unwrap_or(u32::MAX));
+        let silence = has_other.then(|| Duration::from_millis(millis));
         C::step_quorum(self, node, Input::PrimarySilence(silence));
     }
 

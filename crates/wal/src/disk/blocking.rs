@@ -2,12 +2,14 @@
 //!
 //! The running log keeps several operations in flight instead (`crates/wal/src/log`).
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::{Dir, Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
 use crate::lsn::Micros;
 
-const WAIT: Micros = Micros(1_000_000);
+const WAIT: Duration = Duration::from_secs(1);
 
 /// Borrowed disk whose operations block until they complete.
 pub struct BlockingDisk<'a> {

@@ -12,6 +12,7 @@
 //! derived from a [`FileId`] only, never from a peer's input.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -314,6 +315,10 @@ pub trait Disk: Send {
     }
 
     /// Moves completed operations into `done`. With `wait`, blocks until there is at least one or
-    /// the time in microseconds has passed; with `None`, returns at once.
-    fn reap(&mut self, wait: Option<Micros>, done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>);
+    /// that time has passed; with `None`, returns at once.
+    fn reap(
+        &mut self,
+        wait: Option<Duration>,
+        done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
+    );
 }

@@ -24,6 +24,7 @@ mod tail;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::append::{Appender, ControlBlock, PendingBlock};
 use crate::continuity::{ChainTip, LogIdentity};
@@ -63,8 +64,8 @@ pub struct LogOptions {
     /// Compression level of zstd, from 1 (the fastest) to 9. Default 1. Other values count as the
     /// nearest of these.
     pub compress_level: i32,
-    /// Idle time after which the primary seals a watermark, in microseconds. Default 50,000.
-    pub idle_micros: u64,
+    /// Idle time after which the primary seals a watermark. Default 50 ms.
+    pub idle_time: Duration,
     /// Whether the log has no replicas. A standalone log is idle as soon as everything is durable,
     /// without a commit LSN from outside. Default `false`.
     pub standalone: bool,
@@ -84,7 +85,7 @@ impl Default for LogOptions {
             tail_bytes: 8 << 20,
             compress: Compress::Off,
             compress_level: 1,
-            idle_micros: 50_000,
+            idle_time: Duration::from_millis(50),
             standalone: false,
             spare_segments: 2,
         }
@@ -585,7 +586,7 @@ impl Log {
         }
 
         let watermark = match self.busy_since {
-            Some(since) if self.is_settled() => Some(since.plus(self.options.idle_micros)),
+            Some(since) if self.is_settled() => Some(since.plus_span(self.options.idle_time)),
             _ => None,
         };
         let deadlines = [watermark, self.segments.deadline(), self.more_to_compress_since];
@@ -642,7 +643,7 @@ impl Log {
     /// durable.
     fn seal_idle_watermark(&mut self, now: Micros) {
         let Some(since) = self.busy_since else { return };
-        let is_quiet = now.since(since) >= self.options.idle_micros && self.is_settled();
+        let is_quiet = now.has_elapsed(since, self.options.idle_time) && self.is_settled();
         if is_quiet && !self.appender.has_pending() {
             self.appender.append_control(ControlBlock::Watermark);
         }

@@ -13,7 +13,7 @@
 //! - A poisoned log fails every waiter.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::combining_lock::CombiningLock;
 use super::metrics::WalMetrics;
@@ -30,7 +30,7 @@ use crate::lsn::{Lsn, Micros};
 use crate::watermark::Watermark;
 
 /// Maximum duration of one wait for a completion; the caller then waits again.
-const REAP_WAIT: Micros = Micros(1_000_000);
+const REAP_WAIT: Duration = Duration::from_secs(1);
 
 /// The log and its disk, which one thread at a time uses.
 pub(super) struct Core {
@@ -45,7 +45,7 @@ pub(super) struct Core {
 }
 
 /// Time after which a record is written although no caller waits for it.
-const LAZY_FLUSH_MICROS: u64 = 1_000;
+const LAZY_FLUSH_DELAY: Duration = Duration::from_millis(1);
 
 /// Waking more threads than this takes longer than a thread switch, so another thread then
 /// continues with the next write.
@@ -192,7 +192,7 @@ impl Shared {
 
     /// Schedules [`Shared::drive`] for a little later, unless a caller waits before.
     pub(super) fn drive_soon(&self) {
-        self.timer.wake_at(self.timer.now().plus(LAZY_FLUSH_MICROS));
+        self.timer.wake_at(self.timer.now().plus_span(LAZY_FLUSH_DELAY));
     }
 
     /// As [`Shared::drive`], for a thread that is about to wait for durability. This thread
@@ -233,10 +233,10 @@ impl Shared {
 
     /// Records that an append has waited for space since `began`.
     pub(super) fn record_stall_since(&self, began: Micros) {
-        let micros = self.timer.now().since(began);
+        let waited = self.timer.now().span_since(began);
         self.with_core(|core| {
             if let Some(core) = core {
-                core.metrics.record_stall(micros);
+                core.metrics.record_stall(waited);
             }
         });
     }

@@ -14,7 +14,7 @@ use crate::format::Block;
 use crate::lsn::Micros;
 
 /// A durable write that takes longer is logged.
-const SLOW_MICROS: u64 = 1_000_000;
+const SLOW_WRITE: Duration = Duration::from_secs(1);
 
 /// Handles of the metrics, and the writes in flight.
 pub(super) struct WalMetrics {
@@ -86,13 +86,13 @@ impl WalMetrics {
         };
 
         let TimedOp { began, is_sync, .. } = self.in_flight.swap_remove(at);
-        let took = now.since(began);
+        let took = now.span_since(began);
         let histogram = if is_sync { &self.sync_seconds } else { &self.write_seconds };
-        histogram.record(Duration::from_micros(took));
+        histogram.record(took);
 
-        if took > SLOW_MICROS {
+        if took > SLOW_WRITE {
             tracing::warn!(
-                took_ms = took / 1000,
+                took_ms = took.as_millis(),
                 "a durable write took longer than a second; check the disk"
             );
         }
@@ -108,8 +108,8 @@ impl WalMetrics {
         self.segments_ready.set(f64::from(u32::try_from(files).unwrap_or(u32::MAX)));
     }
 
-    pub(super) fn record_stall(&self, micros: u64) {
+    pub(super) fn record_stall(&self, waited: Duration) {
         self.stalls.increment(1);
-        self.stall_seconds.record(Duration::from_micros(micros));
+        self.stall_seconds.record(waited);
     }
 }

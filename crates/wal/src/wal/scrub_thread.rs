@@ -42,9 +42,9 @@ impl ScrubThread {
         let shared = Arc::clone(&worker.shared);
         let started = thread::Builder::new().name("outrigger-scrub".to_owned()).spawn(move || {
             let began = Instant::now();
-            let now = || Micros(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX));
+            let now = || Micros::from_elapsed(began.elapsed());
             while let Some(until) = worker.step(now()) {
-                if worker.shared.wait_for_stop(Duration::from_micros(until.since(now()))) {
+                if worker.shared.wait_for_stop(until.span_since(now())) {
                     return;
                 }
             }
@@ -240,9 +240,12 @@ mod tests {
 
     /// Lets more than an hour pass, which is one pass over everything.
     fn run_full_pass(worker: &mut ScrubWorker, now: &mut Micros, mut beside: impl FnMut()) {
-        let end = now.plus(3_700_000_000);
+        let end = now.plus_span(Duration::from_secs(3_700));
         while *now < end {
-            *now = worker.step(*now).expect("the log is open").max(now.plus(1));
+            *now = worker
+                .step(*now)
+                .expect("the log is open")
+                .max(now.plus_span(Duration::from_micros(1)));
             beside();
         }
     }

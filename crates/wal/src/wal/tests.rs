@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use outrigger_testkit::eventually;
 
@@ -15,7 +16,7 @@ use crate::{Error, Lsn, Wal, WalOptions, Watermark};
 /// Small segments, no watermark between two steps of a test, and all reads go to the files.
 fn options() -> WalOptions {
     let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
-    options.log.idle_micros = u64::MAX / 2;
+    options.log.idle_time = Duration::MAX;
     options.log.tail_bytes = 0;
     options
 }

@@ -68,7 +68,7 @@ impl Timer {
 
     /// Returns the time since the timer was created.
     pub(super) fn now(&self) -> Micros {
-        Micros(u64::try_from(self.began.elapsed().as_micros()).unwrap_or(NEVER))
+        Micros::from_elapsed(self.began.elapsed())
     }
 
     /// Requests a wake-up at `deadline`, unless an earlier one was requested. A caller that is

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 /// Small segments, and no watermark between two steps of a test.
 pub(crate) fn options() -> WalOptions {
     let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
-    options.log.idle_micros = u64::MAX / 2;
+    options.log.idle_time = Duration::MAX;
     options
 }
 

@@ -12,6 +12,7 @@
 #![allow(dead_code, reason = "each test file includes this module and uses a part of it")]
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use outrigger_sim::{Rng, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, FileId, OpId};
@@ -69,7 +70,7 @@ pub(crate) fn options(rng: &mut Rng) -> LogOptions {
     options.target_block_bytes = u32::try_from(rng.range(200..100_000)).unwrap();
     options.max_write_bytes = rng.range(4096..(256 << 10));
     options.tail_bytes = rng.range(0..(256 << 10));
-    options.idle_micros = 3_000;
+    options.idle_time = Duration::from_millis(3);
     options.compress = if rng.below(3) == 1 { Compress::On } else { Compress::Off };
     options
 }
@@ -140,9 +141,9 @@ impl Story {
         self.begin();
     }
 
-    /// Lets `micros` pass, polls the log and executes its operations.
-    pub(crate) fn step(&mut self, micros: u64) {
-        self.now = self.now.plus(micros);
+    /// Lets `span` pass, polls the log and executes its operations.
+    pub(crate) fn step(&mut self, span: Duration) {
+        self.now = self.now.plus_span(span);
         self.disk.advance(self.now);
         let mut done = Vec::new();
         let mut sealed = Vec::new();
@@ -318,7 +319,7 @@ impl Story {
             if let Ok(at) = self.log.appender().append(&vec![7; len]) {
                 self.known.push_back(Known { at, body: vec![7; len], batch: at.start });
             }
-            self.step(100);
+            self.step(Duration::from_micros(100));
         }
     }
 
@@ -348,9 +349,9 @@ impl Story {
                 0..45 => self.append(),
                 45..98 => {
                     let micros = self.rng.below(400);
-                    self.step(micros);
+                    self.step(Duration::from_micros(micros));
                 }
-                98 => self.step(5_000),
+                98 => self.step(Duration::from_millis(5)),
                 _ => self.delete_some(),
             }
         }

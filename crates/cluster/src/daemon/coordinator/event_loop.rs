@@ -226,11 +226,11 @@ impl EventLoop {
             let config =
                 status.config.as_ref().filter(|config| config.primary != self.identity.instance)?;
             let address = |instance| config.replica(instance)?.addresses.first().cloned();
-            let age = |heard_at| Duration::from_micros(status.at_micros.saturating_sub(heard_at));
+            let age = |heard_at| status.taken_at.span_since(heard_at);
             return Some(ClusterReport::Standby {
                 coordinator: address(config.primary)?,
                 is_heard: status
-                    .primary_heard_micros
+                    .primary_heard_at
                     .is_some_and(|heard_at| age(heard_at) <= HANG_LIMIT),
                 own_address: address(self.identity.instance)?,
                 cluster_name: self.catalog.read(|state| state.name.clone()),

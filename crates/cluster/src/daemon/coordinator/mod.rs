@@ -202,10 +202,9 @@ fn quorum_options(takeover: Option<Duration>) -> QuorumOptions {
     let options = QuorumOptions::default();
     let Some(takeover) = takeover else { return options };
 
-    let limit = u32::try_from(millis(takeover)).unwrap_or(u32::MAX);
     QuorumOptions {
-        watch_millis: (u64::from(limit) / 5).clamp(20, options.watch_millis),
-        takeover_millis: Some(limit),
+        watch_interval: (takeover / 5).clamp(Duration::from_millis(20), options.watch_interval),
+        takeover: Some(takeover),
         ..options
     }
 }
@@ -273,11 +272,11 @@ fn open(
     let port = ClientPort::new(routes.subscribe(), requests, Some(network));
 
     let mut options = locked.options(listen, tls, config.agent.tcp);
-    options.core.replica_stall_millis = millis(settings.disk_probe_timeout);
+    options.core.replica_stall_timeout = settings.disk_probe_timeout;
 
     // No grace period: failovers wait for the catalog's commits, and a standby that was dropped
     // comes back by itself.
-    options.core.startup_grace_millis = 0;
+    options.core.startup_grace = Duration::ZERO;
 
     // The only stream is that of the catalog, to the standby. A standby that is behind gets no more
     // at once than may wait beside the answers.

@@ -3,6 +3,8 @@
 //! Every shard that may have received the write is asked. Once the write is reported refused, no
 //! shard accepts a late duplicate. A router that missed the move can neither settle nor write.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outrigger_net::rpc::{PendingResponse, Service};
 use outrigger_replica::{PauseAt, SyncLevel};
@@ -157,7 +159,7 @@ fn no_write_is_accepted_after_its_bucket_is_released() {
     assert!(matches!(cluster.request(&connection, &write(1, "kept")), Answer::LevelReached { .. }));
 
     // The release record is in the log and not applied.
-    replica.pause_apply(PauseAt::Here, 60_000);
+    replica.pause_apply(PauseAt::Here, Duration::from_secs(60));
     let change_ownership = |buckets| {
         let change = OwnershipChange::Release { map_version: 2, token: MoveToken::default() };
         connection

@@ -123,8 +123,8 @@ impl ConnectedPeer {
 
 const fn path_options(options: &CoreOptions) -> PathOptions {
     PathOptions {
-        quiet_millis: options.keepalive_millis,
-        probe_timeout_millis: options.path_timeout_millis,
-        retry_millis: options.path_timeout_millis,
+        quiet: options.keepalive_interval,
+        probe_timeout: options.path_timeout,
+        retry_delay: options.path_timeout,
     }
 }

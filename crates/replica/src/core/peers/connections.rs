@@ -3,8 +3,7 @@
 //! Excluded replicas are not dialled.
 
 use outrigger_net::{
-    History, PathMonitor, Sender, SenderStage, SessionId, ShardConfig, WelcomeOutcome,
-    backoff_micros,
+    History, PathMonitor, Sender, SenderStage, SessionId, ShardConfig, WelcomeOutcome, redial_delay,
 };
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
@@ -81,7 +80,7 @@ impl Peers {
 
         peer.failed_attempts = peer.failed_attempts.saturating_add(1);
         peer.connection =
-            PeerConnection::Down(now.plus(backoff_micros(peer.failed_attempts, jitter)));
+            PeerConnection::Down(now.plus_span(redial_delay(peer.failed_attempts, jitter)));
 
         // S4: a join that was not requested yet is abandoned. After the request, commits keep
         // waiting for the replica.
@@ -108,9 +107,8 @@ impl Peers {
             return None;
         }
 
-        let grace = options.replica_grace_millis.saturating_mul(1000);
         let stalled_at = if peer.is_streaming() { connection.last_progress } else { peer.lost_at };
-        if now.since(stalled_at) < grace {
+        if !now.has_elapsed(stalled_at, options.replica_grace) {
             return None;
         }
         Some(connection.link)
@@ -144,8 +142,6 @@ impl Peers {
         output: &mut Output<'_>,
     ) -> DueConnections {
         let now = output.now;
-        let silence = options.silence_millis.saturating_mul(1000);
-        let stall = options.replica_stall_millis.saturating_mul(1000);
         let mut dials = Vec::new();
         let mut lost = Vec::new();
         let mut stalled = Vec::new();
@@ -167,14 +163,14 @@ impl Peers {
 
             if !is_behind || connection.stage() != SenderStage::Streaming {
                 connection.last_progress = now;
-            } else if now.since(connection.last_progress) >= stall {
+            } else if now.has_elapsed(connection.last_progress, options.replica_stall_timeout) {
                 // The replica is alive but takes nothing, for example because its disk hangs.
                 // Commits wait for it.
                 stalled.push((connection.link, "the replica acknowledges nothing new"));
                 continue;
             }
 
-            if now.since(connection.sender.last_received_at()) >= silence {
+            if now.has_elapsed(connection.sender.last_received_at(), options.silence_timeout) {
                 lost.push((connection.link, "the replica does not answer"));
             } else if !connection.is_start_sent
                 && let Some(mine) = own_history
@@ -226,7 +222,7 @@ impl Peers {
     ) -> Option<Micros> {
         let change = if has_stepped_down { None } else { self.change.as_ref() };
         let retry =
-            change.map(|change| after_millis(change.requested_at, options.config_retry_millis));
+            change.map(|change| change.requested_at.plus_span(options.config_retry_interval));
 
         let peer_deadlines = self.by_instance.iter().flat_map(|(instance, peer)| {
             let may_dial = || config.is_some_and(|config| may_connect(config, *instance));
@@ -239,11 +235,11 @@ impl Peers {
             let blocks_commits =
                 config.is_some_and(|config| config.is_in_sync(*instance)) || peer.is_joining();
             let grace_end = if blocks_commits && peer.connection().is_none() && change.is_none() {
-                Some(after_millis(peer.lost_at, options.replica_grace_millis).max(peer.grace_until))
+                Some(peer.lost_at.plus_span(options.replica_grace).max(peer.grace_until))
             } else {
                 None
             };
-            let overdue_at = peer.lag.overdue_at(options.replica_lag_micros());
+            let overdue_at = peer.lag.overdue_at(options.replica_lag);
 
             // A replica that cannot leave stays overdue, which must not make the driver spin.
             let removals =
@@ -257,19 +253,17 @@ impl Peers {
 impl ConnectedPeer {
     /// Returns when this connection counts as silent, or a message is due on it.
     fn deadline(&self, now: Micros, options: &CoreOptions) -> Option<Micros> {
-        let silent_at = after_millis(self.sender.last_received_at(), options.silence_millis);
-        let keepalive_at = after_millis(self.last_sent_at(), options.keepalive_millis);
+        let silent_at = self.sender.last_received_at().plus_span(options.silence_timeout);
+        let keepalive_at = self.last_sent_at().plus_span(options.keepalive_interval);
         let keepalive = if keepalive_at > now { Some(keepalive_at) } else { None };
-        let commit_notice =
-            self.sender.commit_due_since().map(|since| since.plus(options.commit_notice_micros));
+        let commit_notice = self
+            .sender
+            .commit_due_since()
+            .map(|since| since.plus_span(options.commit_notice_delay));
         let path = self.path_deadline(now, options);
 
         [Some(silent_at), keepalive, commit_notice, path].into_iter().flatten().min()
     }
-}
-
-fn after_millis(start: Micros, millis: u64) -> Micros {
-    start.plus(millis.saturating_mul(1000))
 }
 
 impl Peer {

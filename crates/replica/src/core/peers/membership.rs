@@ -6,6 +6,8 @@
 //! At `min_in_sync` a lost replica stays in it, and commits wait until another one has
 //! joined. Waiting longer breaks no rule, and the lost replica can still take over if it returns.
 
+use std::time::Duration;
+
 use outrigger_net::{ConfigVersion, History, Message, ReplicaKind, SenderStage, ShardConfig};
 use outrigger_wal::{DurableMark, InstanceId, Lsn, Micros};
 
@@ -109,7 +111,7 @@ impl Peers {
 
         let committable = self.durable_on_mirrors(config, config.required_copies() - 1);
         let committable = committable.min(own.durable.lsn);
-        let limit = options.replica_lag_micros();
+        let limit = options.replica_lag;
         let is_join_needed = self.is_join_needed(config, options, own, now);
 
         for (instance, peer) in &mut self.by_instance {
@@ -265,8 +267,7 @@ impl Peers {
         if let Some(change) = &mut self.change {
             // The answer may be lost. Repeat the request, or replace it by a removal that overrides
             // it.
-            let retry_micros = options.config_retry_millis.saturating_mul(1000);
-            if now.since(change.requested_at) < retry_micros {
+            if !now.has_elapsed(change.requested_at, options.config_retry_interval) {
                 return;
             }
             if !lost.is_some_and(|instance| change.new.is_in_sync(instance)) {
@@ -353,7 +354,7 @@ impl Peers {
         }
 
         let is_gone = has_spare_copy(config) && peer.failed_attempts > 0;
-        let grace = if is_gone { 0 } else { options.replica_grace_millis.saturating_mul(1000) };
+        let grace = if is_gone { Duration::ZERO } else { options.replica_grace };
         peer.is_grace_over(now, grace)
     }
 
@@ -528,7 +529,7 @@ impl Peers {
 
 impl Peer {
     fn is_lagging(&self, options: &CoreOptions, now: Micros) -> bool {
-        self.lag.overdue_at(options.replica_lag_micros()).is_some_and(|at| at <= now)
+        self.lag.overdue_at(options.replica_lag).is_some_and(|at| at <= now)
             || self.is_apply_overdue()
     }
 
@@ -537,7 +538,7 @@ impl Peer {
             .is_some_and(|connection| self.overdue_applied > Some(connection.applied()))
     }
 
-    fn observe_applied(&mut self, now: Micros, awaited: Option<Lsn>, limit: u64) {
+    fn observe_applied(&mut self, now: Micros, awaited: Option<Lsn>, limit: Duration) {
         let applied = self.connection().map(|connection| connection.applied());
         let Some((applied, awaited)) = applied.zip(awaited) else {
             self.apply_delay.reset();
@@ -550,13 +551,12 @@ impl Peer {
         }
     }
 
-    /// Returns whether this disconnected replica may be removed from the in-sync set. `grace` is in
-    /// microseconds.
-    fn is_grace_over(&self, now: Micros, grace: u64) -> bool {
+    /// Returns whether this disconnected replica may be removed from the in-sync set.
+    fn is_grace_over(&self, now: Micros, grace: Duration) -> bool {
         if self.is_deposed && (self.was_silent || self.failed_attempts > 0) {
             return true;
         }
-        now >= self.grace_until && now.since(self.lost_at) >= grace
+        now >= self.grace_until && now.has_elapsed(self.lost_at, grace)
     }
 
     fn joined_event(&mut self, replica: InstanceId) -> Event {

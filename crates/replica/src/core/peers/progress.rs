@@ -1,5 +1,7 @@
 //! What the replicas hold together: commit LSN, sync levels, confirmed reads.
 
+use std::time::Duration;
+
 use outrigger_net::{Message, SenderStage, ShardConfig};
 use outrigger_wal::Lsn;
 
@@ -70,12 +72,12 @@ impl Peers {
         mirrors >= config.promised_copies() && self.has_successor(config, |_| true)
     }
 
-    /// Announces the commit LSN to replicas that have not learned it within `delay` microseconds,
-    /// and to those that were sent nothing for `quiet` microseconds.
+    /// Announces the commit LSN to replicas that have not learned it within `delay`, and to those
+    /// that were sent nothing for `quiet`.
     pub(in crate::core) fn notify_commit(
         &mut self,
-        delay: u64,
-        quiet: u64,
+        delay: Duration,
+        quiet: Duration,
         output: &mut Output<'_>,
     ) {
         for connection in self.by_instance.values_mut().filter_map(Peer::connected) {

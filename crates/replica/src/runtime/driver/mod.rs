@@ -235,7 +235,7 @@ impl Shared {
     }
 
     pub(super) fn now(&self) -> Micros {
-        Micros(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Micros::from_elapsed(self.started_at.elapsed())
     }
 
     /// Collects completed writes. The network thread may have been woken for one that it had
@@ -412,7 +412,7 @@ impl Shared {
             };
 
             *status = Status {
-                unsynced_since_micros: state.unsynced.map(|(since, _)| since.0),
+                unsynced_since: state.unsynced.map(|(since, _)| since),
                 last_join: update.last_join.or_else(|| status.last_join.take()),
                 last_truncation: update.last_truncation.or_else(|| status.last_truncation.take()),
                 needs_base_backup: status.needs_base_backup.take(),
@@ -446,7 +446,7 @@ impl Shared {
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let at = self.alarm.begin_sleep()?;
-        Some(Duration::from_micros(at.since(self.now())))
+        Some(at.span_since(self.now()))
     }
 
     /// Counts a tick if the core was stepped since the last call, and returns whether it was.
@@ -469,9 +469,9 @@ impl Shared {
     }
 
     pub(super) fn status(&self) -> Status {
-        let at_micros = self.now().0;
+        let taken_at = self.now();
         let ticks = self.ticks.load(Ordering::Relaxed);
-        Status { at_micros, ticks, ..self.status.lock().clone() }
+        Status { taken_at, ticks, ..self.status.lock().clone() }
     }
 
     pub(super) fn serving_epoch(&self) -> Option<Epoch> {
@@ -633,10 +633,10 @@ fn status_of(core: &ReplicaCore) -> Status {
         durable: core.log().durable(),
         end: core.log().end(),
         writes: core.log().writes(),
-        at_micros: 0,
+        taken_at: Micros(0),
         ticks: 0,
-        unsynced_since_micros: None,
-        primary_heard_micros: core.primary_heard_at().map(|at| at.0),
+        unsynced_since: None,
+        primary_heard_at: core.primary_heard_at(),
         flapping: core.flapping(),
         free_bytes: core.free_bytes(),
         disk_full: core.log().space_fault().map(ToString::to_string),

@@ -70,8 +70,12 @@ impl Shared {
         self.with_state(|state| state.core.retain_log(reason, from))
     }
 
-    pub(in crate::runtime) fn pause_apply(self: &Arc<Self>, at: PauseAt, max_millis: u64) -> Lsn {
-        self.with_state(|state| state.core.pause_apply(at, max_millis))
+    pub(in crate::runtime) fn pause_apply(
+        self: &Arc<Self>,
+        at: PauseAt,
+        max_pause: Duration,
+    ) -> Lsn {
+        self.with_state(|state| state.core.pause_apply(at, max_pause))
     }
 
     pub(in crate::runtime) fn resume_apply(self: &Arc<Self>) {
@@ -134,10 +138,9 @@ impl Shared {
             Some((version, state.core.epoch(), state.core.control().coordinator_epoch))
         });
         let (version, epoch, coordinator_epoch) = known.ok_or(ReplicaError::NotPrimary)?;
-        let max_pause_millis = u64::try_from(max_pause.as_millis()).unwrap_or(u64::MAX);
         self.push(Input::Switchover(SwitchoverRequest {
             to,
-            max_pause_millis,
+            max_pause,
             epoch,
             version,
             coordinator_epoch,

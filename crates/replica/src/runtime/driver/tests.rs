@@ -2,6 +2,7 @@
 //! are released.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
@@ -94,9 +95,9 @@ fn open_with_service(
 
     let config_store = Arc::new(MemoryConfigStore(Mutex::new((config, None))));
     let mut options = ReplicaOptions::new(dir, listen);
-    options.core.report_millis = u64::MAX / 2000;
-    options.core.log.idle_micros = u64::MAX / 2;
-    options.tick_millis = 1_000_000;
+    options.core.report_interval = Duration::MAX;
+    options.core.log.idle_time = Duration::MAX;
+    options.tick = Duration::from_secs(1_000);
     Replica::open(options, store, config_store, service)
 }
 

@@ -1,6 +1,7 @@
 //! Kills and power cuts: what must survive, what can survive, and what is lost.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use outrigger_wal::Micros;
 use outrigger_wal::disk::{Dir, Disk, DiskExt, OpId};
@@ -149,8 +150,8 @@ fn a_kill_keeps_the_page_cache_and_any_part_of_the_operations_in_flight() {
         }
 
         let mut completions = Vec::new();
-        disk.reopen().reap(Some(Micros(0)), &mut completions);
-        disk.reap(Some(Micros(0)), &mut completions);
+        disk.reopen().reap(Some(Duration::ZERO), &mut completions);
+        disk.reap(Some(Duration::ZERO), &mut completions);
         assert_eq!(completions, []);
     }
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -45,7 +46,7 @@ impl Disk for MemoryDisk {
 
     fn reap(
         &mut self,
-        _wait: Option<Micros>,
+        _wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.append(&mut self.done);

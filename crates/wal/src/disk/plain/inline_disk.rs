@@ -4,6 +4,8 @@
 //! are shared with the disk, so a rename on one side is visible on the other. The disk does not
 //! order operations of the two sides: the caller must not let them conflict.
 
+use std::time::Duration;
+
 use super::PlainDisk;
 use crate::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
 use crate::lsn::Micros;
@@ -37,7 +39,7 @@ impl Disk for InlineDisk {
         self.disk.wait_for_orphaned_writes(file)
     }
 
-    fn reap(&mut self, _: Option<Micros>, done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>) {
+    fn reap(&mut self, _: Option<Duration>, done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>) {
         done.append(&mut self.done);
     }
 }

@@ -192,10 +192,10 @@ impl Disk for PlainDisk {
 
     fn reap(
         &mut self,
-        wait: Option<Micros>,
+        wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
-        self.owner.pool.reap(wait.map(|wait| Duration::from_micros(wait.0)), done);
+        self.owner.pool.reap(wait, done);
     }
 }
 

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Weak, mpsc};
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_testkit::eventually;
@@ -369,7 +370,7 @@ fn further_operations_from_a_hook_run_on_other_threads() {
     submitter.submit(OpId(0), DiskOp::Create(SEGMENT));
 
     let mut done = Vec::new();
-    submitter.reap(Some(Micros(u64::MAX)), &mut done);
+    submitter.reap(Some(Duration::MAX), &mut done);
     let submitter = Mutex::new(Some(submitter));
     let (finished, wait) = mpsc::channel();
     disk.set_on_done(Arc::new(move || {
@@ -383,7 +384,7 @@ fn further_operations_from_a_hook_run_on_other_threads() {
         // This thread is busy until another one has completed an operation.
         let mut done = Vec::new();
         while !done.iter().any(|(op, _)| *op != OpId(1)) {
-            disk.reap(Some(Micros(u64::MAX)), &mut done);
+            disk.reap(Some(Duration::MAX), &mut done);
         }
         finished.send(done.len()).unwrap();
     }));
@@ -405,7 +406,7 @@ fn every_operation_completes_even_when_the_disk_closes() {
     disk.close();
     disk.submit(OpId(200), DiskOp::Len(SEGMENT));
     let mut done = Vec::new();
-    disk.reap(Some(Micros(0)), &mut done);
+    disk.reap(Some(Duration::ZERO), &mut done);
     done.sort_by_key(|(op, _)| *op);
     assert_eq!(done.len(), 201);
 

@@ -16,6 +16,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use crate::disk::{DiskError, DiskOp, DiskOutput, OpId};
 use crate::lsn::{LogId, Lsn, Micros};
@@ -23,7 +24,7 @@ use change::{Change, ChangeProgress, SegmentOp};
 use preallocate::{Preallocation, PreallocationProgress};
 
 /// Delay before the next attempt after the disk was full.
-const RETRY_MICROS: u64 = 500_000;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Segment files, spare files, and the operations in progress on them.
 #[derive(Debug)]
@@ -269,7 +270,7 @@ impl Segments {
             ChangeProgress::Complete(SegmentOp::Discard(_)) => {}
             ChangeProgress::NoSpace(segment_op, fault) => {
                 self.warn_once(&fault);
-                self.retry_change_at = Some(now.plus(RETRY_MICROS));
+                self.retry_change_at = Some(now.plus_span(RETRY_DELAY));
                 if let SegmentOp::Link { spare, .. } | SegmentOp::Discard(spare) = segment_op {
                     self.spares.insert(spare);
                 }
@@ -322,7 +323,7 @@ impl Segments {
             }
             PreallocationProgress::Removed => {
                 self.preallocation = None;
-                self.retry_preallocation_at = Some(now.plus(RETRY_MICROS));
+                self.retry_preallocation_at = Some(now.plus_span(RETRY_DELAY));
             }
         }
 

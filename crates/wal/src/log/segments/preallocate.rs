@@ -9,6 +9,8 @@
 //! If the disk is full, the file is deleted and another one is tried, because a file whose sync
 //! failed is never synced again.
 
+use std::time::Duration;
+
 use crate::disk::{DiskError, DiskOp, DiskOutput, FileId, OpId};
 use crate::lsn::{Lsn, Micros, PAGE_BYTES};
 
@@ -18,7 +20,7 @@ const MAX_CHUNK_BYTES: u64 = 256 << 10;
 /// Bytes that may wait in the page cache. Syncing more at once would delay the syncs of the log.
 const SYNC_BYTES: u64 = 4 << 20;
 /// Idle time of the log after which a chunk is written anyway.
-const QUIET_MICROS: u64 = 10_000;
+const QUIET_TIME: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
@@ -101,7 +103,7 @@ impl Preallocation {
 
         if self.last_end != end {
             self.last_end = end;
-            self.quiet_at = now.plus(QUIET_MICROS);
+            self.quiet_at = now.plus_span(QUIET_TIME);
         }
 
         let file = FileId::Prepared(self.number);
@@ -116,7 +118,7 @@ impl Preallocation {
                 let len = due.min(self.left_bytes()).min(SYNC_BYTES - at % SYNC_BYTES);
                 self.filled_bytes = at.saturating_add(len);
                 self.last_write_end = end;
-                self.quiet_at = now.plus(QUIET_MICROS);
+                self.quiet_at = now.plus_span(QUIET_TIME);
                 DiskOp::Zero { file, at, len }
             }
             (Step::Create | Step::Zero, _) => return,

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::Reader;
 use crate::format::HEADER_BYTES;
@@ -17,7 +18,7 @@ fn open(dir: &Path, tail_bytes: u64) -> Wal {
         scrub_bytes_per_second: 0,
         ..WalOptions::default()
     };
-    options.log.idle_micros = u64::MAX / 2;
+    options.log.idle_time = Duration::MAX;
     options.log.tail_bytes = tail_bytes;
     Wal::open(dir, &options).unwrap()
 }

@@ -8,7 +8,7 @@
 //! - A mapped segment is not recycled ([`SegmentCache::recycle_limit`]).
 //!
 //! The kernel may drop a page of a mapping and read it from the device again. So a verification in
-//! a mapping is valid for [`CHECK_VALID_MICROS`] at most.
+//! a mapping is valid for [`CHECK_VALIDITY`] at most.
 
 mod block_cache;
 mod mapping;
@@ -18,6 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -34,7 +35,7 @@ const MAX_RECENT_SEGMENTS: usize = 4;
 
 /// Time for which a verification in a mapping is valid: long enough for readers that go through the
 /// log together.
-const CHECK_VALID_MICROS: u64 = 60_000_000;
+const CHECK_VALIDITY: Duration = Duration::from_secs(60);
 
 /// Cache of one open log.
 #[derive(Debug)]
@@ -264,7 +265,7 @@ impl MappedSegment {
 
     fn expire_checks(&self, now: Micros) {
         let since = Micros(self.checked_since.load(Ordering::Acquire));
-        if now.since(since) > CHECK_VALID_MICROS {
+        if now.span_since(since) > CHECK_VALIDITY {
             for bits in &self.checked {
                 bits.store(0, Ordering::Relaxed);
             }
