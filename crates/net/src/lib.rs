@@ -76,7 +76,7 @@ pub use message::{
     Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
 };
 pub use path_monitor::{PathAction, PathMonitor, PathOptions};
-pub use peer_identity::{MAX_NAME_BYTES, PeerIdentity, agent_id, is_valid_name};
+pub use peer_identity::{IdentityError, MAX_NAME_BYTES, PeerIdentity, agent_id, is_valid_name};
 pub use receiver::{Receiver, ReceiverStage};
 pub use sender::{AckError, Sender, SenderStage, WelcomeOutcome};
 pub use shard_config::{

@@ -64,36 +64,46 @@ pub enum PeerIdentity {
     Reader(String),
 }
 
+/// The reason why a certificate names no valid party, or why a greeting contradicts it.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct IdentityError(pub(crate) String);
+
 impl PeerIdentity {
     /// Returns the party that a certificate with this URI names. `issuer` is the URI of the host's
     /// certificate that signed it, or `None` if the certificate authority signed it directly.
     ///
     /// # Errors
-    /// A message: the URI is invalid, or `issuer` may not sign it.
-    pub fn from_uri(name: &str, issuer: Option<&str>) -> Result<Self, String> {
+    /// The URI is invalid, or `issuer` may not sign it.
+    pub fn from_uri(name: &str, issuer: Option<&str>) -> Result<Self, IdentityError> {
         let (kind, value) = split_uri(name)?;
         let issuing_host = match issuer.map(split_uri).transpose()? {
             Some(("host", host)) => Some(host),
-            Some(_) => return Err(format!("{name} is not signed by a host")),
+            Some(_) => return Err(IdentityError(format!("{name} is not signed by a host"))),
             None => None,
         };
 
         match (kind, issuing_host) {
             ("host", Some(host)) if host == value => Ok(Self::Host(value.to_owned())),
-            ("host", Some(host)) => Err(format!("{name} is signed by another host: {host}")),
+            ("host", Some(host)) => {
+                Err(IdentityError(format!("{name} is signed by another host: {host}")))
+            }
             ("instance", Some(host)) => {
-                let id =
-                    value.parse().map_err(|_| format!("{name} contains no valid instance id"))?;
+                let id = value
+                    .parse()
+                    .map_err(|_| IdentityError(format!("{name} contains no valid instance id")))?;
                 Ok(Self::Instance { id, host: host.to_owned() })
             }
             ("operator", None) => Ok(Self::Operator(value.to_owned())),
             ("client", None) => Ok(Self::Client(value.to_owned())),
             ("reader", None) => Ok(Self::Reader(value.to_owned())),
-            ("host" | "instance", None) => Err(format!("{name} must be signed by its host")),
-            ("operator" | "client" | "reader", Some(host)) => {
-                Err(format!("{name} is signed by host {host}, which may not sign it"))
+            ("host" | "instance", None) => {
+                Err(IdentityError(format!("{name} must be signed by its host")))
             }
-            _ => Err(format!("{name} has an unknown kind")),
+            ("operator" | "client" | "reader", Some(host)) => Err(IdentityError(format!(
+                "{name} is signed by host {host}, which may not sign it"
+            ))),
+            _ => Err(IdentityError(format!("{name} has an unknown kind"))),
         }
     }
 
@@ -121,24 +131,24 @@ impl PeerIdentity {
 
     /// Checks that this party and `peer` belong to the same group. Only an administrator without a
     /// group works in all groups of its authority.
-    pub(crate) fn check_same_group(&self, peer: &Self) -> Result<(), String> {
+    pub(crate) fn check_same_group(&self, peer: &Self) -> Result<(), IdentityError> {
         let is_for_all =
             |party: &Self| matches!(party, Self::Operator(_)) && party.group().is_none();
         if self.group() == peer.group() || is_for_all(self) || is_for_all(peer) {
             return Ok(());
         }
 
-        Err(format!(
+        Err(IdentityError(format!(
             "it is {peer}, and this is {self}; their certificates are for different groups"
-        ))
+        )))
     }
 
     /// Checks a greeting against the certificate: an instance must state its own id, and no other
     /// party may state an instance's id.
     ///
     /// # Errors
-    /// A message that names the contradiction. The caller must not process the message.
-    pub fn check_greeting(&self, message: &Message) -> Result<(), String> {
+    /// The greeting contradicts the certificate. The caller must not process the message.
+    pub fn check_greeting(&self, message: &Message) -> Result<(), IdentityError> {
         let no_instance = InstanceId::default();
         let fits = match (self, message) {
             (Self::Instance { id, .. }, Message::Hello { role, from, .. }) => {
@@ -163,10 +173,12 @@ impl PeerIdentity {
 
         match message {
             Message::Hello { role, from, .. } => {
-                Err(format!("{self} claims to be {role:?} {from}"))
+                Err(IdentityError(format!("{self} claims to be {role:?} {from}")))
             }
-            Message::Welcome { from, .. } => Err(format!("{self} answers as instance {from}")),
-            _ => Err(format!("{self} sent no greeting")),
+            Message::Welcome { from, .. } => {
+                Err(IdentityError(format!("{self} answers as instance {from}")))
+            }
+            _ => Err(IdentityError(format!("{self} sent no greeting"))),
         }
     }
 }
@@ -191,11 +203,11 @@ pub fn is_valid_name(name: &str) -> bool {
 }
 
 /// Splits a URI into kind and value.
-fn split_uri(uri: &str) -> Result<(&str, &str), String> {
+fn split_uri(uri: &str) -> Result<(&str, &str), IdentityError> {
     let rest = uri.strip_prefix(SCHEME).and_then(|rest| rest.strip_prefix(':'));
     match rest.and_then(|rest| rest.split_once(':')) {
         Some((kind, value)) if is_valid_name(value) => Ok((kind, value)),
-        _ => Err(format!("{uri:?} is not a name of this cluster's parties")),
+        _ => Err(IdentityError(format!("{uri:?} is not a name of this cluster's parties"))),
     }
 }
 

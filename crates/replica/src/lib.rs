@@ -84,7 +84,7 @@ pub use core::{
     SyncLevel, slot_time_left,
 };
 pub use log_recovery::recover_log;
-pub use panic::catch_panic;
+pub use panic::{Panic, catch_panic};
 pub use rebuild::{
     Progress, RebuildAction, RebuildError, RebuildMode, RebuildPlan, RebuildStep, RebuildTarget,
     RestoreSink, Staging, StagingDir, StoreFileSink,

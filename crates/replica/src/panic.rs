@@ -8,15 +8,23 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// Calls `run`, and turns a panic into an error. The caller must not use what `run` has changed.
 ///
 /// # Errors
-/// The message of the panic.
-pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
-        if let Some(text) = panic.downcast_ref::<&str>() {
+/// `run` has panicked.
+pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, Panic> {
+    catch_unwind(AssertUnwindSafe(run)).map_err(|payload| {
+        let message = if let Some(text) = payload.downcast_ref::<&str>() {
             (*text).to_owned()
-        } else if let Some(text) = panic.downcast_ref::<String>() {
+        } else if let Some(text) = payload.downcast_ref::<String>() {
             text.clone()
         } else {
             "no message".to_owned()
-        }
+        };
+        Panic { message }
     })
+}
+
+/// A panic that [`catch_panic`] has caught. It is displayed as its message.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Panic {
+    message: String,
 }

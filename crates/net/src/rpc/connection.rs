@@ -367,7 +367,7 @@ fn check_identity(
     identity: &PeerIdentity,
     answer: &Message,
 ) -> Result<(), RpcError> {
-    identity.check_greeting(answer).map_err(RpcError)?;
+    identity.check_greeting(answer).map_err(|error| RpcError(error.to_string()))?;
     match identity {
         PeerIdentity::Instance { id, .. }
             if *id != target.instance && target.instance != InstanceId::default() =>

@@ -171,8 +171,9 @@ impl<W: ConnectionObserver> Task<'_, W> {
             return Ok(());
         };
         if let Some(identity) = self.shared.peer_identity.get()
-            && let Err(text) = identity.check_greeting(&frame.message)
+            && let Err(error) = identity.check_greeting(&frame.message)
         {
+            let text = error.to_string();
             crate::limited!(tracing::warn!(
                 %text,
                 "rejecting a peer: its greeting contradicts its certificate; check which \

@@ -117,7 +117,8 @@ impl IdentityFiles {
         }
 
         let Self { path, authority, revoked, certificate, key } = self;
-        let name = certificate_uri(&certificate).map_err(|cause| unusable(&path, cause))?;
+        let name =
+            certificate_uri(&certificate).map_err(|cause| unusable(&path, cause.to_string()))?;
         let host = name.strip_prefix("outrigger:host:");
         let name = match (kind, host) {
             (ProcessKind::Command, None) => {

@@ -56,7 +56,7 @@ impl Signer {
         certificate: &CertificateDer<'_>,
         key: &PrivateKeyDer<'_>,
     ) -> Result<Self, String> {
-        let name = certificate_uri(certificate)?;
+        let name = certificate_uri(certificate).map_err(|error| error.to_string())?;
         let key = KeyPair::try_from(key).map_err(|error| error.to_string())?;
         // Issued certificates name the signer by its URI, as its own certificate does.
         let (params, _) = params(&name, CertificateUse::Host, Duration::ZERO)

@@ -31,7 +31,7 @@ use self::read_limit::ReadLimited;
 pub use self::verify::certificate_uri;
 use self::verify::{Verifier, identity_of};
 use crate::error::Error;
-use crate::peer_identity::PeerIdentity;
+use crate::peer_identity::{IdentityError, PeerIdentity};
 
 /// ALPN protocol: other servers with a certificate of the same authority are not mistaken for ours.
 const PROTOCOL: &[u8] = b"outrigger";
@@ -194,9 +194,9 @@ fn finish_handshake<S>(
     let chain = session.peer_certificates().unwrap_or_default();
     let identity = match chain.split_first() {
         Some((leaf, others)) => identity_of(leaf, own.verifier.without_root(others).first()),
-        None => Err("it shows no certificate".to_owned()),
+        None => Err(IdentityError("it shows no certificate".to_owned())),
     };
-    let rejected = |text| Error::TlsHandshake { text };
+    let rejected = |error: IdentityError| Error::TlsHandshake { text: error.to_string() };
     let identity = identity.map_err(rejected)?;
     own.identity.check_same_group(&identity).map_err(rejected)?;
 

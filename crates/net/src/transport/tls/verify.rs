@@ -26,7 +26,7 @@ use webpki::{
 
 use super::Credentials;
 use crate::error::Error;
-use crate::peer_identity::PeerIdentity;
+use crate::peer_identity::{IdentityError, PeerIdentity};
 
 /// Verifies certificates.
 #[derive(Debug)]
@@ -131,7 +131,7 @@ impl Verifier {
         {
             return Err(other("the chain contains more than one certificate of a host".to_owned()));
         }
-        identity_of(leaf, intermediates.first()).map_err(other)
+        identity_of(leaf, intermediates.first()).map_err(|error| other(error.to_string()))
     }
 }
 
@@ -139,7 +139,7 @@ impl Verifier {
 pub(super) fn identity_of(
     leaf: &CertificateDer<'_>,
     issuer: Option<&CertificateDer<'_>>,
-) -> Result<PeerIdentity, String> {
+) -> Result<PeerIdentity, IdentityError> {
     let name = certificate_uri(leaf)?;
     let issuer = issuer.map(certificate_uri).transpose()?;
     PeerIdentity::from_uri(&name, issuer.as_deref())
@@ -148,14 +148,19 @@ pub(super) fn identity_of(
 /// Returns the URI in a certificate, without verifying the certificate.
 ///
 /// # Errors
-/// A message: the certificate contains no URI, or more than one.
-pub fn certificate_uri(certificate: &CertificateDer<'_>) -> Result<String, String> {
-    let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
+/// The certificate contains no URI, or more than one.
+pub fn certificate_uri(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
+    let parsed =
+        EndEntityCert::try_from(certificate).map_err(|error| IdentityError(error.to_string()))?;
     let mut names = parsed.valid_uri_names();
     match (names.next(), names.next()) {
         (Some(name), None) => Ok(name.to_owned()),
-        (None, _) => Err("the certificate contains no name of an outrigger party".to_owned()),
-        (Some(_), Some(_)) => Err("the certificate contains more than one name".to_owned()),
+        (None, _) => {
+            Err(IdentityError("the certificate contains no name of an outrigger party".to_owned()))
+        }
+        (Some(_), Some(_)) => {
+            Err(IdentityError("the certificate contains more than one name".to_owned()))
+        }
     }
 }
 
