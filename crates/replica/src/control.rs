@@ -247,7 +247,8 @@ impl ControlFile {
             body.epoch_entry(entry);
         }
 
-        // The configuration comes last, and is left out if there is none.
+        // The configuration comes last, and is left out if there is none. It arrived in this same
+        // encoding, so encoding it again does not fail.
         if let Some(Ok(config)) = self.config.as_ref().map(encode_config) {
             body.bytes(CONFIG, usize::MAX, &config);
         }

@@ -333,6 +333,7 @@ impl ConnectionHandle {
 
     /// Sends keepalives with this envelope from now on, whenever the connection is quiet.
     pub fn keep_alive(&self, envelope: &Envelope) {
+        // A keepalive has no field that could exceed a limit, so it is always encoded.
         if let Ok(head) = encode_frame(envelope, &Message::Keepalive) {
             self.outbox.set_keepalive(head);
         }

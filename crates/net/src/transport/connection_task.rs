@@ -115,7 +115,7 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
 
     if matches!(ended, Ok(ClosedBy::LocalSide)) {
         // After the deadline the connection is closed anyway; the peer will notice.
-        timeout(LINGER, reader.drain(LINGER_BYTES)).await.unwrap_or_default();
+        timeout(LINGER, reader.drain(LINGER_BYTES)).await.ok();
     }
 
     let opened = shared.limits().is_some();

@@ -203,7 +203,8 @@ struct Port(TcpListener);
 impl Drop for Port {
     fn drop(&mut self) {
         // Closing is not enough, because a child process that the embedder is spawning holds a
-        // duplicate of the socket until its `exec`, and a node binds its address again at once.
+        // duplicate of the socket until its `exec`, and a node binds its address again at once. If
+        // this fails, closing is all that can be done.
         SockRef::from(&self.0).shutdown(Shutdown::Both).ok();
     }
 }

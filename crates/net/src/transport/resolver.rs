@@ -103,6 +103,7 @@ impl Resolver {
                     woken.await;
                 }
             };
+            // If the lookup takes longer, the addresses that are cached have to do.
             tokio::time::timeout(wait, finished).await.ok();
         }
 

@@ -244,6 +244,7 @@ impl FileSlots {
 
         self.open_files.clear();
         for file in files.into_iter().chain([dir]).flatten() {
+            // A file that is not retained here is opened by its name when it is needed.
             if let Ok(metadata) = file.metadata() {
                 self.open_files.insert((metadata.dev(), metadata.ino()), file);
             }

@@ -100,6 +100,7 @@ impl RebuildTarget {
         // This hash proves what goes in. The checksums of the new store are verified afterwards.
         let mut hasher = Xxh3::new();
         let mut pairs = (&mut view).inspect(|pair| {
+            // An error goes on to the store, whose restore then fails.
             if let Ok((key, value)) = pair {
                 hash_pair(|bytes| hasher.update(bytes), key, value);
             }

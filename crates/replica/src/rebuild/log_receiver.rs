@@ -93,7 +93,10 @@ impl LogReceiver {
             let block = match self.blocks.next_block() {
                 Ok(Some(block)) => block,
                 Ok(None) => return Ok(None),
-                Err(_) => return Ok(Some(at)),
+                Err(error) => {
+                    tracing::debug!(%error, %at, "a received block is corrupt");
+                    return Ok(Some(at));
+                }
             };
 
             if block.end() > self.blocks.to || !self.write_block(disk, &block)? {

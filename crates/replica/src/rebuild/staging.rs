@@ -103,10 +103,13 @@ impl StagingDir {
 
         // The old log is not read, and may be missing.
         let mut instance_disk = open_disk(dir, dir, false)?;
-        let step = RebuildState::read(&mut instance_disk.blocking())
-            .ok()
-            .flatten()
-            .map(|state| state.step);
+        let step = match RebuildState::read(&mut instance_disk.blocking()) {
+            Ok(state) => state.map(|state| state.step),
+            Err(error) => {
+                tracing::debug!(%error, "cannot read the state of an earlier rebuild");
+                None
+            }
+        };
         let staging_disk = match step {
             Some(step) if step < RebuildStep::Placing => {
                 let staging = dir.join(STAGING);
@@ -158,6 +161,7 @@ fn disk_usage(directory: &Path) -> u64 {
     let sizes = entries.map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
         Ok(metadata) => metadata.blocks().saturating_mul(512),
+        // The sum is an estimate, and the file may have been removed meanwhile.
         Err(_) => 0,
     });
     sizes.fold(0, u64::saturating_add)

@@ -262,19 +262,21 @@ impl Connections {
         let weak = Arc::downgrade(shared);
         let settings = self.settings.clone();
         self.handle.spawn(async move {
-            let timeout = settings.connect_timeout;
-            if let Ok((stream, address)) =
-                connect_to_any_with(&settings.tcp, &addresses, timeout).await
-            {
-                let event_target = Weak::clone(&weak);
-                let on_event: OnEvent = Arc::new(move |event| {
-                    if let Some(shared) = event_target.upgrade() {
-                        shared.links.on_event(&shared, Some(link), event);
+            match connect_to_any_with(&settings.tcp, &addresses, settings.connect_timeout).await {
+                Ok((stream, address)) => {
+                    let event_target = Weak::clone(&weak);
+                    let on_event: OnEvent = Arc::new(move |event| {
+                        if let Some(shared) = event_target.upgrade() {
+                            shared.links.on_event(&shared, Some(link), event);
+                        }
+                    });
+                    if run_tcp_connection(stream, address, Side::Dialled, &settings, &on_event)
+                        .await
+                    {
+                        return;
                     }
-                });
-                if run_tcp_connection(stream, address, Side::Dialled, &settings, &on_event).await {
-                    return;
                 }
+                Err(error) => tracing::debug!(%error, ?addresses, "cannot connect to a replica"),
             }
 
             if let Some(shared) = weak.upgrade() {
@@ -347,6 +349,7 @@ impl Connections {
         let Some(outbox) = outbox else { return };
         if matches!(message, Message::Welcome { .. }) {
             outbox.open(FrameLimits::open(Capabilities::CURRENT.max_block_bytes));
+            // A keepalive has no field that could exceed a limit, so it is always encoded.
             if let Ok(keepalive) = encode_frame(envelope, &Message::Keepalive) {
                 outbox.set_progress_keepalive(keepalive);
             }

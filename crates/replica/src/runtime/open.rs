@@ -116,9 +116,10 @@ pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
     }
 
     check_not_rebuilding(data_dir)?;
-    let Ok(mut disk) = disk(data_dir, false) else {
-        return Err(control_error(data_dir)(ControlError::Missing));
-    };
+    let mut disk = disk(data_dir, false).map_err(|error| {
+        tracing::debug!(%error, "the log directory cannot be opened, so there is no replica");
+        control_error(data_dir)(ControlError::Missing)
+    })?;
 
     let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(control_error(data_dir))?;
     disk.close();
@@ -252,6 +253,7 @@ pub(super) fn open(
             shared.drive();
         }
     }));
+    // The cell is set only here, so this cannot fail.
     shared_cell.set(weak.clone()).ok();
     shared.links.start_timer(weak.clone());
     disk_space::watch(log_dir(&data_dir), weak.clone()).map_err(|error| ReplicaError::System {

@@ -19,6 +19,8 @@ use tokio::sync::oneshot;
 use super::ReplicaError;
 use crate::control::Identity;
 
+const CANNOT_START: &str = "its thread cannot start; check the limit of open files";
+
 /// Listens in the place of a replica. The address is free again once this has been dropped.
 #[derive(Debug)]
 pub struct RequestPort {
@@ -43,6 +45,7 @@ impl RequestPort {
         let address = address.to_owned();
         let (stop, stopped) = oneshot::channel();
         let (bound, outcome) = channel();
+        let not_started = bound.clone();
         let serve = async move {
             let on_event = Arc::new(move |event| clients.on_event(event));
             let listener = Listener::bind(&address, settings, on_event).await;
@@ -51,13 +54,17 @@ impl RequestPort {
                 Err(error) => Err(error.to_string()),
             };
             bound.send(result).ok();
+            // Dropping the sender stops the port too.
             stopped.await.ok();
         };
 
         let work = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            if let Ok(runtime) = runtime {
-                runtime.block_on(serve);
+            match runtime {
+                Ok(runtime) => runtime.block_on(serve),
+                Err(error) => {
+                    not_started.send(Err(format!("{CANNOT_START} ({error})"))).ok();
+                }
             }
         };
         let thread = std::thread::Builder::new().name("network".to_owned()).spawn(work);
@@ -67,7 +74,7 @@ impl RequestPort {
         match outcome.recv() {
             Ok(Ok(())) => Ok(port),
             Ok(Err(cause)) => Err(failed(cause)),
-            Err(_) => Err(failed("its thread cannot start; check the limit of open files".into())),
+            Err(_) => Err(failed(CANNOT_START.into())),
         }
     }
 }

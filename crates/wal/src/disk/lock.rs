@@ -119,7 +119,8 @@ impl DirLock {
 impl Drop for DirLock {
     fn drop(&mut self) {
         // Closing the files is not enough, because a child process holds a duplicate of every
-        // descriptor between `fork` and `exec`, and with it the lock.
+        // descriptor between `fork` and `exec`, and with it the lock. If unlocking fails, the lock
+        // ends with the last duplicate.
         self.file.unlock().ok();
         self.directory.unlock().ok();
     }
@@ -174,7 +175,7 @@ mod tests {
     }
 
     /// A child process holds a duplicate of the lock's descriptor until `exec`, and with it the
-    /// lock.
+    /// lock. If unlocking fails, the lock ends with the last duplicate.
     #[test]
     fn child_processes_being_spawned_do_not_hold_the_lock() {
         let dir = tempfile::tempdir().unwrap();

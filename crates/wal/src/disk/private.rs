@@ -47,6 +47,7 @@ pub fn read_key(path: &Path) -> io::Result<Vec<u8>> {
 pub fn check_key(path: &Path) -> io::Result<()> {
     match path.metadata() {
         Ok(metadata) => check_mode(&metadata),
+        // Reading the key fails for the same reason, and reports it.
         Err(_) => Ok(()),
     }
 }

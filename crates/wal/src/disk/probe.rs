@@ -84,6 +84,7 @@ impl Probe {
 /// Returns whether a direct write to a new file at this path succeeds, and removes the file.
 pub(super) fn supports_direct_io(scratch: &Path) -> bool {
     let is_supported = Probe::open_with(scratch, OFlags::DIRECT).is_ok();
+    // The file does not exist if the probe could not even create it.
     std::fs::remove_file(scratch).ok();
     is_supported
 }

@@ -76,6 +76,8 @@ impl LogDirectory {
                     let len = disk.len(file)?.unwrap_or_default();
                     directory.segments.insert(number, len);
                     let page = disk.read(file, 0, HEAD_BYTES)?;
+                    // A segment may have no valid head yet. Only the scan of the log can tell
+                    // whether that is corruption.
                     if let Ok(head) = SegmentHead::peek(&page) {
                         directory.heads.insert(number, head);
                     }

@@ -162,6 +162,8 @@ impl Files {
                 FileId::Segment(number) => {
                     files.segments.insert(number, disk.len(file)?.unwrap_or_default());
                     let page = disk.read(file, 0, u32::try_from(PAGE_BYTES).unwrap_or(4096));
+                    // Heads only identify the log, so one that cannot be read is left to the walk,
+                    // which reports it.
                     if let Ok(page) = page
                         && let Ok(head) = SegmentHead::peek(&page)
                     {
@@ -170,6 +172,7 @@ impl Files {
                 }
                 FileId::CleanMark => {
                     let len = u32::try_from(CLEAN_MARK_BYTES).unwrap_or(u32::MAX);
+                    // A salvage goes on without a mark that it cannot read, as after a crash.
                     let mark = disk.read(file, 0, len).ok();
                     files.mark = mark.and_then(|bytes| CleanMark::decode(&bytes).ok());
                 }

@@ -440,7 +440,7 @@ impl Shared {
 
     fn notify_status(&self) {
         self.changed.notify_all();
-        // This costs one load while no task waits.
+        // While no task waits, sending fails at the cost of one load.
         self.changes.send(()).ok();
     }
 

@@ -84,7 +84,8 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // Closing the file would leave the lock to a child process that is being spawned.
+        // Closing the file would leave the lock to a child process that is being spawned. If
+        // unlocking fails, the lock ends when that child calls `exec`.
         self.file.unlock().ok();
     }
 }
@@ -100,6 +101,7 @@ pub(super) fn is_mapped(path: &Path) -> bool {
     // A file that does not exist or cannot be locked cannot be mapped either.
     let Ok(file) = open_file(path, OFlags::RDWR) else { return false };
     let locked = file.try_lock();
+    // As in `Mapping::drop`.
     file.unlock().ok();
     matches!(locked, Err(TryLockError::WouldBlock))
 }
