@@ -42,7 +42,7 @@ pub enum PathAction {
     /// Send a message that the peer answers at once, and call [`PathMonitor::on_probe_sent`].
     Probe,
     /// Call [`PathMonitor::on_alternative_started`] and connect to another address. Then call
-    /// [`PathMonitor::on_alternative_finished`], which returns whether to fail over.
+    /// [`PathMonitor::on_alternative_answered`] or [`PathMonitor::on_alternative_failed`].
     TryAlternative,
 }
 
@@ -95,17 +95,16 @@ impl PathMonitor {
         self.alternatives = Alternatives::Connecting;
     }
 
-    /// Records the end of that attempt. Returns whether to fail over: the other address answers,
-    /// and the probe of this path is overdue.
-    pub fn on_alternative_finished(
-        &mut self,
-        now: Micros,
-        answers: bool,
-        options: &PathOptions,
-    ) -> bool {
-        let again = if answers { now } else { now.plus_span(options.retry_delay) };
-        self.alternatives = Alternatives::Untested(again);
-        answers && self.probe_deadline(options).is_some_and(|at| now >= at)
+    /// Records that the other address has answered. Returns whether to fail over, which is when the
+    /// probe of this path is overdue.
+    pub fn on_alternative_answered(&mut self, now: Micros, options: &PathOptions) -> bool {
+        self.alternatives = Alternatives::Untested(now);
+        self.probe_deadline(options).is_some_and(|at| now >= at)
+    }
+
+    /// Records that no other address has answered.
+    pub const fn on_alternative_failed(&mut self, now: Micros, options: &PathOptions) {
+        self.alternatives = Alternatives::Untested(now.plus_span(options.retry_delay));
     }
 
     /// Returns when the first probe is overdue.
@@ -157,9 +156,13 @@ mod tests {
         PathAction::Wait(at(millis))
     }
 
-    /// Returns a monitor with unanswered probes at 100 and 200 ms.
-    fn silent(alternatives: bool) -> PathMonitor {
-        let mut path = PathMonitor::new(at(0), alternatives);
+    fn with_alternatives() -> PathMonitor {
+        let has_other_addresses = true;
+        PathMonitor::new(at(0), has_other_addresses)
+    }
+
+    /// Sends probes at 100 and 200 ms, which stay unanswered.
+    fn silent(mut path: PathMonitor) -> PathMonitor {
         path.on_probe_sent(at(100));
         path.on_probe_sent(at(200));
         path
@@ -167,12 +170,12 @@ mod tests {
 
     #[test]
     fn an_active_path_is_not_probed() {
-        assert_eq!(PathMonitor::new(at(0), true).next_action(at(99), &OPTIONS), wait(100));
+        assert_eq!(with_alternatives().next_action(at(99), &OPTIONS), wait(100));
     }
 
     #[test]
     fn a_quiet_path_is_probed_repeatedly() {
-        let mut path = PathMonitor::new(at(0), true);
+        let mut path = with_alternatives();
         assert_eq!(path.next_action(at(100), &OPTIONS), PathAction::Probe);
         path.on_probe_sent(at(100));
         assert_eq!(path.next_action(at(150), &OPTIONS), wait(200));
@@ -181,25 +184,25 @@ mod tests {
 
     #[test]
     fn an_alternative_is_tried_when_the_probe_times_out() {
-        let path = silent(true);
+        let path = silent(with_alternatives());
         assert_eq!(path.next_action(at(299), &OPTIONS), wait(300));
         assert_eq!(path.next_action(at(300), &OPTIONS), PathAction::TryAlternative);
     }
 
     #[test]
     fn the_path_fails_over_when_an_alternative_answers() {
-        let mut path = silent(true);
+        let mut path = silent(with_alternatives());
         path.on_alternative_started();
         assert_eq!(path.next_action(at(299), &OPTIONS), wait(300));
-        assert!(path.on_alternative_finished(at(301), true, &OPTIONS));
+        assert!(path.on_alternative_answered(at(301), &OPTIONS));
     }
 
     #[test]
     fn alternatives_are_retried_while_none_answers() {
-        let mut path = silent(true);
+        let mut path = silent(with_alternatives());
         path.on_probe_sent(at(300));
         path.on_alternative_started();
-        assert!(!path.on_alternative_finished(at(350), false, &OPTIONS));
+        path.on_alternative_failed(at(350), &OPTIONS);
         assert_eq!(path.next_action(at(360), &OPTIONS), wait(400));
 
         path.on_probe_sent(at(600));
@@ -209,10 +212,10 @@ mod tests {
 
     #[test]
     fn a_path_that_answers_late_is_kept() {
-        let mut path = silent(true);
+        let mut path = silent(with_alternatives());
         path.on_alternative_started();
         path.on_received(at(305));
-        assert!(!path.on_alternative_finished(at(306), true, &OPTIONS));
+        assert!(!path.on_alternative_answered(at(306), &OPTIONS));
         assert_eq!(path.next_action(at(306), &OPTIONS), wait(405));
 
         path.on_probe_sent(at(405));
@@ -225,14 +228,15 @@ mod tests {
 
     #[test]
     fn a_path_without_alternatives_is_never_abandoned() {
-        let path = silent(false);
+        let has_other_addresses = false;
+        let path = silent(PathMonitor::new(at(0), has_other_addresses));
         assert_eq!(path.next_action(at(250), &OPTIONS), wait(300));
         assert_eq!(path.next_action(at(9_000), &OPTIONS), PathAction::Probe);
     }
 
     #[test]
     fn a_suspended_process_probes_before_failing_over() {
-        let mut path = PathMonitor::new(at(0), true);
+        let mut path = with_alternatives();
         assert_eq!(path.next_action(at(60_000), &OPTIONS), PathAction::Probe);
         path.on_probe_sent(at(60_000));
         assert_eq!(path.next_action(at(60_100), &OPTIONS), PathAction::Probe);

@@ -53,6 +53,7 @@ pub mod conformance;
 mod control;
 mod core;
 mod epoch_table;
+mod if_missing;
 mod log_recovery;
 mod panic;
 mod rebuild;

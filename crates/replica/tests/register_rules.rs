@@ -6,7 +6,7 @@ use outrigger_replica::{Conflict, DurableReport, Initiator, Register, ReportErro
 use outrigger_wal::{DurableMark, Epoch, Lsn};
 use proptest::prelude::*;
 
-use crate::configs::{A, B, C, epoch, next, pair, replica};
+use crate::configs::{A, B, C, epoch, in_sync_replica, next, out_of_sync_replica, pair};
 
 const BY_A: Initiator = Initiator::Instance(A);
 const BY_B: Initiator = Initiator::Instance(B);
@@ -76,7 +76,7 @@ fn a_restarted_primary_takes_a_new_epoch_and_the_coordinator_promotes_an_in_sync
 fn an_operator_adds_replicas_and_moves_them() {
     let new = changed(|new| {
         new.replicas[1].addresses = vec!["elsewhere:1".to_owned()];
-        new.replicas.push(replica(C, false, 55));
+        new.replicas.push(out_of_sync_replica(C, 55));
     });
     let recorded = decide(&new, Initiator::Operator).unwrap();
     assert_eq!(recorded.replicas[1].addresses, ["elsewhere:1"]);
@@ -118,7 +118,7 @@ fn every_forbidden_change_is_refused_with_its_reason() {
         (changed(|new| new.replicas[1].in_sync = false), operator, Conflict::NotAnOperatorChange),
         (changed(|new| new.epoch = epoch(2)), operator, Conflict::NotAnOperatorChange),
         (
-            changed(|new| new.replicas.push(replica(C, true, 0))),
+            changed(|new| new.replicas.push(in_sync_replica(C, 0))),
             operator,
             Conflict::NotAnOperatorChange,
         ),
@@ -138,7 +138,11 @@ fn every_forbidden_change_is_refused_with_its_reason() {
             Conflict::EmptyInSyncSet,
         ),
         (changed(|new| new.replicas[0].in_sync = false), BY_A, Conflict::PrimaryNotInSync),
-        (changed(|new| new.replicas.push(replica(C, false, 0))), BY_A, Conflict::ReplicasChanged),
+        (
+            changed(|new| new.replicas.push(out_of_sync_replica(C, 0))),
+            BY_A,
+            Conflict::ReplicasChanged,
+        ),
         (changed(|new| new.replicas.truncate(1)), BY_A, Conflict::ReplicasChanged),
         (changed(|new| new.replicas.truncate(1)), operator, Conflict::InUse { instance: B }),
         (changed(|new| new.replicas.swap(0, 1)), operator, Conflict::ReplicasChanged),
@@ -160,7 +164,7 @@ fn every_forbidden_change_is_refused_with_its_reason() {
         (changed(|new| new.replicas.swap(0, 1)), BY_A, Conflict::ReplicasChanged),
         (changed(|new| new.replicas[1].addresses.clear()), BY_A, Conflict::AddressesChanged),
         (
-            changed(|new| new.replicas.push(replica(A, false, 0))),
+            changed(|new| new.replicas.push(out_of_sync_replica(A, 0))),
             operator,
             Conflict::DuplicateInstance { twice: A },
         ),
@@ -253,7 +257,7 @@ fn a_replica_joining_the_in_sync_set_takes_the_mark_its_primary_observed() {
     register.report(&report(B, 0, 500)).unwrap();
 
     // The epoch in the proposal does not matter.
-    let grown = next(&alone, |new| new.replicas[1] = replica(B, true, 120));
+    let grown = next(&alone, |new| new.replicas[1] = in_sync_replica(B, 120));
     register.compare_and_swap(ConfigVersion(6), &grown, BY_A, Rules::all()).unwrap();
     assert_eq!(register.config().unwrap().replica(B).unwrap().durable.lsn, Lsn(120));
 
@@ -289,7 +293,7 @@ fn a_durable_mark_names_the_epoch_of_its_history() {
     // reported in that epoch.
     register.report(&report(A, 2, 130)).unwrap();
 
-    let grown = next(&alone, |new| new.replicas[0] = replica(A, true, 120));
+    let grown = next(&alone, |new| new.replicas[0] = in_sync_replica(A, 120));
     register
         .compare_and_swap(ConfigVersion(7), &grown, Initiator::Instance(B), Rules::all())
         .unwrap();
@@ -343,7 +347,7 @@ fn reports_keep_the_highest_lsn_of_the_newest_epoch() {
 #[test]
 fn the_candidate_with_the_longest_log_is_promoted() {
     let config = ShardConfig {
-        replicas: vec![replica(A, true, 100), replica(B, true, 90), replica(C, true, 95)],
+        replicas: vec![in_sync_replica(A, 100), in_sync_replica(B, 90), in_sync_replica(C, 95)],
         ..pair()
     };
     let mut register = Register::default();
@@ -452,11 +456,11 @@ fn an_operator_may_remove_a_replica_that_is_not_in_sync() {
     let mut register = with_excluded_mirror();
     register.report(&report(B, 1, 500)).unwrap();
     let current = register.config().unwrap().clone();
-    let moved = next(&current, |new| new.replicas[1] = replica(C, false, 0));
+    let moved = next(&current, |new| new.replicas[1] = out_of_sync_replica(C, 0));
     let by_primary = register.decide(ConfigVersion(6), &moved, BY_A, Rules::all());
     assert_eq!(by_primary, Err(Conflict::ReplicasChanged));
 
-    let at_the_front = next(&current, |new| new.replicas.insert(0, replica(C, false, 0)));
+    let at_the_front = next(&current, |new| new.replicas.insert(0, out_of_sync_replica(C, 0)));
     let wrong = register.decide(ConfigVersion(6), &at_the_front, Initiator::Operator, Rules::all());
     assert_eq!(wrong, Err(Conflict::ReplicasChanged));
 
@@ -570,7 +574,7 @@ fn an_invalid_loss_is_refused_with_its_reason() {
             but(|new| (new.replicas[0].excluded, new.replicas[0].in_sync) = (false, true)),
             Conflict::LossNotExclusive { to: B },
         ),
-        (but(|new| new.replicas.push(replica(C, false, 0))), Conflict::ReplicasChanged),
+        (but(|new| new.replicas.push(out_of_sync_replica(C, 0))), Conflict::ReplicasChanged),
         (but(|new| new.replicas[0].addresses.clear()), Conflict::ReplicasChanged),
         (
             but(|new| {

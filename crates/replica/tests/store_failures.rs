@@ -12,7 +12,7 @@ use std::time::Duration;
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::{
     CommitOutcome, ConfigStore, Event, Identity, KeyRange, Pair, PairStore, Replica, ReplicaError,
-    ReplicaOptions, Role, Snapshot, StateStore, StoreError,
+    ReplicaOptions, Role, Snapshot, StateStore, Status, StoreError,
 };
 use outrigger_testkit::eventually;
 use outrigger_wal::format::Record;
@@ -343,20 +343,18 @@ fn a_replica_serves_and_tells_why_while_its_checkpoints_cannot_be_read_back() {
     assert!(a.wait_serving(TIMEOUT));
 
     let mut sequences = 1..10_000;
-    let mut write_until_refused_is = |expected: bool| {
+    let mut write_until = |condition: fn(&Status) -> bool| {
         // Commits do not wait for the checkpoint thread, so the writes must last for `TIMEOUT`.
-        while !a
-            .wait_until(TIMEOUT / 10_000, |status| status.checkpoint_refused.is_some() == expected)
-        {
+        while !a.wait_until(TIMEOUT / 10_000, condition) {
             let pending = a.append(put(sequences.next().expect("the status changes")));
             assert!(pending.expect("serves").wait().is_committed());
         }
     };
-    write_until_refused_is(true);
+    write_until(|status| status.checkpoint_refused.is_some());
     assert_eq!(store.checkpointed(), Lsn::ZERO);
 
     store.set(Gate::Open);
-    write_until_refused_is(false);
+    write_until(|status| status.checkpoint_refused.is_none());
     assert!(store.checkpointed() > Lsn::ZERO);
     a.close().expect("closes");
 }

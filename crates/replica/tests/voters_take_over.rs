@@ -11,7 +11,7 @@ use outrigger_replica::voters::{
 use outrigger_replica::{DenialReason, Initiator, MemorySlots, Rules};
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, Micros};
 
-use crate::configs::{A, B, C, CLUSTER, epoch, next, pair, replica};
+use crate::configs::{A, B, C, CLUSTER, epoch, in_sync_replica, next, pair};
 
 const TAKEOVER: Duration = Duration::from_secs(1);
 const INSTANCES: [InstanceId; 3] = [A, B, C];
@@ -67,7 +67,7 @@ fn position(epoch: u64, end: u64) -> ReplicaPosition {
 
 impl Group {
     fn new(voters: usize) -> Self {
-        let replicas = INSTANCES.map(|instance| replica(instance, true, 0)).to_vec();
+        let replicas = INSTANCES.map(|instance| in_sync_replica(instance, 0)).to_vec();
         let config = ShardConfig { replicas, ..pair() };
         let value = RegisterValue { config, voters: VoterList::new(vec![Vec::new(); voters]) };
         let voters = value.voters.voter_ids().map(|id| {

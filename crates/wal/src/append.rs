@@ -22,6 +22,7 @@ use crate::error::Error;
 use crate::format::{
     BlockBuilder, EpochBegin, HEADER_BYTES, OpenMark, RecordFlag, record_frame_bytes,
 };
+use crate::log::Compress;
 use crate::lsn::{Lsn, PAGE_BYTES};
 
 /// LSN range of an appended record or batch.
@@ -154,7 +155,7 @@ impl Appender {
         max_record_bytes: u32,
         target_block_bytes: u32,
         max_pending_bytes: u64,
-        is_plain: bool,
+        compress: Compress,
     ) -> Self {
         Self {
             inner: Mutex::new(Inner {
@@ -170,7 +171,7 @@ impl Appender {
             target_block_bytes,
             max_record_bytes,
             max_pending_bytes,
-            is_plain,
+            is_plain: compress == Compress::Off,
             durable: AtomicU64::new(0),
         }
     }
@@ -546,7 +547,7 @@ mod tests {
 
     #[test]
     fn frozen_appender_refuses_appends_and_resumes_in_the_same_epoch() {
-        let appender = Appender::new(1 << 20, 1 << 16, 1 << 16, 1 << 20, true);
+        let appender = Appender::new(1 << 20, 1 << 16, 1 << 16, 1 << 20, Compress::Off);
         appender.freeze();
         appender.thaw();
         assert!(
@@ -565,7 +566,8 @@ mod tests {
         assert_eq!(appender.end(), end);
 
         let mut taken = Vec::new();
-        appender.take(u64::MAX, false, &mut taken);
+        let is_held = false;
+        appender.take(u64::MAX, is_held, &mut taken);
         assert_eq!(taken.len(), 1, "records appended before the freeze are still taken");
 
         appender.thaw();
@@ -578,7 +580,7 @@ mod tests {
 
     #[test]
     fn appends_of_an_earlier_epoch_are_refused() {
-        let appender = Appender::new(1 << 20, 1 << 16, 1 << 16, 1 << 20, true);
+        let appender = Appender::new(1 << 20, 1 << 16, 1 << 16, 1 << 20, Compress::Off);
         appender.open_at(Lsn(4096));
         let epoch = appender.append_epoch();
         assert!(appender.append_batch_in(epoch, &[b"first"]).is_ok());

@@ -86,7 +86,9 @@ pub(crate) async fn wait_for_path_failover(
                     path.on_received(latest);
                 }
 
-                if path.on_alternative_finished(last_received.now(), answers, options) {
+                if !answers {
+                    path.on_alternative_failed(last_received.now(), options);
+                } else if path.on_alternative_answered(last_received.now(), options) {
                     return true;
                 }
             }

@@ -145,7 +145,8 @@ impl Phase {
                 follower.forced_step_down.as_ref().map(ForcedStepDown::deadline)
             }
             Self::CollectingTails(collection) => {
-                collection.peers.deadline(now, config, options, false)
+                let has_stepped_down = false;
+                collection.peers.deadline(now, config, options, has_stepped_down)
             }
             Self::Primary(primary) => {
                 let peers = &primary.peers;

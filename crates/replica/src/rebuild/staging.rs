@@ -25,6 +25,7 @@ use super::restore_thread::RestoreThread;
 use super::state_file::{RebuildState, RebuildStep};
 use super::store_dir::StoreDir;
 use super::streaming_restore::RestoreSink;
+use crate::if_missing::IfMissing;
 use crate::store::{StateStore, StoreError};
 
 /// Parts of a replica, in the order in which they are replaced.
@@ -102,7 +103,7 @@ impl StagingDir {
         make_dir(dir)?;
 
         // The old log is not read, and may be missing.
-        let mut instance_disk = open_disk(dir, dir, false)?;
+        let mut instance_disk = open_disk(dir, dir, IfMissing::Fail)?;
         let step = match RebuildState::read(&mut instance_disk.blocking()) {
             Ok(state) => state.map(|state| state.step),
             Err(error) => {
@@ -114,7 +115,7 @@ impl StagingDir {
             Some(step) if step < RebuildStep::Placing => {
                 let staging = dir.join(STAGING);
                 make_dir(&staging)?;
-                open_disk(&staging, &staging.join("wal"), true)?
+                open_disk(&staging, &staging.join("wal"), IfMissing::Create)?
             }
             // Either there is no staging directory yet, or its parts are being moved into place. A
             // `wal/` created in it now would be taken for a part of the new replica.
@@ -147,11 +148,11 @@ impl StagingDir {
     }
 }
 
-fn open_disk(dir: &Path, log: &Path, create: bool) -> Result<PlainDisk, DiskError> {
+fn open_disk(dir: &Path, log: &Path, if_missing: IfMissing) -> Result<PlainDisk, DiskError> {
     let mut options = PlainOptions::new(log);
     options.instance_dir = Some(dir.to_owned());
     options.threads = 1;
-    options.create = create;
+    options.create = if_missing == IfMissing::Create;
     PlainDisk::open(options)
 }
 
@@ -193,7 +194,7 @@ impl Staging for StagingDir {
         remove_all(&staging)?;
         remove_all(&self.dir.join(SET_ASIDE))?;
         make_dir(&staging)?;
-        self.staging_disk = open_disk(&staging, &staging.join("wal"), true)?;
+        self.staging_disk = open_disk(&staging, &staging.join("wal"), IfMissing::Create)?;
         Ok(())
     }
 

@@ -19,6 +19,7 @@ use rustix::fs::{Advice, fadvise};
 
 use super::file_receiver::StoreFileSink;
 use super::staging::{OpenStore, store_error};
+use crate::if_missing::IfMissing;
 use crate::store::files::FilePosition;
 use crate::store::{StateStore, StoreError};
 use crate::transfer::RangeHash;
@@ -111,12 +112,13 @@ impl StoreDir {
         Ok(Self { path, open_store, lengths: BTreeMap::new(), open_file: None, writer: None })
     }
 
-    /// Opens the file of this name. It is created if `create` is true and it is missing.
-    fn cached_file(&mut self, name: &str, create: bool) -> io::Result<&mut OpenFile> {
+    /// Opens the file of this name, unless it is the one that is open already.
+    fn cached_file(&mut self, name: &str, if_missing: IfMissing) -> io::Result<&mut OpenFile> {
         let open = match self.open_file.take().filter(|open| open.name == name) {
             Some(open) => open,
             None => {
                 let path = self.path.join(name);
+                let create = if_missing == IfMissing::Create;
                 if create && let Some(directory) = path.parent() {
                     self.remove_conflicts(name)?;
                     make_dir(directory).map_err(io_error)?;
@@ -154,7 +156,7 @@ impl StoreDir {
     }
 
     fn write_at(&mut self, position: &FilePosition, bytes: &Bytes) -> io::Result<()> {
-        let file = Arc::clone(&self.cached_file(&position.name, true)?.file);
+        let file = Arc::clone(&self.cached_file(&position.name, IfMissing::Create)?.file);
         self.track_length(position, bytes.len() as u64);
 
         let writer = match self.writer.take() {
@@ -223,7 +225,7 @@ impl Drop for StoreDir {
 impl StoreFileSink for StoreDir {
     fn hash_existing(&mut self, position: &FilePosition, bytes: u64) -> Option<RangeHash> {
         let read = self
-            .cached_file(&position.name, false)
+            .cached_file(&position.name, IfMissing::Fail)
             .and_then(|open| open.read(position.offset, bytes));
         let existing = match read {
             Ok(existing) => existing?,

@@ -26,6 +26,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::ReplicaError;
+use super::applier::Urgency;
 use super::driver::Shared;
 use crate::control::Identity;
 use crate::core::{Input, LinkId};
@@ -523,7 +524,7 @@ async fn run_timer(started: oneshot::Receiver<Weak<Shared>>) {
             () = tokio::time::sleep(wait) => {
                 if let Some(shared) = weak.upgrade() {
                     shared.push(Input::Tick);
-                    shared.applier.wake(false);
+                    shared.applier.wake(Urgency::Background);
                 }
             }
             () = timer.notified() => {}

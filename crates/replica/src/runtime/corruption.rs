@@ -73,20 +73,19 @@ mod tests {
 
     #[test]
     fn appends_are_refused_while_a_range_is_corrupt_on_every_replica() {
-        let corruption = |from, is_everywhere| UnrepairedRange {
+        let corruption = |from| UnrepairedRange {
             from: Lsn(from),
             to: Lsn(from + 1),
             cause: "checksum".to_owned(),
-            is_lost_everywhere: is_everywhere,
+            is_lost_everywhere: false,
         };
 
+        let lost_everywhere = UnrepairedRange { is_lost_everywhere: true, ..corruption(1) };
+
         let corruptions = CorruptionState::default();
-        assert_eq!(corruptions.replace(vec![corruption(1, false)]).len(), 1);
+        assert_eq!(corruptions.replace(vec![corruption(1)]).len(), 1);
         assert!(corruptions.check_writable().is_ok());
-        assert_eq!(
-            corruptions.replace(vec![corruption(1, true), corruption(9, false)]),
-            [corruption(9, false)]
-        );
+        assert_eq!(corruptions.replace(vec![lost_everywhere, corruption(9)]), [corruption(9)]);
 
         let refused = corruptions.check_writable().unwrap_err().to_string();
         assert!(refused.contains("read-only") && refused.contains("0/1 to 0/2"), "{refused}");

@@ -20,6 +20,7 @@ use super::driver::{DriverState, Shared};
 use super::{AcceptedVersion, ClientService, ReplicaError, ReplicaOptions, disk_space};
 use crate::control::{ControlError, ControlFile, Identity};
 use crate::core::{ReplicaCore, RetainReason};
+use crate::if_missing::IfMissing;
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
 use crate::store::StateStore;
@@ -32,11 +33,11 @@ fn log_dir(data_dir: &Path) -> PathBuf {
 }
 
 /// Opens the disk for setup, with a single thread.
-fn disk(data_dir: &Path, create: bool) -> Result<PlainDisk, ReplicaError> {
+fn disk(data_dir: &Path, if_missing: IfMissing) -> Result<PlainDisk, ReplicaError> {
     let mut options = PlainOptions::new(log_dir(data_dir));
     options.instance_dir = Some(data_dir.to_owned());
     options.threads = 1;
-    options.create = create;
+    options.create = if_missing == IfMissing::Create;
     Ok(PlainDisk::open(options)?)
 }
 
@@ -60,7 +61,7 @@ pub(super) fn control_error(data_dir: &Path) -> impl Fn(ControlError) -> Replica
 }
 
 pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaError> {
-    let mut disk = disk(data_dir, true)?;
+    let mut disk = disk(data_dir, IfMissing::Create)?;
     let lock = DirLock::acquire(data_dir)?;
     if disk.blocking().len(FileId::Control(0))?.is_some() || !remove_blank_log(&mut disk)? {
         return Err(ReplicaError::Exists { directory: data_dir.display().to_string() });
@@ -116,7 +117,7 @@ pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
     }
 
     check_not_rebuilding(data_dir)?;
-    let mut disk = disk(data_dir, false).map_err(|error| {
+    let mut disk = disk(data_dir, IfMissing::Fail).map_err(|error| {
         tracing::debug!(%error, "the log directory cannot be opened, so there is no replica");
         control_error(data_dir)(ControlError::Missing)
     })?;
@@ -128,7 +129,7 @@ pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
 
 pub(super) fn set_cluster(data_dir: &Path, cluster: ClusterId) -> Result<(), ReplicaError> {
     let _lock = lock(data_dir)?;
-    let mut disk = disk(data_dir, false)?;
+    let mut disk = disk(data_dir, IfMissing::Fail)?;
     let (generation, mut control) =
         ControlFile::read(&mut disk.blocking()).map_err(control_error(data_dir))?;
     control.identity.cluster = cluster;

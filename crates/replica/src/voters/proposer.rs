@@ -69,6 +69,13 @@ pub struct PaxosProposer {
     commit: DurableMark,
 }
 
+/// Whether the current phase still waits for the voters that have not replied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum MoreReplies {
+    Expected,
+    NotExpected,
+}
+
 impl PaxosProposer {
     /// Creates an idle proposer. It asks `voters` first, and finds out whether they were replaced.
     /// Request ids count up from `op`, which should be random.
@@ -281,7 +288,7 @@ impl PaxosProposer {
     /// Stops waiting for further replies. A read returns what it has; a forced round continues with
     /// the voters that replied.
     pub fn stop_waiting(&mut self, out: &mut Vec<ProposerAction>) {
-        self.advance(true, out);
+        self.advance(MoreReplies::NotExpected, out);
     }
 
     /// Handles a voter's reply.
@@ -314,7 +321,7 @@ impl PaxosProposer {
 
         self.record_reply(voter, reply, out);
         self.ask_new_voters(&known, out);
-        self.advance(false, out);
+        self.advance(MoreReplies::Expected, out);
     }
 
     /// Sends the current request to the voters that have become known.
@@ -361,9 +368,9 @@ impl PaxosProposer {
         }
     }
 
-    /// Enters the next phase if enough voters have replied. `stop_waiting`: no further replies are
-    /// expected.
-    fn advance(&mut self, stop_waiting: bool, out: &mut Vec<ProposerAction>) {
+    /// Enters the next phase if enough voters have replied.
+    fn advance(&mut self, more: MoreReplies, out: &mut Vec<ProposerAction>) {
+        let stop_waiting = more == MoreReplies::NotExpected;
         let answered = self.stage.answered();
         let has_majority = self.has_majority();
         let all_replied = self.missing().next().is_none();
@@ -409,14 +416,14 @@ impl PaxosProposer {
         }
     }
 
-    fn finish_read(&mut self, all_replied: bool, out: &mut Vec<ProposerAction>) {
+    fn finish_read(&mut self, is_last_chance: bool, out: &mut Vec<ProposerAction>) {
         let Stage::Reading { replies, .. } = &self.stage else { return };
         let Some(newest) = newest(replies) else { return };
         let is_recorded = |value: &&RegisterValue| {
             value.voters.is_quorum(|voter| replies.get(&voter) == Some(*value), self.rules)
         };
 
-        if is_recorded(&newest) || all_replied {
+        if is_recorded(&newest) || is_last_chance {
             // A majority may hold an older value. That one is recorded if nothing newer is.
             let recorded = replies.values().find(is_recorded);
             let found = QuorumRead {

@@ -12,12 +12,16 @@ pub(crate) fn epoch(number: u64) -> Epoch {
     Epoch { number, nonce: u128::from(number) * 1000 + 7 }
 }
 
-pub(crate) fn replica(instance: InstanceId, in_sync: bool, durable: u64) -> ReplicaInfo {
+pub(crate) fn in_sync_replica(instance: InstanceId, durable: u64) -> ReplicaInfo {
+    ReplicaInfo { in_sync: true, ..out_of_sync_replica(instance, durable) }
+}
+
+pub(crate) fn out_of_sync_replica(instance: InstanceId, durable: u64) -> ReplicaInfo {
     let addresses = vec![format!("host-{instance}:7000")];
     ReplicaInfo {
         instance,
         addresses,
-        in_sync,
+        in_sync: false,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 0, lsn: Lsn(durable) },
@@ -30,7 +34,7 @@ pub(crate) fn pair() -> ShardConfig {
         version: ConfigVersion(5),
         epoch: epoch(1),
         primary: A,
-        replicas: vec![replica(A, true, 100), replica(B, true, 90)],
+        replicas: vec![in_sync_replica(A, 100), in_sync_replica(B, 90)],
         min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     }

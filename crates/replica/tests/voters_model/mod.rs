@@ -2,7 +2,8 @@
 //!
 //! Processes crash; messages are lost, duplicated and delayed. `world.rs` says what is abstracted.
 //!
-//! `cargo test --profile simulator -p outrigger-replica --features seeded-bugs --test all voters_model --
+//! `cargo test --profile simulator -p outrigger-replica --features seeded-bugs --test all
+//! voters_model --
 //! --nocapture` explores several million states and prints their number. A debug build explores
 //! fewer.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
@@ -15,7 +16,7 @@ use outrigger_replica::Rules;
 use outrigger_replica::voters::{PaxosRequest, RegisterValue};
 use outrigger_wal::Epoch;
 use stateright::{Checker, Model, Property};
-use world::{Change, NODES, World};
+use world::{Change, NODES, Proposal, World};
 
 /// Limits of the model.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +52,7 @@ enum Step {
     Write(usize),
     Replicate(usize),
     Commit(usize),
-    Propose(usize, bool),
+    Propose(usize, Proposal),
     Suspect(usize),
     ChangeVoters(usize, Change),
 }
@@ -106,7 +107,10 @@ impl Model for CatalogModel {
                 steps.push(Step::Replicate(at));
                 steps.push(Step::Commit(at));
                 if world.proposals < bounds.proposals {
-                    steps.extend([Step::Propose(at, false), Step::Propose(at, true)]);
+                    steps.extend([
+                        Step::Propose(at, Proposal::Remove),
+                        Step::Propose(at, Proposal::Add),
+                    ]);
                 }
             }
         }
@@ -153,7 +157,7 @@ impl Model for CatalogModel {
                 world.commit(at);
                 true
             }
-            Step::Propose(at, in_sync) => world.propose(at, in_sync),
+            Step::Propose(at, proposal) => world.propose(at, proposal),
             Step::Suspect(at) => {
                 world.suspect(at);
                 true

@@ -104,6 +104,13 @@ pub(crate) struct Node {
     version: ConfigVersion,
 }
 
+/// What a primary proposes for the other replica's place in the in-sync set.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Proposal {
+    Add,
+    Remove,
+}
+
 impl Node {
     pub(crate) const fn acting(&self) -> Option<&Acting> {
         match &self.phase {
@@ -243,7 +250,7 @@ impl World {
     #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     pub(crate) fn one_voter_holds_a_shrink(rules: Rules) -> Self {
         let mut world = Self::new(Rules::all());
-        world.propose(0, false);
+        world.propose(0, Proposal::Remove);
         let first = world
             .requests
             .iter()
@@ -273,7 +280,7 @@ impl World {
         let late = std::mem::take(&mut world.requests);
         world.activate(1);
         world.deliver_all_requests(rules);
-        world.propose(1, false);
+        world.propose(1, Proposal::Remove);
         world.proposals = 0;
         world.deliver_all_requests(rules);
 
@@ -304,7 +311,7 @@ impl World {
 
         world.change_voters(0, Change::Replace);
         deliver_to_new_voters(&mut world);
-        world.propose(0, false);
+        world.propose(0, Proposal::Remove);
         deliver_to_new_voters(&mut world);
         world.proposals = 0;
         world
@@ -540,7 +547,8 @@ impl World {
     }
 
     /// S2, S4: proposes whether the other replica is in sync. Returns whether that makes sense.
-    pub(crate) fn propose(&mut self, index: usize, in_sync: bool) -> bool {
+    pub(crate) fn propose(&mut self, index: usize, proposal: Proposal) -> bool {
+        let in_sync = proposal == Proposal::Add;
         let log = self.nodes[index].log;
         let Phase::Acting(acting) = &mut self.nodes[index].phase else { return false };
         let config = Arc::clone(&acting.config);

@@ -168,7 +168,7 @@ impl Log {
             max_record_bytes(recovered.segment_bytes),
             options.target_block_bytes,
             options.max_pending_bytes,
-            options.compress == Compress::Off,
+            options.compress,
         );
         appender.set_durable(recovered.end);
         Self {

@@ -130,13 +130,14 @@ pub fn salvage(
     if files.segments.is_empty() && files.mark.is_none() {
         return Err(Error::NoLog { directory: "the directory".to_owned() });
     }
-    let Some((identity, is_from_head)) = files.identity() else {
+    let named = files.named_identity();
+    let Some(identity) = named.or_else(|| files.guess_identity()) else {
         return report_unidentified(&mut disk, &files);
     };
 
     let mut report = SalvageReport {
         log: Some(identity.log),
-        shard: is_from_head.then_some(identity.shard),
+        shard: named.map(|named| named.shard),
         ..SalvageReport::default()
     };
 
@@ -183,10 +184,9 @@ impl Files {
         Ok(files)
     }
 
-    /// Returns the identity of the log, and whether segments name it. The identity that most
-    /// segments name is taken, so that one misplaced segment does not hide the others. Without any,
-    /// the clean-close mark and the file lengths decide.
-    fn identity(&self) -> Option<(LogIdentity, bool)> {
+    /// Returns the identity that most segments name, so that one misplaced segment does not hide
+    /// the others.
+    fn named_identity(&self) -> Option<LogIdentity> {
         let named = self.heads.iter().map(|head| LogIdentity {
             log: head.log,
             shard: head.shard,
@@ -195,13 +195,14 @@ impl Files {
 
         let votes =
             |identity: &LogIdentity| named.clone().filter(|other| other == identity).count();
-        if let Some(identity) = named.clone().rev().max_by_key(votes) {
-            return Some((identity, true));
-        }
+        named.clone().rev().max_by_key(votes)
+    }
 
+    /// Derives the identity from the clean-close mark and the file lengths. The shard is unknown.
+    fn guess_identity(&self) -> Option<LogIdentity> {
         let log = self.mark?.log;
         let segment_bytes = self.longest()?;
-        Some((LogIdentity { log, shard: ShardId::default(), segment_bytes }, false))
+        Some(LogIdentity { log, shard: ShardId::default(), segment_bytes })
     }
 
     fn longest(&self) -> Option<u64> {

@@ -78,7 +78,7 @@ impl Peers {
         let (replica, peer) = self.by_spare_link(link)?;
         peer.spare_link = None;
         let connection = peer.connected()?;
-        let fails_over = connection.path.on_alternative_finished(now, true, &path_options(options));
+        let fails_over = connection.path.on_alternative_answered(now, &path_options(options));
         fails_over.then_some((replica, connection.link))
     }
 
@@ -100,7 +100,7 @@ impl Peers {
         let Some((_, peer)) = self.by_spare_link(link) else { return false };
         peer.spare_link = None;
         if let Some(connection) = peer.connected() {
-            connection.path.on_alternative_finished(now, false, &path_options(options));
+            connection.path.on_alternative_failed(now, &path_options(options));
         }
         true
     }

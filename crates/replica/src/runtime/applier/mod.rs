@@ -83,9 +83,9 @@ impl Queue {
         }
     }
 
-    fn wake(&self, is_awaited: bool) {
+    fn wake(&self, urgency: Urgency) {
         let mut state = self.state.lock();
-        state.is_awaited |= is_awaited;
+        state.is_awaited |= urgency == Urgency::Awaited;
         let wants_blocks = state.is_awaited || state.is_parked;
         if state.is_closed || (wants_blocks && !state.blocks.is_empty()) {
             drop(state);
@@ -161,10 +161,8 @@ impl Applier {
         self.queue.state.lock().blocks.extend(blocks);
     }
 
-    /// Wakes the thread: at once if someone waits for applied records (`is_awaited`), otherwise
-    /// only if it sleeps.
-    pub(super) fn wake(&self, is_awaited: bool) {
-        self.queue.wake(is_awaited);
+    pub(super) fn wake(&self, urgency: Urgency) {
+        self.queue.wake(urgency);
     }
 
     /// Wakes the thread for the blocks up to `end`, unless the only one who waits for them is a
@@ -172,7 +170,7 @@ impl Applier {
     pub(super) fn wake_for(&self, end: Lsn, is_awaited: bool) {
         let claimed = self.queue.state.lock().claimed.take_if(|claimed| *claimed <= end);
         if is_awaited || claimed.is_none() {
-            self.wake(is_awaited);
+            self.wake(if is_awaited { Urgency::Awaited } else { Urgency::Background });
         }
     }
 
@@ -184,7 +182,7 @@ impl Applier {
     /// Ends the thread after all queued blocks are applied and a checkpoint is written.
     pub(super) fn close(&self) -> Result<(), ReplicaError> {
         self.queue.state.lock().is_closed = true;
-        self.wake(true);
+        self.wake(Urgency::Awaited);
         match self.thread.lock().take().map(JoinHandle::join) {
             Some(Ok(result)) => result,
             Some(Err(_)) => Err(ReplicaError::Down("the apply thread panicked".to_owned())),
@@ -198,8 +196,17 @@ impl Drop for Applier {
     /// run on that very thread.
     fn drop(&mut self) {
         self.queue.state.lock().is_closed = true;
-        self.wake(true);
+        self.wake(Urgency::Awaited);
     }
+}
+
+/// How soon the thread has to look at the queued blocks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Urgency {
+    /// Someone waits for applied records, so the thread is woken at once.
+    Awaited,
+    /// The thread is woken only if it sleeps without a deadline.
+    Background,
 }
 
 /// A writer's offer to apply the blocks up to its records. The thread gets whatever it leaves.
@@ -235,7 +242,7 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         self.queue.state.lock().claimed.take_if(|claimed| *claimed == self.end);
-        self.queue.wake(true);
+        self.queue.wake(Urgency::Awaited);
     }
 }
 

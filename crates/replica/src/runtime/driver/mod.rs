@@ -25,7 +25,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
 use super::alarm::Alarm;
-use super::applier::Applier;
+use super::applier::{Applier, Urgency};
 use super::callbacks::Callbacks;
 use super::commit::{EpochHandle, EpochProgress};
 use super::config_store::ConfigStore;
@@ -608,7 +608,7 @@ impl Shared {
 
     /// Wakes the apply thread, because someone is about to wait for it.
     pub(super) fn wake_apply(&self) {
-        self.applier.wake(true);
+        self.applier.wake(Urgency::Awaited);
     }
 }
 

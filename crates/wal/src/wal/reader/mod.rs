@@ -247,8 +247,8 @@ impl Reader {
     /// Opens the next block if it is durable. Returns `false` if not.
     fn next_block(&mut self, durable: Lsn) -> Result<bool, Error> {
         self.open = None;
-        let Some((block, is_mapped)) = self.source.next(durable)? else { return Ok(false) };
-        self.open = self.open_block(&block, is_mapped)?;
+        let Some(next) = self.source.next(durable)? else { return Ok(false) };
+        self.open = self.open_block(&next.block, next.is_mapped)?;
         Ok(true)
     }
 

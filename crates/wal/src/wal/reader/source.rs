@@ -47,13 +47,20 @@ struct Window {
     until: Lsn,
 }
 
+/// A block that a source hands to its reader.
+pub(super) struct NextBlock {
+    pub(super) block: Block,
+    /// Whether its bytes lie in the mapping of a segment.
+    pub(super) is_mapped: bool,
+}
+
 impl BlockSource {
     pub(super) const fn new(wal: Wal, at: Lsn) -> Self {
         Self { wal, at, blocks: VecDeque::new(), window: None, ahead: Lsn::ZERO, file: None }
     }
 
     /// Returns the next block if it is durable, and whether its bytes lie in a mapping.
-    pub(super) fn next(&mut self, durable: Lsn) -> Result<Option<(Block, bool)>, Error> {
+    pub(super) fn next(&mut self, durable: Lsn) -> Result<Option<NextBlock>, Error> {
         // A reader that waits at the end of the log must not retain a segment.
         self.window.take_if(|window| window.segment.end() <= self.at);
         if self.at >= durable {
@@ -67,7 +74,7 @@ impl BlockSource {
             };
             if let Some(block) = mapped {
                 self.at = block.end();
-                return Ok(Some((block, true)));
+                return Ok(Some(NextBlock { block, is_mapped: true }));
             }
         }
 
@@ -77,7 +84,7 @@ impl BlockSource {
         let Some(block) = self.blocks.pop_front() else { return Ok(None) };
 
         self.at = block.end();
-        Ok(Some((block, false)))
+        Ok(Some(NextBlock { block, is_mapped: false }))
     }
 
     pub(super) fn corrupt(&self, lsn: Lsn, cause: String) -> Error {
