@@ -9,8 +9,10 @@
 //! - The register records only changes that the safety rules allow. The primary changes the in-sync
 //!   set within its epoch (S2, S4) and takes a new epoch (S5). The coordinator promotes (S3). An
 //!   operator changes replicas, addresses and exclusions, and accepts data loss (S10).
-//! - No intact replica leaves an in-sync set that would fall below its floor (S2).
+//! - No intact replica leaves an in-sync set that would fall below `min_in_sync` (S2).
 //! - A recorded configuration contains the durable floor of every replica (S6).
+//! Production enforces every rule. [`Rules`] exists so that the simulator can leave one out, and
+//! prove that it finds the resulting loss.
 //!
 //! Kafka's controller and the configuration manager of PacificA have the same role.
 
@@ -57,10 +59,8 @@ impl DurableReport {
 /// The reason why the register refuses a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Conflict {
-    /// The shard has no configuration yet.
     #[error("the shard has no configuration yet; initialize its first instance")]
     NotCreated,
-    /// The shard already has a configuration.
     #[error("the shard already has a configuration")]
     Exists,
     /// Another change was recorded first.
@@ -79,7 +79,6 @@ pub enum Conflict {
         /// The proposed version.
         new: ConfigVersion,
     },
-    /// The proposed epoch is lower than the recorded one.
     #[error("epoch {proposed} is lower than {recorded}")]
     StaleEpoch { proposed: Epoch, recorded: Epoch },
     /// The proposed epoch has the recorded number, but another nonce. Two primaries have the same
@@ -101,57 +100,42 @@ pub enum Conflict {
          accept data loss"
     )]
     NotAnOperatorChange,
-    /// The primary changed, but the epoch did not.
     #[error("a new primary needs a new epoch")]
     PrimaryChangedWithinEpoch,
-    /// The instance to promote is the primary already.
     #[error("instance {to} is already the primary")]
-    AlreadyPrimary {
-        /// The instance to promote.
-        to: InstanceId,
-    },
+    AlreadyPrimary { to: InstanceId },
     /// The replica to promote is not in the in-sync set (S3).
     #[error("instance {to} is not in the in-sync set: it may lack committed records")]
-    NotInSync {
-        /// The instance to promote.
-        to: InstanceId,
-    },
+    NotInSync { to: InstanceId },
     /// The in-sync set changed together with the epoch (S3, S5).
     #[error("the in-sync set cannot change together with the epoch")]
     InSyncSetChangedWithEpoch,
-    /// The in-sync set would be empty.
     #[error("the in-sync set cannot be empty")]
     EmptyInSyncSet,
-    /// The in-sync set would fall below its floor (S2).
+    /// The in-sync set would fall below its minimum size (S2).
     #[error("only {copies} replicas would be in sync, but `min_in_sync` is {required}")]
     BelowMinInSync { copies: usize, required: usize },
-    /// The floor, or the way in which a replica counts towards it, was changed without the right.
-    #[error("the floor of the in-sync set changes only with the membership")]
+    #[error("only an operator may change `min_in_sync`, and only a forced promotion waives it")]
     MinInSyncChanged,
-    /// The primary would not be in the in-sync set.
+    /// The kind of a replica decides how it counts towards `min_in_sync`, so it changes only in
+    /// certain ways.
+    #[error("this change may not turn instance {instance} from {from:?} into {to:?}")]
+    KindChanged { instance: InstanceId, from: ReplicaKind, to: ReplicaKind },
     #[error("the primary must be in the in-sync set")]
     PrimaryNotInSync,
-    /// Replicas were reordered, or somebody else than an operator added or removed some.
-    #[error("only an operator may add or remove replicas")]
+    #[error(
+        "only an operator may add or remove replicas; they keep their order, and stay as they \
+         are when data loss is accepted"
+    )]
     ReplicasChanged,
-    /// Addresses were changed by somebody else than an operator.
     #[error("only an operator may change the addresses of a replica")]
     AddressesChanged,
-    /// A replica was excluded or readmitted by somebody else than an operator.
     #[error("only an operator may exclude or readmit a replica")]
     ExclusionChanged,
-    /// The replica to exclude is the primary or in the in-sync set.
     #[error("instance {instance} is the primary or in the in-sync set, so it cannot be excluded")]
-    ExcludedInSync {
-        /// The instance to exclude.
-        instance: InstanceId,
-    },
-    /// The replica to remove is the primary or in the in-sync set.
+    ExcludedInSync { instance: InstanceId },
     #[error("instance {instance} is the primary or in the in-sync set, so it cannot be removed")]
-    InUse {
-        /// The instance to remove.
-        instance: InstanceId,
-    },
+    InUse { instance: InstanceId },
     /// The accepted data loss was changed by somebody else than an operator, or without a new epoch
     /// for its primary.
     #[error("only an operator may accept data loss, with a new epoch and for the new primary")]
@@ -162,14 +146,9 @@ pub enum Conflict {
         "after an accepted data loss only instance {to} may be in sync, and all others must \
          be excluded"
     )]
-    LossNotExclusive {
-        /// The instance to promote.
-        to: InstanceId,
-    },
-    /// The instance has no replica of this shard.
+    LossNotExclusive { to: InstanceId },
     #[error("instance {to} has no replica of this shard")]
     NotAReplica { to: InstanceId },
-    /// An instance is listed twice.
     #[error("instance {twice} is listed twice")]
     DuplicateInstance { twice: InstanceId },
 }
@@ -177,7 +156,6 @@ pub enum Conflict {
 /// The reason why the register ignores a report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReportError {
-    /// The instance has no replica of this shard.
     #[error("the reporting instance has no replica of this shard")]
     NotAReplica,
     /// The replica has reported a higher epoch before (S6).
@@ -260,6 +238,9 @@ impl Register {
 
     /// Returns whether `new` is the recorded value. A proposal that is sent again after it won is
     /// recognized by this.
+    ///
+    /// The durable floors and the waiver of `min_in_sync` are not compared, because the register
+    /// sets them itself.
     #[must_use]
     pub fn is_recorded(&self, new: &ShardConfig) -> bool {
         self.config.as_ref().is_some_and(|current| {
@@ -295,6 +276,7 @@ impl Register {
         if seen != current.version {
             return Err(Conflict::VersionMoved { seen, current: current.version });
         }
+        // The second test is for the highest version, at which `next` saturates.
         if new.version != seen.next() || new.version <= seen {
             return Err(Conflict::NotNext { seen, new: new.version });
         }
@@ -314,6 +296,7 @@ impl Register {
         }
 
         let mut new = self.with_exclusions(current, new);
+        // S10: the waiver for a forced primary ends when the in-sync set has grown back.
         if new.copies() >= new.promised_copies() {
             new.min_in_sync.is_waived = false;
         }
@@ -412,7 +395,7 @@ impl Register {
             replica.excluded = replica.instance != to;
         }
 
-        waive_min_in_sync(&mut new);
+        let_primary_commit_alone(&mut new);
         Ok(new)
     }
 
@@ -431,8 +414,8 @@ impl Register {
     /// LSN counts.
     ///
     /// A replica truncates its log at most once per epoch, and before it reports in that epoch. The
-    /// first report in an epoch therefore lowers the floor to the divergence point. A late or
-    /// repeated report cannot lower it again.
+    /// first report in an epoch therefore lowers the durable floor to the divergence point. A late
+    /// or repeated report cannot lower it again.
     ///
     /// # Errors
     /// Reports of lower epochs, of epochs that were never recorded, and of unknown instances change
@@ -466,12 +449,16 @@ impl Register {
     /// Applies [`Register::manual_rejoin`]: excludes replicas that leave the in-sync set.
     fn with_exclusions(&self, current: &ShardConfig, new: &ShardConfig) -> ShardConfig {
         let mut new = new.clone();
-        let leaves =
-            |replica: &&mut ReplicaInfo| !replica.in_sync && current.is_in_sync(replica.instance);
-        for replica in new.replicas.iter_mut().filter(leaves) {
-            // An operator has marked it as incomplete in order to recover it.
-            let is_wanted = current.kind(replica.instance) == Some(ReplicaKind::Incomplete);
-            if self.manual_rejoin && !is_wanted {
+        if !self.manual_rejoin {
+            return new;
+        }
+
+        for replica in &mut new.replicas {
+            let leaves = !replica.in_sync && current.is_in_sync(replica.instance);
+            // An operator marks a replica as incomplete in order to recover it, so that one may
+            // rejoin without being readmitted.
+            let is_recovering = current.kind(replica.instance) == Some(ReplicaKind::Incomplete);
+            if leaves && !is_recovering {
                 replica.excluded = true;
             }
         }
@@ -527,29 +514,27 @@ fn validate(config: &ShardConfig) -> Result<(), Conflict> {
     Ok(())
 }
 
-/// Only an operator changes replicas, addresses and exclusions. New replicas are appended, and not
-/// in sync. A replica is removed only if it is neither primary nor in sync.
+/// Only an operator changes replicas, addresses and exclusions. Replicas keep their order, and new
+/// ones are appended. A replica is removed only if it is neither primary nor in sync.
 fn validate_replicas(
     current: &ShardConfig,
     new: &ShardConfig,
     initiator: Initiator,
 ) -> Result<(), Conflict> {
     let by_operator = initiator == Initiator::Operator;
-    let mut rest = new.replicas.as_slice();
+    let mut proposed = new.replicas.iter().peekable();
     for old in &current.replicas {
-        let kept = match rest.split_first() {
-            Some((kept, after)) if kept.instance == old.instance => {
-                rest = after;
-                kept
-            }
-            _ if !by_operator || new.replica(old.instance).is_some() => {
+        let Some(kept) = proposed.next_if(|next| next.instance == old.instance) else {
+            let is_reordered = new.replica(old.instance).is_some();
+            if is_reordered || !by_operator {
                 return Err(Conflict::ReplicasChanged);
             }
-            _ if old.in_sync || old.instance == current.primary => {
+            if old.in_sync || old.instance == current.primary {
                 return Err(Conflict::InUse { instance: old.instance });
             }
-            _ => continue,
+            continue;
         };
+
         if old.addresses != kept.addresses && !by_operator {
             return Err(Conflict::AddressesChanged);
         }
@@ -559,45 +544,39 @@ fn validate_replicas(
         }
     }
 
-    if rest.is_empty() || by_operator { Ok(()) } else { Err(Conflict::ReplicasChanged) }
+    let adds_replicas = proposed.next().is_some();
+    if adds_replicas && !by_operator {
+        return Err(Conflict::ReplicasChanged);
+    }
+    Ok(())
 }
 
-/// S2: the floor follows the membership, and the in-sync set respects it.
+/// S2: only an operator changes `min_in_sync`, and no intact replica leaves an in-sync set that
+/// would fall below it.
 fn validate_min_in_sync(
     current: &ShardConfig,
     new: &ShardConfig,
     initiator: Initiator,
 ) -> Result<(), Conflict> {
     let by_operator = initiator == Initiator::Operator;
-    let changes_floor = new.min_in_sync != current.min_in_sync;
+    let changes_minimum = new.min_in_sync != current.min_in_sync;
     let changes_waiver = new.min_in_sync.is_waived != current.min_in_sync.is_waived;
-    if changes_waiver || (changes_floor && !by_operator) {
+    if changes_waiver || (changes_minimum && !by_operator) {
         return Err(Conflict::MinInSyncChanged);
     }
 
-    let mut incomplete = 0;
+    let mut lost_copies = 0;
     for before in &current.replicas {
         let Some(after) = new.replica(before.instance) else { continue };
-        let becomes_incomplete =
-            before.kind == ReplicaKind::Full && after.kind == ReplicaKind::Incomplete;
-        if becomes_incomplete && before.in_sync {
-            incomplete += 1;
-        }
-
-        let is_kind_allowed = if after.instance == new.primary {
-            after.kind == ReplicaKind::Full
-        } else if after.in_sync && !before.in_sync {
-            after.kind == ReplicaKind::Full && before.kind != ReplicaKind::ReadReplica
-        } else {
-            after.kind == before.kind || becomes_incomplete || by_operator
-        };
-        if !is_kind_allowed {
-            return Err(Conflict::MinInSyncChanged);
+        validate_kind(before, after, new.primary, initiator)?;
+        if before.in_sync && becomes_incomplete(before, after) {
+            lost_copies += 1;
         }
     }
 
-    // An incomplete replica is no copy any more, so recording that takes none away.
-    if new.missing_copies() > current.missing_copies() + incomplete {
+    // A replica that is marked as incomplete has lost its data already. The change only records
+    // that fact, so the set may fall short by one more copy for each such replica.
+    if new.missing_copies() > current.missing_copies() + lost_copies {
         let copies = new.copies();
         let required = new.required_copies();
         return Err(Conflict::BelowMinInSync { copies, required });
@@ -605,9 +584,46 @@ fn validate_min_in_sync(
     Ok(())
 }
 
-/// S10: lets a forced primary commit alone. The others have to join the in-sync set again, so that
-/// the floor returns only when enough of them really follow it.
-pub(crate) fn waive_min_in_sync(config: &mut ShardConfig) {
+/// S2: checks the kind of a replica, by which a change could otherwise get around `min_in_sync`.
+fn validate_kind(
+    before: &ReplicaInfo,
+    after: &ReplicaInfo,
+    primary: InstanceId,
+    initiator: Initiator,
+) -> Result<(), Conflict> {
+    let joins = after.in_sync && !before.in_sync;
+    let is_allowed = if after.instance == primary {
+        // The primary always counts as a copy.
+        after.kind == ReplicaKind::Full
+    } else if joins {
+        // Joining makes a replica a full one. A read replica never joins.
+        after.kind == ReplicaKind::Full && before.kind != ReplicaKind::ReadReplica
+    } else {
+        // Anybody may record a loss of data. Any other change could lower the minimum, so it is for
+        // an operator.
+        after.kind == before.kind
+            || becomes_incomplete(before, after)
+            || initiator == Initiator::Operator
+    };
+
+    if !is_allowed {
+        return Err(Conflict::KindChanged {
+            instance: before.instance,
+            from: before.kind,
+            to: after.kind,
+        });
+    }
+    Ok(())
+}
+
+fn becomes_incomplete(before: &ReplicaInfo, after: &ReplicaInfo) -> bool {
+    before.kind == ReplicaKind::Full && after.kind == ReplicaKind::Incomplete
+}
+
+/// S10: lets a forced primary commit alone. It becomes a full replica, and if `min_in_sync` asks
+/// for more than one, that is waived and all others leave the in-sync set. They have to join again,
+/// so that the waiver ends only when enough of them really follow the primary.
+pub(crate) fn let_primary_commit_alone(config: &mut ShardConfig) {
     let primary = config.primary;
     *config = config.with_kind(primary, ReplicaKind::Full);
     if config.promised_copies() > 1 {

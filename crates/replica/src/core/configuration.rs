@@ -18,45 +18,64 @@ impl ReplicaCore {
     /// Accepts a configuration that the configuration store sent: as an answer, a push, or the
     /// outcome of a compare-and-swap.
     pub(super) fn on_config_recorded(&mut self, config: ShardConfig, coordinator_epoch: u64) {
-        // S8: following a catalog that has given this version another meaning would verify it.
-        let own = self.control.config.as_ref().filter(|own| own.version == config.version);
-        let is_rival = own.is_some_and(|own| {
-            own.epoch != config.epoch || own.in_sync_set().ne(config.in_sync_set())
-        });
-        let accepted = self.control.coordinator_epoch;
-        if coordinator_epoch < accepted || (coordinator_epoch > accepted && is_rival) {
+        if !self.accept_coordinator(coordinator_epoch, &config) {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return;
-        }
-
-        if coordinator_epoch > accepted {
-            // This holds even if the version is known already: all earlier coordinators are deposed
-            // from now on.
-            self.control.coordinator_epoch = coordinator_epoch;
-            self.control_writer.persist();
         }
 
         self.config_requested_at = Some(self.now);
-        let newest =
-            self.pending_configs.back().map(|(_, config)| config).or(self.config.as_deref());
-        let known = newest.map(|config| config.version);
-        let is_known = known == Some(config.version) && self.rules.enforces(Rule::S0Version);
-        if is_known || config.version.0 == 0 {
+        // Version 0 is no configuration. A coordinator sends it only to announce its epoch.
+        if config.version.0 == 0 {
             return;
         }
 
-        let stale = config.version < known.unwrap_or(self.control.version);
-        if stale && self.rules.enforces(Rule::S0Version) {
-            // A delayed message with an older version must not release any waiting commit. A
-            // replica without a configuration asks again after `config_retry_interval`.
-            self.counters.refusals = self.counters.refusals.saturating_add(1);
-            return;
+        if self.rules.enforces(Rule::S0Version) {
+            let newest_version = self.newest_config().map(|newest| newest.version);
+            if newest_version == Some(config.version) {
+                return;
+            }
+            if config.version < newest_version.unwrap_or(self.control.version) {
+                // A delayed message with an older version must not release any waiting commit. A
+                // replica without a configuration asks again after `config_retry_interval`.
+                self.counters.refusals = self.counters.refusals.saturating_add(1);
+                return;
+            }
         }
 
         self.control.version = self.control.version.max(config.version);
         self.control.config = Some(config.clone());
         let generation = self.control_writer.persist();
         self.pending_configs.push_back((generation, config));
+    }
+
+    /// Returns whether to obey the coordinator that has sent `config`. Accepting a newer one
+    /// deposes all earlier ones, even if its configuration is then ignored.
+    fn accept_coordinator(&mut self, coordinator_epoch: u64, config: &ShardConfig) -> bool {
+        if coordinator_epoch <= self.control.coordinator_epoch {
+            return coordinator_epoch == self.control.coordinator_epoch;
+        }
+
+        // S8: a forced coordinator changes nothing until all replicas report that they have
+        // accepted its epoch. If it holds another configuration under the version that is stored
+        // here, its catalog has diverged, so this replica must never report that.
+        if let Some(stored) = &self.control.config
+            && stored.version == config.version
+            && (stored.epoch != config.epoch || stored.in_sync_set().ne(config.in_sync_set()))
+        {
+            return false;
+        }
+
+        self.control.coordinator_epoch = coordinator_epoch;
+        self.control_writer.persist();
+        true
+    }
+
+    /// Returns the configuration that was accepted last, even if it is not durable yet.
+    fn newest_config(&self) -> Option<&ShardConfig> {
+        match self.pending_configs.back() {
+            Some((_, pending)) => Some(pending),
+            None => self.config.as_deref(),
+        }
     }
 
     /// Acts on accepted configurations once they are durable.
@@ -177,6 +196,7 @@ impl ReplicaCore {
     /// recorded.
     fn collect_tails(&mut self, config: &ShardConfig) {
         self.control.epoch = config.epoch;
+        // Unlike `persist`, this schedules no write if an earlier one already covers the epoch.
         let generation = self.control_writer.persist_accepted(&self.control);
         let until = self.startup_grace_until;
         let mut peers = Peers::after_restart(self.instance(), config, self.now, until);
@@ -212,9 +232,12 @@ impl ReplicaCore {
             return;
         }
 
-        let limit = self.options.keepalive_interval.saturating_add(self.options.replica_grace);
-        let was_silent =
-            self.primary_heard_at().is_some_and(|heard_at| self.now.has_elapsed(heard_at, limit));
+        // A primary that has missed a keepalive by a whole grace period needs no second one.
+        let silence_limit =
+            self.options.keepalive_interval.saturating_add(self.options.replica_grace);
+        let was_silent = self
+            .primary_heard_at()
+            .is_some_and(|heard_at| self.now.has_elapsed(heard_at, silence_limit));
 
         self.dismiss_primary(out);
         self.primary_marks.commit = self.commit;

@@ -25,5 +25,10 @@ impl OpIds {
 
 /// Returns the first operation id of a generation of the log.
 pub(super) const fn first_log_op(generation: u64) -> OpId {
+    // LIMIT: each truncation begins a generation, and one process has room for four million.
+    debug_assert!(
+        generation < FIRST_CORE_OP / OPS_PER_LOG_GENERATION,
+        "the log's operation ids reach those of the core"
+    );
     OpId(generation.saturating_mul(OPS_PER_LOG_GENERATION))
 }

@@ -33,7 +33,7 @@ use super::outcome::{
 use super::position::{ReplicaPosition, raise_floors};
 use super::round::{Purpose, Stage, newest};
 use super::value::RegisterValue;
-use crate::config::register::{Conflict, Initiator, Register, waive_min_in_sync};
+use crate::config::register::{Conflict, Initiator, Register, let_primary_commit_alone};
 use crate::rules::{Rule, Rules};
 
 /// Distance that a forced round keeps from every epoch and version it has seen, so that values of
@@ -518,7 +518,7 @@ impl PaxosProposer {
         }
 
         if outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. }) {
-            waive_min_in_sync(&mut config);
+            let_primary_commit_alone(&mut config);
         }
 
         raise_floors(&mut config, self.commit);
