@@ -2,7 +2,7 @@
 //!
 //! The configuration store assigns each version one value, which never changes. The in-sync set is
 //! a relative of Kafka's ISR and of PacificA: a record is committed when every replica in the set
-//! holds it durably, and the set is not below its floor.
+//! holds it durably, and the set is not below its minimum size.
 
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
@@ -36,13 +36,13 @@ impl ConfigVersion {
     }
 }
 
-/// How the floor of the in-sync set follows from the membership. It corresponds to Kafka's
+/// How the minimum size of the in-sync set follows from the membership. It corresponds to Kafka's
 /// `min.insync.replicas`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct MinInSync {
     pub copies: Copies,
-    /// Whether an administrator has forced a primary (S10). The floor is 1 then, until the in-sync
-    /// set has grown back to `copies`.
+    /// Whether an administrator has forced a primary (S10). The minimum is 1 then, until the
+    /// in-sync set has grown back to `copies`.
     pub is_waived: bool,
 }
 
@@ -67,15 +67,15 @@ pub enum Copies {
     Count(u8),
 }
 
-/// How a replica counts towards the floor of the in-sync set.
+/// How a replica counts towards the minimum size of the in-sync set.
 ///
 /// Only a full replica counts as a copy, and any other one leaves the in-sync set at once. A
-/// replica that joins the set becomes a full one, so the floor never rises above the set's size.
+/// replica that joins the set becomes a full one, so the minimum never rises above the set's size.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ReplicaKind {
     Full,
     /// It has lost data, and cannot get it back while commits wait for it. It still counts among
-    /// the replicas from which the floor is computed, because no failure may lower the floor.
+    /// the replicas from which the minimum is computed, because no failure may lower the minimum.
     Incomplete,
     /// It is new, and has never been in sync.
     Learner,
@@ -84,7 +84,7 @@ pub enum ReplicaKind {
 }
 
 impl ReplicaKind {
-    /// Returns whether the floor is computed without such a replica.
+    /// Returns whether the minimum is computed without such a replica.
     #[must_use]
     pub const fn is_learner(self) -> bool {
         matches!(self, Self::Learner | Self::ReadReplica)
@@ -182,7 +182,7 @@ impl ShardConfig {
         new
     }
 
-    /// Returns the floor of the in-sync set that the membership calls for.
+    /// Returns the minimum size of the in-sync set that the membership calls for.
     #[must_use]
     pub fn promised_copies(&self) -> usize {
         let replicas = self.replicas.iter().filter(|replica| !replica.kind.is_learner()).count();
@@ -193,13 +193,13 @@ impl ShardConfig {
         }
     }
 
-    /// Returns the floor of the in-sync set that is in force.
+    /// Returns the minimum size of the in-sync set that is in force.
     #[must_use]
     pub fn required_copies(&self) -> usize {
         if self.min_in_sync.is_waived { 1 } else { self.promised_copies() }
     }
 
-    /// Returns the number of in-sync replicas that count towards the floor.
+    /// Returns the number of in-sync replicas that count towards the minimum.
     #[must_use]
     pub fn copies(&self) -> usize {
         self.replicas

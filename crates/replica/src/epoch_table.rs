@@ -13,8 +13,8 @@ use crate::control::MAX_EPOCHS;
 pub(crate) fn merge_epoch_tables(remembered: &[EpochEntry], log: &[EpochEntry]) -> Vec<EpochEntry> {
     let Some(first) = log.first() else { return Vec::new() };
     let is_older =
-        |entry: &&EpochEntry| entry.epoch.number < first.epoch.number && entry.start <= first.start;
-    let mut all: Vec<EpochEntry> = remembered.iter().take_while(is_older).copied().collect();
+        |entry: &EpochEntry| entry.epoch.number < first.epoch.number && entry.start <= first.start;
+    let mut all: Vec<EpochEntry> = remembered.iter().copied().take_while(is_older).collect();
     all.extend_from_slice(log);
     all.drain(..all.len().saturating_sub(MAX_EPOCHS));
     all

@@ -21,7 +21,7 @@ pub enum Rule {
     S1Durable,
     /// S2: the primary waits for a replica until a configuration without it is recorded.
     S2Shrink,
-    /// S2: the in-sync set does not shrink below its floor, and nothing commits while it is
+    /// S2: the in-sync set does not shrink below its minimum size, and nothing commits while it is
     /// smaller.
     S2MinInSync,
     /// S3: only a replica in the in-sync set is promoted.

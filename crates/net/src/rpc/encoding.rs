@@ -152,13 +152,26 @@ impl<'de> Deserialize<'de> for ShardConfig {
 /// For `#[serde(with)]`: a list of addresses that has to fit into a configuration.
 pub mod addresses {
     use super::{
-        Deserialize, Deserializer, MAX_ADDRESS_BYTES, MAX_ADDRESSES, Serialize, Serializer,
+        CodecError, Deserialize, Deserializer, MAX_ADDRESS_BYTES, MAX_ADDRESSES, Serialize,
+        Serializer,
     };
 
-    fn check(list: &[String]) -> Result<(), &'static str> {
-        let fits = list.len() <= MAX_ADDRESSES
-            && list.iter().all(|address| address.len() <= MAX_ADDRESS_BYTES);
-        if fits { Ok(()) } else { Err("too many addresses, or too long ones") }
+    fn check(list: &[String]) -> Result<(), CodecError> {
+        if list.len() > MAX_ADDRESSES {
+            return Err(CodecError::TooLong {
+                what: "the number of addresses",
+                found: list.len(),
+                cap: MAX_ADDRESSES,
+            });
+        }
+        if let Some(address) = list.iter().find(|address| address.len() > MAX_ADDRESS_BYTES) {
+            return Err(CodecError::TooLong {
+                what: "the length of an address",
+                found: address.len(),
+                cap: MAX_ADDRESS_BYTES,
+            });
+        }
+        Ok(())
     }
 
     /// Writes the list, unless it exceeds the limits.

@@ -47,7 +47,7 @@ pub struct BackupGrant {
     /// Commit LSN of the source.
     pub commit: Lsn,
     /// End of the log that belongs to the backup. It includes the epoch's first block, so it lies
-    /// after `commit` while that block waits for the floor of the in-sync set.
+    /// after `commit` while that block waits for the in-sync set to reach its minimum size.
     pub log_end: Lsn,
     /// Epochs of the source's log, oldest first.
     pub epochs: Vec<EpochEntry>,

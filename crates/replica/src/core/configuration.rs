@@ -11,7 +11,7 @@ use outrigger_wal::Epoch;
 use super::ReplicaCore;
 use super::event::{Action, Event};
 use super::peers::Peers;
-use super::phase::{FollowerState, Phase, Promotion, TailCollection};
+use super::phase::{MirrorState, Phase, Promotion, TailCollection};
 use crate::rules::Rule;
 
 impl ReplicaCore {
@@ -100,10 +100,10 @@ impl ReplicaCore {
                 if config.primary == me {
                     self.propose_epoch(&config, out);
                 } else if config.replica(me).is_some() {
-                    self.phase = Phase::Follower(FollowerState::default());
+                    self.phase = Phase::Mirror(MirrorState::default());
                 }
             }
-            Phase::Follower(_) => {
+            Phase::Mirror(_) => {
                 if config.primary == me && config.epoch.number > self.control.epoch.number {
                     self.promote(&config, previous.as_deref(), out);
                 }
@@ -119,7 +119,7 @@ impl ReplicaCore {
                 } else if config.primary == me {
                     self.propose_epoch(&config, out);
                 } else {
-                    self.phase = Phase::Follower(FollowerState::default());
+                    self.phase = Phase::Mirror(MirrorState::default());
                 }
             }
             Phase::CollectingTails(_) | Phase::Promoting(_) | Phase::Primary(_) => {

@@ -1,6 +1,7 @@
 //! Durable floor: the LSN up to which this replica is known to have held the log durably (S6).
 //!
-//! The floor never exceeds what is durable here. It is persisted and reported at regular intervals.
+//! The durable floor never exceeds what is durable here. It is persisted and reported at regular
+//! intervals.
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::format::EpochEntry;
@@ -98,7 +99,7 @@ impl ReplicaCore {
         }
 
         self.report(None, out);
-        if matches!(self.phase, Phase::Follower(_)) {
+        if matches!(self.phase, Phase::Mirror(_)) {
             // A pushed configuration may have been lost.
             out.push(Action::ReadConfig);
         }

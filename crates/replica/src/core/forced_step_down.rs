@@ -46,8 +46,8 @@ impl ReplicaCore {
         out: &mut Vec<Action>,
     ) -> Result<(), String> {
         self.fence_coordinator(request)?;
-        if let Phase::Follower(follower) = &mut self.phase
-            && let Some(step_down) = follower.forced_step_down.as_mut()
+        if let Phase::Mirror(mirror) = &mut self.phase
+            && let Some(step_down) = mirror.forced_step_down.as_mut()
             && step_down.epoch == request.epoch
         {
             // The request was repeated, so the answer is repeated as soon as the step-down is
@@ -81,8 +81,8 @@ impl ReplicaCore {
         let taken_over = epoch_entry.map_or(self.log.end(), |entry| entry.start);
         let max_committed = self.commit.max(taken_over);
 
-        if let Phase::Follower(follower) = &mut self.phase {
-            follower.forced_step_down = Some(ForcedStepDown {
+        if let Phase::Mirror(mirror) = &mut self.phase {
+            mirror.forced_step_down = Some(ForcedStepDown {
                 epoch,
                 max_committed,
                 generation,
@@ -134,11 +134,11 @@ impl ReplicaCore {
 
     /// Announces a durable step-down, and proposes a new epoch if no replica has taken over.
     pub(super) fn poll_forced_step_down(&mut self, out: &mut Vec<Action>) {
-        let Phase::Follower(follower) = &mut self.phase else { return };
-        let Some(step_down) = follower.forced_step_down.as_mut() else { return };
-        if step_down.epoch != self.control.epoch || follower.stream.is_some() {
+        let Phase::Mirror(mirror) = &mut self.phase else { return };
+        let Some(step_down) = mirror.forced_step_down.as_mut() else { return };
+        if step_down.epoch != self.control.epoch || mirror.stream.is_some() {
             // There is another primary.
-            follower.forced_step_down = None;
+            mirror.forced_step_down = None;
             return;
         }
         if !self.control_writer.is_persisted(step_down.generation) {
@@ -155,7 +155,7 @@ impl ReplicaCore {
         }
 
         if is_over && self.pending_configs.is_empty() && !self.is_closing {
-            follower.forced_step_down = None;
+            mirror.forced_step_down = None;
             self.propose_epoch_if_primary(out);
         }
     }

@@ -30,7 +30,7 @@
 //! - `connections`: finds the part that a connection or message belongs to
 //! - `configuration`: accepts recorded configurations and acts on them
 //! - `promotion`: how a replica becomes primary, after a restart or a failover
-//! - `follower`: how a mirror follows its primary
+//! - `mirror`: how a mirror follows its primary
 //! - `in_sync_set`: how the in-sync set changes, and how the primary steps down
 //! - `fitness`: when a primary that cannot work steps down
 //! - `switchover`: a planned change of primary (S9); `forced_step_down`: one that may lose commits
@@ -51,13 +51,13 @@ mod control_writer;
 mod durable_floor;
 mod event;
 mod fitness;
-mod follower;
 mod forced_step_down;
 mod in_sync_set;
 mod invariants;
 mod levels;
 mod links;
 mod log_reads;
+mod mirror;
 #[cfg(feature = "model")]
 mod model_check;
 mod op_ids;
@@ -485,7 +485,7 @@ impl ReplicaCore {
         }
 
         // The order of these two does not matter: each acts in phases in which the other does not.
-        self.poll_follower(out);
+        self.poll_mirror(out);
         if !self.is_closing {
             self.poll_promotion(out);
         }

@@ -179,8 +179,8 @@ impl ReplicaCore {
         std::mem::discriminant(&self.phase).hash(into);
         match &self.phase {
             Phase::Waiting | Phase::Failed | Phase::Closed => {}
-            Phase::Follower(follower) => {
-                if let Some(stream) = &follower.stream {
+            Phase::Mirror(mirror) => {
+                if let Some(stream) = &mirror.stream {
                     stream.fingerprint(behind, into);
                 }
             }

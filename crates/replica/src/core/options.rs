@@ -56,11 +56,12 @@ pub struct CoreOptions {
     /// Maximum stored bytes queued for the store. Default 2 MiB.
     pub apply_bytes: u64,
     /// How long a mirror may delay commits that enough other replicas hold already, before the
-    /// primary removes it from an in-sync set whose floor is at least 2. Shorter delays add up if
-    /// each exceeds a tenth of this. Default 100 ms.
+    /// primary removes it from an in-sync set whose minimum size is at least 2. Shorter delays add
+    /// up if each exceeds a tenth of this. Default 100 ms.
     pub replica_lag: Duration,
     /// How much less than its primary an in-sync mirror may have applied, in bytes of log space.
-    /// Beyond that it leaves the set, or writes wait if the floor forbids that. Default: no limit.
+    /// Beyond that it leaves the set, or writes wait if `min_in_sync` forbids that. Default: no
+    /// limit.
     pub max_apply_lag_bytes: u64,
     /// How long a primary may be unable to work while a mirror could take over, before it steps
     /// down. Default `None`: a coordinator judges the primary.

@@ -94,9 +94,10 @@ pub(super) struct Peer {
     apply_delay: Lag,
     /// The LSN that it failed to apply in time for those writers. It must reach it before it joins.
     overdue_applied: Option<Lsn>,
-    /// It has lost log or needs a base backup, so it leaves the in-sync set even at the floor.
+    /// It has lost log or needs a base backup, so it leaves the in-sync set even if that falls
+    /// below its minimum size.
     is_incomplete: bool,
-    /// The floor may keep it in sync however long it is away, and this primary has yet to check
+    /// `min_in_sync` may keep it in sync however long it is away, and this primary has yet to check
     /// that it was not rolled back (S6).
     is_unchecked: bool,
 }

@@ -36,7 +36,7 @@ pub(super) enum Phase {
     /// No configuration is known yet, or this replica is not part of it.
     Waiting,
     /// It follows a primary or waits for one to connect.
-    Follower(FollowerState),
+    Mirror(MirrorState),
     /// A restarted primary has proposed a new epoch (S5).
     ProposingEpoch(ShardConfig),
     /// The epoch is recorded. The primary asks the in-sync replicas where their logs end (S5).
@@ -54,7 +54,7 @@ impl Phase {
     pub(super) const fn role(&self) -> Role {
         match self {
             Self::Waiting => Role::Waiting,
-            Self::Follower(_) => Role::Mirror,
+            Self::Mirror(_) => Role::Mirror,
             Self::ProposingEpoch(_) | Self::CollectingTails(_) | Self::Promoting(_) => {
                 Role::Promoting
             }
@@ -65,7 +65,7 @@ impl Phase {
 
     /// Returns this phase, and leaves that of a mirror without a primary in its place.
     pub(super) fn take(&mut self) -> Self {
-        std::mem::replace(self, Self::Follower(FollowerState::default()))
+        std::mem::replace(self, Self::Mirror(MirrorState::default()))
     }
 
     pub(super) const fn is_down(&self) -> bool {
@@ -121,11 +121,11 @@ impl Phase {
 
     /// Returns the stream from the primary, if this replica is a mirror and has one.
     pub(super) const fn stream(&self) -> Option<&PrimaryStream> {
-        if let Self::Follower(follower) = self { follower.stream.as_ref() } else { None }
+        if let Self::Mirror(mirror) = self { mirror.stream.as_ref() } else { None }
     }
 
     pub(super) const fn stream_mut(&mut self) -> Option<&mut PrimaryStream> {
-        if let Self::Follower(follower) = self { follower.stream.as_mut() } else { None }
+        if let Self::Mirror(mirror) = self { mirror.stream.as_mut() } else { None }
     }
 
     /// Returns the stream from the primary, if it uses this connection.
@@ -141,9 +141,7 @@ impl Phase {
         options: &CoreOptions,
     ) -> Option<Micros> {
         match self {
-            Self::Follower(follower) => {
-                follower.forced_step_down.as_ref().map(ForcedStepDown::deadline)
-            }
+            Self::Mirror(mirror) => mirror.forced_step_down.as_ref().map(ForcedStepDown::deadline),
             Self::CollectingTails(collection) => {
                 let has_stepped_down = false;
                 collection.peers.deadline(now, config, options, has_stepped_down)
@@ -163,13 +161,13 @@ impl Phase {
     }
 
     pub(super) const fn take_stream(&mut self) -> Option<PrimaryStream> {
-        if let Self::Follower(follower) = self { follower.stream.take() } else { None }
+        if let Self::Mirror(mirror) = self { mirror.stream.take() } else { None }
     }
 }
 
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "model", derive(Clone))]
-pub(super) struct FollowerState {
+pub(super) struct MirrorState {
     pub(super) stream: Option<PrimaryStream>,
     /// Set after an administrator forced this primary to step down (S10).
     pub(super) forced_step_down: Option<ForcedStepDown>,

@@ -2,8 +2,8 @@
 //!
 //! A restarted primary first records a new epoch. Then it asks the in-sync replicas where their
 //! logs end, and adopts the most advanced log. A replica that does not answer leaves the in-sync
-//! set (S2), or is skipped if the floor keeps it there. In both cases the disk then drains, and an
-//! `EpochBegin` block opens the epoch.
+//! set (S2), or is skipped if `min_in_sync` keeps it there. In both cases the disk then drains, and
+//! an `EpochBegin` block opens the epoch.
 
 use bytes::Bytes;
 use outrigger_net::{Message, Verdict, compare_histories, split_blocks};
@@ -81,8 +81,8 @@ impl ReplicaCore {
         }
 
         // All counted replicas hold everything committed, and this one now holds all that they do.
-        // A truncation may have outdated its own durable floor. So that floor decides only if this
-        // is the sole in-sync replica.
+        // A truncation may have outdated its own durable floor. So the durable floor decides only
+        // if this is the sole in-sync replica.
         let me = self.instance();
         let is_alone = config.in_sync_set().all(|instance| instance == me);
         let floor = self.recorded_floor(&config);

@@ -161,7 +161,7 @@ impl ReplicaCore {
         out: &mut Vec<Action>,
     ) {
         let result = match &self.phase {
-            Phase::Follower(_) if request.to == self.instance() => {
+            Phase::Mirror(_) if request.to == self.instance() => {
                 self.forward_switchover(request, out)
             }
             _ => self.begin_switchover(request, requesters, out),

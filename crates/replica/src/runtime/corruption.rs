@@ -25,8 +25,8 @@ impl CorruptionState {
     /// Replaces the ranges. Returns those that were not known before.
     pub(super) fn replace(&self, ranges: Vec<UnrepairedRange>) -> Vec<UnrepairedRange> {
         let mut list = self.ranges.lock();
-        let is_new = |range: &&UnrepairedRange| !list.iter().any(|old| old.from == range.from);
-        let new = ranges.iter().filter(is_new).cloned().collect();
+        let is_new = |range: &UnrepairedRange| !list.iter().any(|old| old.from == range.from);
+        let new = ranges.iter().filter(|range| is_new(range)).cloned().collect();
 
         let is_any_lost = ranges.iter().any(|range| range.is_lost_everywhere);
         self.is_read_only.store(is_any_lost, Ordering::Relaxed);

@@ -169,6 +169,9 @@ pub enum RunError {
     #[error("it contains a batch that is already applied in part")]
     PartlyAppliedBatch,
     /// An LSN exceeds [`MAX_LSN`](super::run::MAX_LSN).
-    #[error("it contains an LSN that is larger than a store supports")]
+    #[error(
+        "it contains an LSN that is larger than a store supports (at most {})",
+        super::run::MAX_LSN
+    )]
     LsnTooLarge,
 }

@@ -58,16 +58,20 @@ fn decode(record: &Record) -> Option<Pair> {
 }
 
 impl StateStore for PairStore {
-    fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
+    fn apply(&self, records: &[Record]) -> Result<(), StoreError> {
         let Inner { live, failed, .. } = &mut *self.0.lock();
         if let Some(error) = failed {
             return Err(error.clone());
         }
 
-        for batch in run::batches(run, live.applied)? {
+        for batch in run::batches(records, live.applied)? {
             let Some(pairs) = batch.iter().map(decode).collect::<Option<Vec<_>>>() else {
                 let cause = format!("a record after LSN {} sets no pair", live.applied);
-                return Err(failed.insert(StoreError::Other { cause }).clone());
+                let error = StoreError::Other { cause };
+                // The state now lacks a committed batch, so it accepts no further one and writes no
+                // checkpoint.
+                *failed = Some(error.clone());
+                return Err(error);
             };
             live.pairs.extend(pairs);
             live.applied = batch.last().map_or(live.applied, |last| last.end);

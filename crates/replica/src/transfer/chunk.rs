@@ -34,7 +34,9 @@ impl RangeHash {
         Self::from_digest(&digest(&SHA256, bytes))
     }
 
-    /// Hashes a chunk of a file. Where the hash decides nothing, it only has to detect accidents.
+    /// Hashes a chunk of a file. A resumed transfer skips chunks whose hashes are equal, so it
+    /// needs SHA-256. Any other transfer sends every chunk, and a faster hash detects its
+    /// accidents.
     pub(crate) fn of_file(bytes: &[u8], is_resumed: bool) -> Self {
         if is_resumed {
             return Self::of(bytes);

@@ -51,6 +51,7 @@ impl FileListHash {
 /// Divides the files of a store into chunks.
 pub(super) struct FileChunker {
     files: StoreFiles,
+    /// Whether the receiver has files from an earlier attempt. See [`RangeHash::of_file`].
     is_resumed: bool,
     /// The chunk after the last one that was returned.
     next: Option<FileChunk>,
@@ -93,9 +94,9 @@ impl ChunkSource for FileChunker {
 
         let to = self.next.as_ref().map(|next| encode_key(&next.position));
         let range = KeyRange { from: encode_key(&chunk.position), to };
-        let bytes = chunk.bytes.len() as u64;
+
         let hash = RangeHash::of_file(&chunk.bytes, self.is_resumed);
-        let digest = RangeDigest { range, bytes, hash };
+        let digest = RangeDigest { range, bytes: chunk.bytes.len() as u64, hash };
         self.hasher.add(&digest);
         Ok(Some(Chunk { digest, encoded: chunk.bytes }))
     }

@@ -16,15 +16,18 @@ use crate::config::register::{DurableReport, Initiator};
 pub struct QuorumOptions {
     /// Time after which a request is resent to voters that have not replied; default 200 ms.
     pub resend_interval: Duration,
-    /// Time to wait for a majority; default 3 s. An activation fails then; a start reports the
-    /// missing voters and continues. A start or takeover whose voters were too slow to save it gets
-    /// twice the time for its next round, up to eight times this.
+    /// Time to wait for a majority; default 3 s. After it, an activation fails, whereas a primary
+    /// that asks for a new epoch reports the missing voters and keeps asking.
+    ///
+    /// If the time runs out while voters are saving, their disks may be slow, so the next round
+    /// gets twice as long, up to eight times this value. An operator's activation gets no such
+    /// extension.
     pub quorum_timeout: Duration,
     /// Interval at which a coordinator asks the voters whether it was deposed, and tells them its
     /// commit LSN; default 1 s.
     pub watch_interval: Duration,
-    /// Delay before a preempted candidate tries again, randomized to one to two times this; default
-    /// 50 ms.
+    /// Delay before a preempted candidate tries again, to which a random delay of up to the same
+    /// length is added; default 50 ms.
     pub back_off: Duration,
     /// Maximum attempts of an activation against a competing candidate; default 5.
     pub max_attempts: u32,
@@ -33,7 +36,8 @@ pub struct QuorumOptions {
     /// replica.
     pub takeover: Option<Duration>,
     /// Whether a primary that cannot work gives way, and mirrors take over in the order of their
-    /// progress, as the nodes of a group do. It needs `takeover`; default `false`.
+    /// progress, as the nodes of a group do. It has no effect on a primary unless `takeover` is
+    /// set; default `false`.
     pub is_group: bool,
 }
 
@@ -107,17 +111,17 @@ pub enum Action {
     StepDown(Epoch),
     /// The activation is recorded.
     Activated {
-        /// Id of the request.
+        /// The `op` of the [`Input::Activate`] that this answers.
         op: u64,
         config: ShardConfig,
-        /// How much of the activation is proved.
+        /// Whether a majority took part and the replica was in sync. If not, commits may be lost.
         outcome: ElectionOutcome,
-        /// The outcome.
+        /// `outcome` as a message for the operator.
         text: String,
     },
     /// The activation was refused or timed out.
     Denied {
-        /// Id of the request.
+        /// The `op` of the [`Input::Activate`] that this answers.
         op: u64,
         /// The reason, and what to do next.
         denial: Denial,
@@ -130,12 +134,7 @@ pub enum Action {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// This client has recorded a configuration.
-    Recorded {
-        /// Version of the configuration.
-        version: ConfigVersion,
-        /// Epoch of the configuration.
-        epoch: Epoch,
-    },
+    Recorded { version: ConfigVersion, epoch: Epoch },
     /// No majority replies, so nothing can start or change. The client keeps asking.
     NoMajority {
         /// Number of voters that replied.
@@ -145,8 +144,8 @@ pub enum Event {
         /// The voters that have not replied.
         missing: Vec<VoterId>,
     },
-    /// The voters that reply have missed a coordinator, so nothing can start. The client keeps
-    /// asking.
+    /// The voters that reply do not know the epoch of a coordinator that a host has worked under.
+    /// Their values are out of date, so no epoch can be recorded. The client keeps asking.
     OutdatedVoters {
         /// The situation, with the next step.
         text: String,
@@ -162,7 +161,7 @@ pub enum Event {
         /// The silent primary.
         from: InstanceId,
     },
-    /// This replica did not take over.
+    /// This replica tried to take over, but was refused or found no majority.
     TakeoverFailed { text: String },
     /// Another instance is the coordinator.
     Deposed {

@@ -157,7 +157,8 @@ pub fn remove_member(
         return MemberStep::Refuse("it is the last voter");
     }
 
-    // A lost voter may always go, because after a forced start that is the way back to a majority.
+    // A lost voter may always be removed, because after a forced start that is the way back to a
+    // majority.
     let answering = staying.iter().filter(|(voter, _)| answers(*voter)).count();
     if vote.is_some_and(&answers) && answering * 2 <= staying.len() {
         return MemberStep::Refuse(
@@ -196,7 +197,7 @@ pub fn remove_member(
 }
 
 /// Decides the next step to take a replica that has lost its data out of the in-sync set, in which
-/// the floor may keep it.
+/// `min_in_sync` may keep it.
 #[must_use]
 pub fn release_member(config: &ShardConfig, instance: InstanceId) -> MemberStep {
     if !config.is_in_sync(instance) {

@@ -37,7 +37,8 @@ impl ReplicaPosition {
     ) -> Option<DurableMark> {
         let mut floor = config.replica(me)?.durable;
 
-        // A floor of a later epoch replaces the commit LSN, which may be that of a lost catalog.
+        // A durable floor of a later epoch replaces the commit LSN, which may be that of a lost
+        // catalog.
         if let Some(commit) = valid_commit(config, commit)
             && floor.epoch <= commit.epoch
             && (self.epoch < commit.epoch || self.end < commit.lsn)
@@ -49,7 +50,8 @@ impl ReplicaPosition {
             floor.lsn = floor.lsn.min(end);
         }
 
-        // A floor may include records that were never committed, and a later epoch truncates those.
+        // A durable floor may include records that were never committed, and a later epoch
+        // truncates those.
         let is_below_floor = self.epoch <= floor.epoch && self.end < floor.lsn;
         is_below_floor.then_some(floor)
     }

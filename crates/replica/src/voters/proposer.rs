@@ -297,13 +297,16 @@ impl PaxosProposer {
         let known = self.voter_ids();
         match reply {
             PaxosReply::Misdirected { newest: Some(newest), .. } => {
-                // The voter was replaced. The one at its address knows by whom.
+                // The voter was replaced. The voter that now has its address sends the list that
+                // names the replacement.
                 self.learn(&newest);
                 return self.ask_new_voters(&known, out);
             }
             PaxosReply::Misdirected { text, .. } => {
                 return out.push(ProposerAction::Misdirected { voter, text });
             }
+            // A reply from another cluster, or from a voter that is not in the list, must not
+            // count.
             _ if cluster != self.identity.cluster || !known.contains(&voter) => return,
             _ => {}
         }
@@ -505,7 +508,8 @@ impl PaxosProposer {
         let mut config =
             ShardConfig { version: self.highest_version, epoch, primary: me, ..newest };
         if let (Purpose::Replace { .. }, Some(replica)) = (purpose, &self.sole_replica) {
-            // This floor outranks the commit LSN of the lost catalog, which the voters still know.
+            // This durable floor outranks the commit LSN of the lost catalog, which the voters
+            // still know.
             let durable = DurableMark { epoch: epoch.number, lsn: Lsn::ZERO };
             config.replicas = vec![ReplicaInfo { durable, ..replica.clone() }];
             config.accepted_loss = None;
@@ -628,8 +632,8 @@ impl PaxosProposer {
             Purpose::Activate { force: false, .. } => {
                 self.rolled_back(newest).map(Ineligibility::RolledBack)
             }
-            // A restarted primary adopts what it lacks from another replica (S5), if its floor
-            // shows the gap. A floor does not reveal a longer log of an older epoch.
+            // A restarted primary adopts what it lacks from another replica (S5), if its durable
+            // floor shows the gap. A durable floor does not reveal a longer log of an older epoch.
             Purpose::Start { .. } => self
                 .rolled_back(newest)
                 .filter(|evidence| evidence.end.lsn >= evidence.held.lsn)

@@ -476,8 +476,9 @@ impl QuorumClient {
         let me = self.identity.instance;
 
         // A replica that has just started learns no configuration while the value is undecided. So
-        // it reports no silence, although only a takeover can decide the value of a lost primary.
-        // Neither does a primary whose way to a new epoch is blocked by a lost candidate's value.
+        // it reports no silence, although only a takeover can decide the value of a lost primary. A
+        // primary reports none either, if the value of a lost candidate keeps it from taking a new
+        // epoch.
         let knows_no_primary =
             self.primary_silence.is_none() && (!is_recorded || config.primary == me);
         let rival = if newest.primary == me { &config } else { &newest };

@@ -49,9 +49,13 @@ impl Timer {
         due: impl Fn() -> bool + Send + 'static,
     ) -> Result<(), DiskError> {
         let timer = Arc::clone(self);
-        let started = thread::Builder::new()
-            .name("outrigger-timer".to_owned())
-            .spawn(move || while timer.sleep() && due() {});
+        let started = thread::Builder::new().name("outrigger-timer".to_owned()).spawn(move || {
+            while timer.sleep() {
+                if !due() {
+                    break;
+                }
+            }
+        });
 
         match started {
             Ok(thread) => {

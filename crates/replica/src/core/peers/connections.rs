@@ -177,8 +177,8 @@ impl Peers {
                 && let Some(theirs) = &connection.history
             {
                 // S6: a replica that was rolled back must not follow while it is in sync, because
-                // its first report in this epoch would replace the floor that keeps it from being
-                // promoted.
+                // its first report in this epoch would replace the durable floor that keeps it from
+                // being promoted.
                 if peer.is_unchecked && !reaches_durable_floor(config, *instance, theirs) {
                     peer.is_incomplete = true;
                     lost.push((

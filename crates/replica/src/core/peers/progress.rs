@@ -40,8 +40,8 @@ impl Peers {
         durable
     }
 
-    /// Returns whether the in-sync set has reached its floor, and all replicas that commits wait
-    /// for are answering.
+    /// Returns whether the in-sync set has reached its minimum size, and all replicas that commits
+    /// wait for are answering.
     pub(in crate::core) fn can_commit(&self, config: &ShardConfig) -> bool {
         if config.missing_copies() > 0 {
             return false;
@@ -65,7 +65,7 @@ impl Peers {
         streaming.any(|(instance, peer)| is_better(peer) && is_copy(config, *instance))
     }
 
-    /// Returns whether the mirrors could take over and reach the floor without this replica.
+    /// Returns whether the mirrors could take over and satisfy `min_in_sync` without this replica.
     pub(in crate::core) fn can_commit_without_me(&self, config: &ShardConfig) -> bool {
         let streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
         let mirrors = streaming.filter(|(instance, _)| may_join(config, **instance)).count();

@@ -99,7 +99,11 @@ impl Queue {
         let until = Instant::now() + RETRY_DELAY;
         // Callers that wait for applied records notify this condition too, so the wait continues
         // until its time is over.
-        while !state.is_closed && !self.changed.wait_until(&mut state, until).timed_out() {}
+        while !state.is_closed {
+            if self.changed.wait_until(&mut state, until).timed_out() {
+                break;
+            }
+        }
         !state.is_closed
     }
 }

@@ -405,6 +405,8 @@ impl Shared {
         {
             let mut status = self.status.lock();
             let fresh = status_of(&state.core);
+            // The oldest wait for the disk lasts until the end of the log at its start is durable.
+            // Then the next one starts, if more was appended.
             state.unsynced = match state.unsynced {
                 Some((since, end)) if fresh.durable < end => Some((since, end)),
                 _ if fresh.durable < fresh.end => Some((self.now(), fresh.end)),

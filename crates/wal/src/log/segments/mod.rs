@@ -139,15 +139,15 @@ impl Segments {
         now: Micros,
         first: u64,
         end: Lsn,
-        mut op: impl FnMut() -> OpId,
+        mut next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
         self.retry_change_at.take_if(|at| now >= *at);
         self.retry_preallocation_at.take_if(|at| now >= *at);
         let last = end.0.checked_div(self.segment_bytes).unwrap_or_default();
         self.needed = Some(first..=last.saturating_add(1));
-        self.start_change(&mut op, out);
-        self.continue_preallocation(now, end, op, out);
+        self.start_change(&mut next_op, out);
+        self.continue_preallocation(now, end, next_op, out);
     }
 
     /// Processes a completion, or returns `None` if the operation was not started here. Errors
@@ -178,13 +178,13 @@ impl Segments {
     pub(crate) fn retire_below(
         &mut self,
         first: u64,
-        mut op: impl FnMut() -> OpId,
+        mut next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
         let retained = self.ready.split_off(&first);
         self.retired.append(&mut self.ready);
         self.ready = retained;
-        self.start_change(&mut op, out);
+        self.start_change(&mut next_op, out);
     }
 
     /// Returns the first segment that is needed and does not exist.
@@ -205,12 +205,12 @@ impl Segments {
         number
     }
 
-    fn start_change(&mut self, op: &mut impl FnMut() -> OpId, out: &mut Vec<(OpId, DiskOp)>) {
+    fn start_change(&mut self, next_op: &mut impl FnMut() -> OpId, out: &mut Vec<(OpId, DiskOp)>) {
         if self.change.is_some() || self.retry_change_at.is_some() {
             return;
         }
         if let Some(segment_op) = self.next_change() {
-            self.change = Some(Change::start(segment_op, op(), out));
+            self.change = Some(Change::start(segment_op, next_op(), out));
         }
     }
 
@@ -286,7 +286,7 @@ impl Segments {
         &mut self,
         now: Micros,
         end: Lsn,
-        op: impl FnMut() -> OpId,
+        next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
         if self.retry_preallocation_at.is_some() {
@@ -301,7 +301,7 @@ impl Segments {
         if let Some(preallocation) = &mut self.preallocation {
             let needed_at = segment.map(|number| Lsn(number.saturating_mul(self.segment_bytes)));
             let headroom = needed_at.map(|lsn| lsn.since(end));
-            preallocation.advance(now, end, headroom, op, out);
+            preallocation.advance(now, end, headroom, next_op, out);
         }
     }
 

@@ -19,6 +19,10 @@ const MIN_CHUNK_BYTES: u64 = 32 << 10;
 const MAX_CHUNK_BYTES: u64 = 256 << 10;
 /// Bytes that may wait in the page cache. Syncing more at once would delay the syncs of the log.
 const SYNC_BYTES: u64 = 4 << 20;
+/// Bytes of zeros per byte by which the log grows.
+const PACE_FACTOR: u64 = 2;
+/// The file is to be complete this fraction of a segment before the log needs it.
+const RESERVE_DIVISOR: u64 = 8;
 /// Idle time of the log after which a chunk is written anyway.
 const QUIET_TIME: Duration = Duration::from_millis(10);
 
@@ -38,7 +42,8 @@ pub(super) struct Preallocation {
     number: u32,
     segment_bytes: u64,
     step: Step,
-    op: Option<OpId>,
+    /// The disk operation that is in flight.
+    running: Option<OpId>,
     /// Includes the chunk that is being written.
     filled_bytes: u64,
     /// End of the log when the last chunk was started.
@@ -66,7 +71,7 @@ impl Preallocation {
             number,
             segment_bytes,
             step: Step::Create,
-            op: None,
+            running: None,
             filled_bytes: 0,
             last_write_end: Lsn::ZERO,
             last_end: Lsn::ZERO,
@@ -75,11 +80,11 @@ impl Preallocation {
     }
 
     pub(super) const fn is_busy(&self) -> bool {
-        self.op.is_some()
+        self.running.is_some()
     }
 
     pub(super) fn awaits(&self, op: OpId) -> bool {
-        self.op == Some(op)
+        self.running == Some(op)
     }
 
     /// Returns when the next chunk is due if the log stays idle.
@@ -94,10 +99,10 @@ impl Preallocation {
         now: Micros,
         end: Lsn,
         headroom: Option<u64>,
-        mut op: impl FnMut() -> OpId,
+        mut next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
-        if self.op.is_some() {
+        if self.running.is_some() {
             return;
         }
 
@@ -107,14 +112,17 @@ impl Preallocation {
         }
 
         let file = FileId::Prepared(self.number);
-        let io = match (self.step, headroom) {
-            // After a clean close, a file of full length counts as complete, so it must be synced.
+        let disk_op = match (self.step, headroom) {
+            // A due sync runs even while the log needs no file (`headroom` is `None`), because
+            // after a clean close a file of full length counts as complete.
             (Step::Sync, _) => DiskOp::Sync(file),
             (Step::Remove, _) => DiskOp::Remove(file),
             (Step::Create, Some(_)) => DiskOp::Create(file),
             (Step::Zero, Some(headroom)) => {
                 let Some(due) = self.due_bytes(now, end, headroom) else { return };
                 let at = self.filled_bytes;
+                // A chunk never crosses a multiple of `SYNC_BYTES`, because `complete` syncs only
+                // when the file ends exactly at one.
                 let len = due.min(self.left_bytes()).min(SYNC_BYTES - at % SYNC_BYTES);
                 self.filled_bytes = at.saturating_add(len);
                 self.last_write_end = end;
@@ -124,9 +132,9 @@ impl Preallocation {
             (Step::Create | Step::Zero, _) => return,
         };
 
-        let op = op();
-        self.op = Some(op);
-        out.push((op, io));
+        let op = next_op();
+        self.running = Some(op);
+        out.push((op, disk_op));
     }
 
     const fn left_bytes(&self) -> u64 {
@@ -136,13 +144,15 @@ impl Preallocation {
     /// Returns the size of the next chunk, if it is due. The pace is measured from the last chunk,
     /// so a slow disk does not catch up in a burst.
     fn due_bytes(&self, now: Micros, end: Lsn, headroom: u64) -> Option<u64> {
-        let reserve = self.segment_bytes / 8;
-        let is_late = headroom <= (self.left_bytes() / 2).saturating_add(reserve);
+        // At the usual pace, the file is full once the log has grown by what is left, divided by
+        // `PACE_FACTOR`. The reserve leaves time for the last sync and the rename.
+        let reserve = self.segment_bytes / RESERVE_DIVISOR;
+        let is_late = headroom <= (self.left_bytes() / PACE_FACTOR).saturating_add(reserve);
         if is_late || now >= self.quiet_at {
             return Some(MAX_CHUNK_BYTES);
         }
 
-        let paced = end.since(self.last_write_end).saturating_mul(2).min(MAX_CHUNK_BYTES);
+        let paced = end.since(self.last_write_end).saturating_mul(PACE_FACTOR).min(MAX_CHUNK_BYTES);
         if paced < MIN_CHUNK_BYTES {
             return None;
         }
@@ -157,7 +167,7 @@ impl Preallocation {
         &mut self,
         result: &Result<DiskOutput, DiskError>,
     ) -> Result<PreallocationProgress, DiskError> {
-        self.op = None;
+        self.running = None;
         match result {
             Ok(_) => {}
             Err(DiskError::NoSpace { .. }) if self.step == Step::Remove => {

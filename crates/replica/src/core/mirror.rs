@@ -18,7 +18,7 @@ use super::durable_floor::LogHistory;
 use super::event::{Action, Event, FailureCause, LinkId};
 use super::log_reads::ReadPurpose;
 use super::op_ids::first_log_op;
-use super::phase::{FollowerState, Phase};
+use super::phase::{MirrorState, Phase};
 use super::primary_stream::PrimaryStream;
 use crate::control::{ControlFile, Truncation};
 use crate::epoch_table::merge_epoch_tables;
@@ -118,8 +118,7 @@ impl ReplicaCore {
         self.control.truncation = None;
         let generation = self.control_writer.persist_accepted(&self.control);
         let stream = PrimaryStream::new(link, primary, envelope, generation, self.now);
-        self.phase =
-            Phase::Follower(FollowerState { stream: Some(stream), forced_step_down: None });
+        self.phase = Phase::Mirror(MirrorState { stream: Some(stream), forced_step_down: None });
     }
 
     /// Returns the instance that connects, if it is a primary that this replica must follow.
@@ -286,7 +285,7 @@ impl ReplicaCore {
     }
 
     /// Sends the answers that were waiting for the control file or the disk.
-    pub(super) fn poll_follower(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn poll_mirror(&mut self, out: &mut Vec<Action>) {
         let mut output = self.output(out);
         let Some(stream) = self.phase.stream_mut() else { return };
         let is_persisted = self.control_writer.is_persisted(stream.generation());
