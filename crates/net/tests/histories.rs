@@ -114,7 +114,8 @@ fn no_truncation_below_the_commit_lsn_or_either_start() {
 
     let reason = RebuildReason::BelowCommit { divergence: lsn(5), commit: lsn(6) };
     assert_eq!(compare_histories(&primary, &replica), needs_base_backup(reason));
-    assert!(reason.is_alarm() && reason.to_string().contains("ALARM"));
+    assert!(reason.is_alarm());
+    assert!(reason.to_string().contains("ALARM"));
 
     replica.commit = lsn(5);
     replica.start = lsn(6);

@@ -95,7 +95,8 @@ async fn large_blocks_arrive_in_pages_of_their_own() {
         for (got, sent) in got.iter().zip(&blocks) {
             assert_eq!((got.stored(), got.hash_after()), (sent.stored(), sent.hash_after()));
             let pages = got.pages().expect("it is page-aligned");
-            assert!(pages.as_ptr().addr().is_multiple_of(4096) && pages.len().is_multiple_of(4096));
+            assert!(pages.as_ptr().addr().is_multiple_of(4096));
+            assert!(pages.len().is_multiple_of(4096));
         }
     }
 

@@ -181,7 +181,8 @@ fn replica_with_marked_truncation() -> (World, Lsn) {
 
     world.give(Input::Tick);
     let end = world.core.log().end();
-    assert!(end > begin && matches!(hello_from_peer(&mut world, 1, 8), Message::Welcome { .. }));
+    assert!(end > begin);
+    assert!(matches!(hello_from_peer(&mut world, 1, 8), Message::Welcome { .. }));
 
     world.delays_slots = true;
     let start = Message::Start { from: begin, hash, in_sync: true };

@@ -51,7 +51,8 @@ fn a_proposal_recorded_with_another_nonce_or_a_lower_number_loses() {
             Action::SwapConfig { new, .. } => Some(new.epoch),
             _ => None,
         });
-        assert!(again.unwrap() != proposed.epoch && again.unwrap().number > proposed.epoch.number);
+        assert!(again.unwrap() != proposed.epoch);
+        assert!(again.unwrap().number > proposed.epoch.number);
     }
 }
 
@@ -155,7 +156,8 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
     record_config(&mut world, config.clone());
 
     let below = |action: &Action| matches!(action, Action::Event(Event::BelowDurableFloor { .. }));
-    assert!(world.actions.iter().any(below) && world.core.role() == Role::Mirror);
+    assert!(world.actions.iter().any(below));
+    assert!(world.core.role() == Role::Mirror);
     config.epoch = Epoch { number: 8, nonce: 8 };
     config.version = config.version.next();
     config.accepted_loss = Some(AcceptedDataLoss { instance: ME, epoch: 8, end });

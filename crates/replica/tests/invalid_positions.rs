@@ -39,7 +39,8 @@ fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
     let commit = world.core.commit();
     assert!(world.core.appender().append_batch(&[b"it goes on"]).is_ok());
     world.give(Input::Tick);
-    assert!(world.core.commit() > commit && world.core.serving_epoch().is_some());
+    assert!(world.core.commit() > commit);
+    assert!(world.core.serving_epoch().is_some());
 }
 
 /// A restarted primary requests the tail of a log from a position inside a block, or after its

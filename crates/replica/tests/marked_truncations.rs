@@ -65,7 +65,8 @@ fn a_marked_truncation_is_completed() {
     for hash in [Some(hash), None] {
         let (recovered, control, _) = recover_marked(Truncation { to, hash }, Lsn::ZERO);
         assert_eq!(recovered.end, to);
-        assert!(recovered.truncated.is_some() && control.truncation.is_some());
+        assert!(recovered.truncated.is_some());
+        assert!(control.truncation.is_some());
     }
 }
 
@@ -79,7 +80,8 @@ fn a_marked_truncation_of_another_history_removes_nothing() {
     let other = Some(RunningHash(hash.0 ^ 1));
     let (recovered, control, end) = recover_marked(Truncation { to, hash: other }, Lsn::ZERO);
     assert_eq!(recovered.end, end);
-    assert!(recovered.truncated.is_none() && control.truncation.is_none());
+    assert!(recovered.truncated.is_none());
+    assert!(control.truncation.is_none());
 }
 
 #[test]

@@ -174,7 +174,8 @@ fn prefetching_the_next_window_does_not_lose_large_ranges() {
         let mut wide = plan();
         wide.chunk_bytes = chunk_bytes;
         let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut directory, wide, None);
-        assert!(used > 30 && left == 0, "{chunk_bytes}: {used} responses used, {left} unused");
+        assert!(used > 30, "{chunk_bytes}: {used} responses used, {left} unused");
+        assert!(left == 0, "{chunk_bytes}: {used} responses used, {left} unused");
         assert_eq!(wire.asked["open"], 1, "{chunk_bytes}");
         check_rebuilt(&mut primary, &mut directory);
     }
@@ -460,7 +461,8 @@ fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
             answer
         };
     wire.run(&mut primary, &mut directory, plan(), die).unwrap();
-    assert!(died && wire.asked["open"] == 2, "{:?}", wire.asked);
+    assert!(died, "{:?}", wire.asked);
+    assert!(wire.asked["open"] == 2, "{:?}", wire.asked);
 
     check_rebuilt(&mut primary, &mut directory);
 

@@ -260,7 +260,8 @@ fn each_corrupt_file_chunk_is_refetched() {
     let mut staging = fixture.staging();
     let ended =
         run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), flip_every_other, never);
-    assert!(ended.unwrap() && pieces > 100, "{pieces}");
+    assert!(ended.unwrap(), "{pieces}");
+    assert!(pieces > 100, "{pieces}");
 
     drop(staging);
     check(&fixture.target_dir(), &fixture.primary);
@@ -279,7 +280,8 @@ fn a_corrupt_source_table_is_named_and_the_rebuild_stops() {
         run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), |_, answer| answer, never);
     let Err(RebuildError::Refused(text)) = ended else { panic!("{ended:?}") };
 
-    assert!(text.contains(rotten.to_str().unwrap()) && text.contains("checksum"), "{text}");
+    assert!(text.contains(rotten.to_str().unwrap()), "{text}");
+    assert!(text.contains("checksum"), "{text}");
     drop(staging);
     let dir = fixture.target_dir();
     assert!(matches!(Replica::read_identity(&dir), Err(ReplicaError::Rebuilding { .. })));

@@ -493,7 +493,8 @@ fn an_accepted_loss_makes_one_replica_primary_and_excludes_the_rest() {
     let config = register.config().unwrap();
     assert_eq!((config.primary, config.epoch), (B, Epoch { number: 2, nonce: 9 }));
     assert_eq!(config.in_sync_set().collect::<Vec<_>>(), [B]);
-    assert!(config.is_excluded(A) && !config.is_excluded(B));
+    assert!(config.is_excluded(A));
+    assert!(!config.is_excluded(B));
     assert_eq!(
         config.accepted_loss,
         Some(AcceptedDataLoss { instance: B, epoch: 2, end: Lsn(120) })

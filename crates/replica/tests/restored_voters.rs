@@ -131,7 +131,8 @@ fn force_passes_a_missed_epoch_and_records_the_loss() {
     let forced = voters
         .run(&mut candidate(A), &[0, 2], |coordinator, out| coordinator.activate(9, true, out))
         .unwrap();
-    assert!(forced.epoch.number > 5_000_000 && forced.accepted_loss.is_some(), "{forced:?}");
+    assert!(forced.epoch.number > 5_000_000, "{forced:?}");
+    assert!(forced.accepted_loss.is_some(), "{forced:?}");
 }
 
 #[test]

@@ -422,7 +422,8 @@ fn a_value_held_by_a_minority_is_accepted_again_before_its_coordinator_acts() {
 
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &[1, 2]);
-    assert!(b.is_coordinator() && b.recorded().unwrap().is_in_sync(A));
+    assert!(b.is_coordinator());
+    assert!(b.recorded().unwrap().is_in_sync(A));
 
     quorum.deliver(&mut a, &ALL);
     assert!(!a.is_coordinator(), "its epoch has ended");
@@ -492,7 +493,8 @@ fn a_version_is_never_used_for_two_values() {
     quorum.advance(&mut a, Duration::from_millis(200));
     quorum.deliver(&mut a, &[1]);
     let recorded = a.recorded().unwrap();
-    assert!(recorded.version == grown.version && recorded.is_in_sync(B));
+    assert!(recorded.version == grown.version);
+    assert!(recorded.is_in_sync(B));
 }
 
 #[test]
@@ -517,7 +519,8 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
     }
 
     let (config, text) = b.activated().unwrap();
-    assert!(text.contains("1 of 3 voters promised") && text.contains("not proved"));
+    assert!(text.contains("1 of 3 voters promised"));
+    assert!(text.contains("not proved"));
     assert_eq!(
         config.accepted_loss.map(|loss| (loss.instance, loss.epoch)),
         Some((B, config.epoch.number))
@@ -549,11 +552,13 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
     quorum.deliver(&mut a, &ALL);
 
     let (activated, _) = a.activated().unwrap();
-    assert!(activated.primary == A && activated.accepted_loss == forced, "{activated:?}");
+    assert!(activated.primary == A, "{activated:?}");
+    assert!(activated.accepted_loss == forced, "{activated:?}");
     quorum.swap(&mut a, &activated, &without(&activated, B));
     quorum.deliver(&mut a, &ALL);
     let changed = a.recorded().unwrap();
-    assert!(!changed.is_in_sync(B) && changed.accepted_loss == forced, "{changed:?}");
+    assert!(!changed.is_in_sync(B), "{changed:?}");
+    assert!(changed.accepted_loss == forced, "{changed:?}");
 }
 
 #[test]
@@ -595,7 +600,8 @@ fn a_deposed_forced_coordinator_does_not_force_itself_back() {
         quorum.deliver(&mut b, &ALL);
     }
 
-    assert!(!b.is_coordinator() && a.is_coordinator());
+    assert!(!b.is_coordinator());
+    assert!(a.is_coordinator());
     assert_eq!(b.deposed_by(), Some(A));
 }
 
@@ -718,7 +724,8 @@ fn a_serving_coordinator_without_a_majority_can_be_forced() {
     for lost in [1, 2] {
         quorum.step(&mut a, replace(lost, new));
         quorum.deliver(&mut a, &[0, 3, 4]);
-        assert!(voter_ids(&a).contains(&new.0) && !voter_ids(&a).contains(&lost), "{lost}");
+        assert!(voter_ids(&a).contains(&new.0), "{lost}");
+        assert!(!voter_ids(&a).contains(&lost), "{lost}");
         new = quorum.join();
     }
 

@@ -147,7 +147,8 @@ mod tests {
         for bytes in [0, 1, PAGE, BUFFER_BYTES, BUFFER_BYTES + 1, 5 * BUFFER_BYTES + 7] {
             let buffer = pool.acquire(bytes);
             assert!(address(&buffer).is_multiple_of(PAGE));
-            assert!(buffer.is_empty() && buffer.capacity() >= bytes);
+            assert!(buffer.is_empty());
+            assert!(buffer.capacity() >= bytes);
         }
     }
 

@@ -68,7 +68,8 @@ mod tests {
 
         for at in (0..4_000).map(|n| Lsn(n * 4096)) {
             let found = index.at_or_before(at).expect("the first block starts at 0");
-            assert!(found <= at && found.0.is_multiple_of(100 * 4096));
+            assert!(found <= at);
+            assert!(found.0.is_multiple_of(100 * 4096));
             assert!(at.since(found) < 2 * 100 * 4096 + STRIDE_BYTES);
         }
     }

@@ -285,7 +285,8 @@ impl Reference {
 
         match recover(&mut files, &options(HERE, evidence)) {
             Err(error) => {
-                assert!(corrupt_block.is_some() && is_promised, "{corruption:?}: {error}");
+                assert!(corrupt_block.is_some(), "{corruption:?}: {error}");
+                assert!(is_promised, "{corruption:?}: {error}");
                 assert_eq!(corrupt_lsn(&error), end, "{corruption:?}");
                 assert!(!files.is_changed, "{corruption:?}: a refusal changed something");
             }

@@ -162,7 +162,8 @@ fn logs_with_mixed_compression_are_read_truncated_and_verified() {
 
     let mut disk = PlainDisk::open(PlainOptions::new(dir.path())).unwrap();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
-    assert!(report.is_sound() && report.clean, "{:?}", report.findings);
+    assert!(report.is_sound(), "{:?}", report.findings);
+    assert!(report.clean, "{:?}", report.findings);
     assert_eq!(report.records, known.len() as u64);
     assert!(report.bytes < report.plain_bytes);
     let all: Vec<Block> = scan_blocks(&mut disk, Lsn::ZERO).unwrap().map(Result::unwrap).collect();

@@ -56,7 +56,8 @@ fn log_longer_than_its_clean_mark_is_refused() {
         log.at = at;
         write_block(&mut disk, &log.watermark());
         let error = refused(&mut disk, &options(HERE, DurabilityEvidence::default()));
-        assert!(error.is_corruption() && error.to_string().contains("continues after"), "{error}");
+        assert!(error.is_corruption(), "{error}");
+        assert!(error.to_string().contains("continues after"), "{error}");
         zero(&mut disk, at, at.saturating_add(4096));
     }
 }
@@ -70,7 +71,8 @@ fn a_clean_mark_with_another_hash_or_of_another_log_is_refused() {
     write_mark(&mut disk, &mark.encode());
 
     let error = refused(&mut disk, &options(HERE, DurabilityEvidence::default()));
-    assert!(error.is_corruption() && error.to_string().contains("hash"), "{error}");
+    assert!(error.is_corruption(), "{error}");
+    assert!(error.to_string().contains("hash"), "{error}");
     let mark = CleanMark { log: LogId(9), ..log.mark() };
     write_mark(&mut disk, &mark.encode());
     let error = refused(&mut disk, &options(HERE, DurabilityEvidence::default()));

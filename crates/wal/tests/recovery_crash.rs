@@ -281,7 +281,8 @@ fn truncated_bytes_are_saved_before_they_are_removed() {
         assert!(there || aside, "step {n}: the truncated bytes are lost");
 
         if outcome.is_ok() {
-            assert!(!there && aside);
+            assert!(!there);
+            assert!(aside);
             break;
         }
     }

@@ -136,7 +136,8 @@ fn stale_bytes_after_a_valid_block_are_zeroed() {
         let bytes = watched.disk.file_bytes(FileId::Segment(0)).unwrap();
         let from = usize::try_from(from.0).unwrap();
         let to = usize::try_from(torn.end().0).unwrap();
-        assert!(from < to && bytes[from..to].iter().all(|byte| *byte == 0));
+        assert!(from < to);
+        assert!(bytes[from..to].iter().all(|byte| *byte == 0));
     }
 }
 

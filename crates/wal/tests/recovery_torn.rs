@@ -96,7 +96,8 @@ fn torn_tail_of_any_shape_is_truncated_saved_and_reported() {
             assert_eq!((saved.from, saved.file), (keep, FileId::Saved(keep, 0)));
             let kept = disk_bytes(&mut disk, saved.file);
             assert_eq!(kept.len() as u64, saved.bytes);
-            assert!(kept.len() <= rest && kept.last() != Some(&0));
+            assert!(kept.len() <= rest);
+            assert!(kept.last() != Some(&0));
         }
     }
 }

@@ -223,5 +223,6 @@ fn forgotten_truncation_removes_only_a_suffix() {
         }
     }
 
-    assert!(ends.contains(&log.at) && ends.len() > 2, "{ends:?}");
+    assert!(ends.contains(&log.at), "{ends:?}");
+    assert!(ends.len() > 2, "{ends:?}");
 }

@@ -53,7 +53,9 @@ fn verify_counts_a_sound_log_and_changes_nothing() {
     assert_eq!(snapshot(&mut disk), before);
 
     let stored: usize = log.blocks.iter().map(|block| block.stored().len()).sum();
-    assert!(found.is_sound() && found.clean && found.tail.is_none());
+    assert!(found.is_sound());
+    assert!(found.clean);
+    assert!(found.tail.is_none());
     assert_eq!((found.blocks, found.records), (log.blocks.len() as u64, 3));
     assert_eq!(found.bytes, stored as u64);
     assert_eq!((found.start, found.end, found.hash), (Lsn::ZERO, log.at, log.hash));
@@ -236,7 +238,8 @@ fn a_missing_or_short_segment_is_found() {
     run(&mut disk, DiskOp::Remove(FileId::CleanMark));
     run(&mut disk, DiskOp::Remove(FileId::Segment(2)));
     let sound = report(&mut disk);
-    assert!(sound.is_sound() && sound.end == Lsn(SEGMENT), "{sound:?}");
+    assert!(sound.is_sound(), "{sound:?}");
+    assert!(sound.end == Lsn(SEGMENT), "{sound:?}");
 
     let (_, mut disk) = closed();
     let bytes = snapshot(&mut disk)[&FileId::Segment(2)].clone();
@@ -276,7 +279,8 @@ fn torn_tail_is_distinguished_from_lost_committed_blocks() {
         }
 
         let found = report(&mut disk);
-        assert!(found.is_sound() && !found.clean);
+        assert!(found.is_sound());
+        assert!(!found.clean);
         let tail = found.tail.expect("a torn tail");
         assert_eq!((found.end, tail.from), (torn.lsn(), torn.lsn()));
         assert_eq!(tail.suspicion.is_some(), durable);

@@ -166,7 +166,8 @@ fn salvage_after_random_flips(sweep: Sweep) {
                 Part::Run(run) => (run.from, run.to),
                 Part::Gap(gap) => (gap.from, gap.to),
             };
-            assert!(from == at && to > from, "seed {seed}: {:?}", found.parts);
+            assert!(from == at, "seed {seed}: {:?}", found.parts);
+            assert!(to > from, "seed {seed}: {:?}", found.parts);
             at = to;
         }
     }
@@ -189,7 +190,8 @@ fn garbage_is_reported_as_a_gap() {
         }
 
         let (found, blocks) = run_salvage(&mut disk);
-        assert!(!found.is_complete() && blocks.is_empty());
+        assert!(!found.is_complete());
+        assert!(blocks.is_empty());
         assert_eq!(gap(&found.parts[0]).from, Lsn::ZERO);
 
         let end = if marked { log.at } else { Lsn(3 * SEGMENT) };
@@ -206,7 +208,8 @@ fn an_empty_directory_is_an_error_and_an_empty_log_is_whole() {
     assert!(matches!(nothing, Err(Error::NoLog { .. })));
     prepare(&mut disk, [0]);
     let (found, _) = run_salvage(&mut disk);
-    assert!(found.is_complete() && found.parts.is_empty());
+    assert!(found.is_complete());
+    assert!(found.parts.is_empty());
 }
 
 // G5

@@ -21,6 +21,14 @@ const RATE: u64 = 4 << 20;
 /// Ends just before the next pass would begin.
 const ALMOST_AN_HOUR: Duration = Duration::from_micros(3_600_000_000 - 1);
 
+/// Size of the scrub's reads.
+const READ_BYTES: usize = 256 << 10;
+/// An offset that lies in some block, well after the head of its segment.
+const INSIDE_SEGMENT: u64 = 70_000;
+/// Offsets in a block, whose header takes 96 bytes.
+const IN_HEADER: usize = 40;
+const IN_PAYLOAD: usize = 100;
+
 /// The files of a log with three sealed segments, and a scrub of it.
 struct ScrubHarness {
     log: LogId,
@@ -42,8 +50,8 @@ fn grow(dir: &Path, to: u64, byte: u8) -> LogId {
     let mut n = 0;
     while wal.durable() < Lsn(to) {
         n += 1;
-        // One block is larger than a single read.
-        let len = if n == 20 { 262_100 } else { 1 + n * 7_919 % 60_000 };
+        // With its header, one block is larger than a single read.
+        let len = if n == 20 { READ_BYTES - 44 } else { 1 + n * 7_919 % 60_000 };
         let at = wal.append_durable(vec![byte; len]).unwrap();
         assert!(at.end <= wal.durable());
     }
@@ -83,6 +91,16 @@ impl ScrubHarness {
         blocks
     }
 
+    /// Checks that no read began before the rate had paid for the earlier ones.
+    fn assert_within_rate(&self) {
+        let mut earlier_bytes = 0;
+        for (at, len) in &self.reads {
+            let allowed_bytes = RATE * at.0 / 1_000_000 + 1;
+            assert!(earlier_bytes <= allowed_bytes, "{earlier_bytes} bytes in {} us", at.0);
+            earlier_bytes += len;
+        }
+    }
+
     fn flip(&mut self, at: Lsn) {
         self.files[(at.0 / SEGMENT) as usize][(at.0 % SEGMENT) as usize] ^= 1;
     }
@@ -120,14 +138,11 @@ fn scrub_reads_the_log_once_an_hour_within_its_rate() {
     let mut harness = ScrubHarness::new();
     assert_eq!(harness.pass(), []);
     let total: u64 = harness.reads.iter().map(|(_, len)| len).sum();
+    // A read that ends inside a block is repeated from that block, so the three segments are not
+    // read exactly once.
     assert!((2 * SEGMENT..6 * SEGMENT).contains(&total), "{total}");
 
-    let mut before = 0;
-    for (at, len) in &harness.reads {
-        // The reads before this moment did not exceed the rate.
-        assert!(before <= RATE * at.0 / 1_000_000 + 1, "{before} bytes in {} us", at.0);
-        before += len;
-    }
+    harness.assert_within_rate();
 
     // The scrub is not slower than necessary either.
     let (last, _) = harness.reads.last().unwrap();
@@ -145,9 +160,10 @@ fn flipped_bit_is_found_and_its_block_is_named() {
     assert!(blocks.len() > 50);
 
     for (n, (block, stored)) in blocks.iter().enumerate() {
-        // Flip a bit in the header, in the payload, and in the padding.
-        let pages = stored.next_multiple_of(4096);
-        let at = [40, 100_usize.min(stored - 1), stored - 1, pages - 1][n % 4];
+        // Flip a bit in turn in the header, at the start of the payload, at its end, and at the end
+        // of the padding.
+        let padded = stored.next_multiple_of(4096);
+        let at = [IN_HEADER, IN_PAYLOAD.min(stored - 1), stored - 1, padded - 1][n % 4];
         let at = block.start.saturating_add(at as u64);
         harness.flip(at);
         harness.scrub = Scrub::new(harness.log, SEGMENT, RATE);
@@ -186,32 +202,35 @@ fn lost_writes_are_found_by_the_running_hash() {
 #[test]
 fn transient_read_failure_is_not_reported() {
     let mut harness = ScrubHarness::new();
-    let mut bad = 0;
+    let mut failed_reads = 0;
     while harness.reads.len() < 40 {
-        let fails = bad == harness.reads.len();
+        // Every read fails once and then succeeds. `harness.reads` lists only the successes.
+        let is_first_attempt = failed_reads == harness.reads.len();
         let step = harness.scrub.next_step(harness.now, &harness.sealed);
-        if fails && matches!(step, ScrubStep::Read { .. }) {
+        if is_first_attempt && matches!(step, ScrubStep::Read { .. }) {
             let fault = DiskError::Closed;
             let rubbish = Bytes::from_static(&[7; 8192]);
-            let read = if bad % 2 == 0 { Ok(&rubbish) } else { Err(&fault) };
+            // The failures alternate between wrong bytes and an error.
+            let read = if failed_reads % 2 == 0 { Ok(&rubbish) } else { Err(&fault) };
             harness.scrub.complete_read(harness.now, harness.sealed.start, read);
-            bad += 1;
+            failed_reads += 1;
         }
         harness.step();
     }
 
-    assert!(bad > 10, "{bad}");
+    assert!(failed_reads > 10, "{failed_reads}");
     assert_eq!(harness.scrub.corrupt_ranges(), []);
 }
 
 #[test]
 fn recycled_segments_are_not_reported() {
     let mut harness = ScrubHarness::new();
-    harness.flip(Lsn(SEGMENT + 70_000));
+    harness.flip(Lsn(SEGMENT + INSIDE_SEGMENT));
     let found = harness.pass().to_vec();
     assert_eq!(found.len(), 1);
 
-    // The next pass begins. The file of the first segment is reused while it is being read.
+    // The next pass begins. The file of the first segment is reused while it is being read. That
+    // happens twice, because it takes two failed reads to report corruption.
     for _ in 0..2 {
         while let ScrubStep::Wait { until } = harness.scrub.next_step(harness.now, &harness.sealed)
         {
@@ -230,7 +249,7 @@ fn recycled_segments_are_not_reported() {
 #[test]
 fn unreadable_segment_is_one_range_and_the_scrub_continues() {
     let mut harness = ScrubHarness::new();
-    harness.flip(Lsn(2 * SEGMENT + 70_000));
+    harness.flip(Lsn(2 * SEGMENT + INSIDE_SEGMENT));
     let fault = DiskError::NotFound { file: "it".to_owned() };
     let end = harness.now.plus_span(ALMOST_AN_HOUR);
 
@@ -253,21 +272,20 @@ fn unreadable_segment_is_one_range_and_the_scrub_continues() {
 }
 
 /// A comparison of replicas finds the same corruption again and again, and names it each time. A
-/// check takes two reads. Earlier, each naming restarted the check, so the corruption was never
-/// confirmed and never repaired.
+/// check takes two reads. If each naming restarted the check, the corruption would never be
+/// confirmed, and so never repaired.
 #[test]
 fn suspect_named_repeatedly_is_still_checked_and_the_pass_resumes() {
     let mut harness = ScrubHarness::new();
     let blocks = harness.blocks();
     let (sound, _) = blocks[5].clone();
     let (bad, _) = blocks[blocks.len() - 10].clone();
-    let first = harness.sealed.clone();
 
     while harness.reads.len() < 4 {
         harness.step();
     }
 
-    harness.flip(bad.start.saturating_add(100));
+    harness.flip(bad.start.saturating_add(IN_PAYLOAD as u64));
     let before = harness.reads.len();
     while harness.scrub.corrupt_ranges().is_empty() {
         harness.scrub.add_suspect(bad.start);
@@ -282,19 +300,16 @@ fn suspect_named_repeatedly_is_still_checked_and_the_pass_resumes() {
 
     assert_eq!(found.from..found.to, bad);
 
-    // The rate limit still holds.
-    let mut read = 0;
-    for (at, len) in &harness.reads {
-        assert!(read <= RATE * at.0 / 1_000_000 + 1, "{read} bytes in {} us", at.0);
-        read += len;
-    }
+    harness.assert_within_rate();
 
-    // The interrupted pass reads what it had not reached yet.
-    harness.flip(bad.start.saturating_add(100));
+    // Flipping the bit back repairs the block.
+    harness.flip(bad.start.saturating_add(IN_PAYLOAD as u64));
     harness.scrub.mark_repaired(bad.start);
 
-    let later = blocks.iter().find(|(block, _)| block.start.0 > first.end.0 / 2).unwrap().0.clone();
-    harness.flip(later.start.saturating_add(100));
+    // The interrupted pass reads what it had not reached yet.
+    let middle = harness.sealed.end.0 / 2;
+    let later = blocks.iter().find(|(block, _)| block.start.0 > middle).unwrap().0.clone();
+    harness.flip(later.start.saturating_add(IN_PAYLOAD as u64));
     let [found] = harness.pass() else { panic!("{:?}", harness.scrub.corrupt_ranges()) };
     assert_eq!(found.from, later.start);
 }

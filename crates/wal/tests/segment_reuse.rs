@@ -217,7 +217,9 @@ fn torn_block_in_a_reused_file_is_truncated_saved_and_reported() {
 
         let found = found.unwrap();
         let saved = found.torn_tail.expect("a block with a corrupt payload is torn");
-        assert!(found.end <= last.start && saved.from == found.end && saved.to.0 > at);
+        assert!(found.end <= last.start);
+        assert!(saved.from == found.end);
+        assert!(saved.to.0 > at);
 
         disk.power_cut();
         let again = recover(&mut disk.reopen(), &recover_options(None)).unwrap().unwrap();
@@ -286,9 +288,12 @@ fn cleanly_closed_log_keeps_and_uses_its_spare_files() {
     disk.power_cut();
     let mut disk = disk.reopen();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
-    assert!(report.is_sound() && report.clean && report.tail.is_none());
+    assert!(report.is_sound());
+    assert!(report.clean);
+    assert!(report.tail.is_none());
     let found = recover(&mut disk, &recover_options(None)).unwrap().unwrap();
-    assert!(found.was_clean && !found.spares.is_empty());
+    assert!(found.was_clean);
+    assert!(!found.spares.is_empty());
     for spare in &found.spares {
         assert!(disk.files().contains(&FileId::Prepared(*spare)));
     }

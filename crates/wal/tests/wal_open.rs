@@ -13,10 +13,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use outrigger_wal::format::Record;
-use outrigger_wal::{Error, Lsn, Wal, WalOptions};
+use outrigger_wal::{Error, Lsn, PAGE_BYTES, Wal, WalOptions};
+
+/// A new log begins with three pages of control blocks. Its first record's block follows them.
+const FIRST_DATA_BLOCK: Lsn = Lsn(3 * PAGE_BYTES);
+/// A block with one short record takes one page.
+const SECOND_DATA_BLOCK: Lsn = Lsn(4 * PAGE_BYTES);
+/// An offset inside the header of the segment's head, which is the first block.
+const IN_SEGMENT_HEAD: u64 = 50;
+const SEGMENT_BYTES: u64 = 1 << 20;
 
 fn options() -> WalOptions {
-    let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let mut options =
+        WalOptions { create: true, segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
     // No watermark is sealed between two steps of a test.
     options.log.idle_time = Duration::MAX;
     options
@@ -69,12 +78,12 @@ fn cleanly_closed_log_opens_without_recovery_and_loses_its_mark() {
     let at = wal.append(b"one").unwrap();
     wal.close().unwrap();
     assert!(dir.path().join("clean").exists());
-    assert_eq!(wal.durable(), Lsn(16384));
+    assert_eq!(wal.durable(), SECOND_DATA_BLOCK);
     assert!(wal.wait_durable(at.end).blocking().is_ok());
 
     let wal = Wal::open(dir.path(), &options()).unwrap();
     assert!(wal.recovered().was_clean);
-    assert_eq!(wal.recovered().end, Lsn(16384));
+    assert_eq!(wal.recovered().end, SECOND_DATA_BLOCK);
     assert!(!dir.path().join("clean").exists());
     assert_eq!(bodies(&wal), ["one"]);
 }
@@ -148,15 +157,16 @@ fn existing_log_keeps_its_segment_size_and_shard() {
     let id = wal.id();
     wal.close().unwrap();
 
-    let larger = WalOptions { segment_bytes: 2 << 20, ..options() };
+    let larger = WalOptions { segment_bytes: 2 * SEGMENT_BYTES, ..options() };
     let wal = Wal::open(dir.path(), &larger).unwrap();
-    assert_eq!((wal.id(), wal.max_record_bytes()), (id, 1 << 18));
+    assert_eq!(wal.id(), id);
+    assert_eq!(wal.max_record_bytes(), 1 << 18, "a quarter of the original segment size");
 
     drop(wal);
     let other = WalOptions { shard: outrigger_wal::ShardId(7), ..options() };
     assert!(matches!(Wal::open(dir.path(), &other), Err(Error::WrongShard { .. })));
 
-    let odd = WalOptions { segment_bytes: 3 << 20, ..options() };
+    let odd = WalOptions { segment_bytes: 3 * SEGMENT_BYTES, ..options() };
     let empty = tempfile::tempdir().unwrap();
     assert!(matches!(Wal::open(empty.path(), &odd), Err(Error::Config { .. })));
 }
@@ -172,7 +182,7 @@ fn torn_tail_is_saved_and_reported_once() {
 
     let wal = Wal::open(dir.path(), &options()).unwrap();
     let torn = wal.recovered().torn_tail.expect("the last block is torn");
-    assert_eq!((torn.from, torn.to), (Lsn(16384), two.end));
+    assert_eq!((torn.from, torn.to), (SECOND_DATA_BLOCK, two.end));
     let saved = fs::read(dir.path().join("saved").join(torn.file.name())).unwrap();
     assert_eq!(saved.len() as u64, torn.bytes);
     assert_eq!(bodies(&wal), ["one"]);
@@ -194,7 +204,7 @@ fn corrupt_durable_byte_is_refused_and_nothing_is_changed() {
 
     for _ in 0..2 {
         let refused = Wal::open(dir.path(), &options()).unwrap_err();
-        assert!(matches!(refused, Error::Corrupt { lsn: Lsn(12288), .. }), "{refused}");
+        assert!(matches!(refused, Error::Corrupt { lsn: FIRST_DATA_BLOCK, .. }), "{refused}");
     }
 
     flip(dir.path(), one.end.0 - 1);
@@ -207,10 +217,11 @@ fn corrupt_head_is_never_mistaken_for_a_new_log() {
     let wal = Wal::open(dir.path(), &options()).unwrap();
     put(&wal, b"one");
     drop(wal);
-    flip(dir.path(), 50);
-    assert!(Wal::open(dir.path(), &options()).is_err());
+    flip(dir.path(), IN_SEGMENT_HEAD);
+    let refused = Wal::open(dir.path(), &options()).unwrap_err();
+    assert!(!matches!(refused, Error::NoLog { .. }), "{refused}");
 
-    flip(dir.path(), 50);
+    flip(dir.path(), IN_SEGMENT_HEAD);
     assert_eq!(bodies(&Wal::open(dir.path(), &options()).unwrap()), ["one"]);
 }
 
@@ -224,9 +235,9 @@ fn stale_blocks_after_the_end_are_neither_read_nor_reported() {
     let path = dir.path().join("0000000000000000.seg");
     let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut block = vec![0; 4096];
-    file.read_exact_at(&mut block, 12288).unwrap();
+    file.read_exact_at(&mut block, FIRST_DATA_BLOCK.0).unwrap();
     file.write_all_at(&block, end.0).unwrap();
-    file.write_all_at(&block, end.0 + 4096).unwrap();
+    file.write_all_at(&block, end.0 + PAGE_BYTES).unwrap();
 
     let wal = Wal::open(dir.path(), &options()).unwrap();
     assert_eq!((wal.recovered().end, wal.recovered().torn_tail), (end, None));
@@ -254,7 +265,11 @@ fn idle_log_records_that_its_last_record_is_durable() {
     let one = put(&wal, b"one");
 
     // The timer seals a watermark. Nothing else moves the durable LSN past this block.
-    while durable.next_blocking().unwrap() < one.end.page_up().unwrap().saturating_add(4096) {}
+    let watermark_end = one.end.page_up().unwrap().saturating_add(PAGE_BYTES);
+    let mut reached = Lsn::ZERO;
+    while reached < watermark_end {
+        reached = durable.next_blocking().unwrap();
+    }
 
     drop(wal);
     flip(dir.path(), one.start.0);

@@ -286,7 +286,8 @@ fn recycled_records_are_refused_and_the_rest_survives_reopening() {
     for at in &kept {
         assert_eq!(reader.next().unwrap().unwrap().lsn, at.start);
     }
-    assert!(!kept.is_empty() && kept.len() < 50);
+    assert!(!kept.is_empty());
+    assert!(kept.len() < 50);
     put(&wal, b"goes on");
     let segments = std::fs::read_dir(dir.path())
         .unwrap()

@@ -142,7 +142,8 @@ mod tests {
             let wire: Vec<u8> = stored.iter().flat_map(|len| bytes(*len)).collect();
             let mut paged = PageAlignedBody::new(Envelope::default(), data(&stored), &mut buffers);
             let mut read = BytesMut::from(&wire[..first]);
-            assert!(!paged.fill_from(&mut read) && read.is_empty());
+            assert!(!paged.fill_from(&mut read));
+            assert!(read.is_empty());
 
             let mut rest = &wire[first..];
             loop {

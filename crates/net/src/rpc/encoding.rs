@@ -225,7 +225,8 @@ mod tests {
     fn a_length_that_the_bytes_do_not_back_allocates_nothing() {
         for kind in [0x5b, 0x7b, 0x9b] {
             let huge = [[VERSION, kind].as_slice(), &[0x7f; 8]].concat();
-            assert!(decode::<Bytes>(&huge).is_err() && decode::<Vec<String>>(&huge).is_err());
+            assert!(decode::<Bytes>(&huge).is_err());
+            assert!(decode::<Vec<String>>(&huge).is_err());
         }
     }
 }

@@ -66,9 +66,9 @@ impl Default for TcpOptions {
     }
 }
 
-/// Runs one TCP connection from `Connected` to `Closed`, like [`super::run_connection`]; the calling thread
-/// writes small frames directly to the socket. Returns `false` if the TLS handshake failed; there
-/// was no event then.
+/// Runs one TCP connection from `Connected` to `Closed`, like [`super::run_connection`]; the
+/// calling thread writes small frames directly to the socket. Returns `false` if the TLS handshake
+/// failed; there was no event then.
 ///
 /// # Cancel safety
 /// Dropping the future closes the connection and delivers `Closed`.
@@ -215,7 +215,8 @@ mod tests {
         options.apply_to(&stream);
 
         let socket = SockRef::from(&stream);
-        assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
+        assert!(socket.tcp_nodelay().unwrap());
+        assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_notsent_lowat().unwrap(), 70_000);
         assert_eq!(socket.tcp_user_timeout().unwrap(), Some(Duration::from_secs(30)));
 

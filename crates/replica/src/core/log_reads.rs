@@ -208,11 +208,14 @@ mod tests {
         reads.begin(ReadPurpose::Ship(one, Lsn(5)), file, 0, 4096, &mut ops);
         reads.begin(ReadPurpose::SendTail(other, Lsn(5)), file, 0, 4096, &mut ops);
         reads.begin(ReadPurpose::Apply(Lsn(5)), file, 0, 4096, &mut ops);
-        assert!(reads.is_shipping(Lsn(5)) && !reads.is_shipping(Lsn(6)));
+        assert!(reads.is_shipping(Lsn(5)));
+        assert!(!reads.is_shipping(Lsn(6)));
 
         reads.forget_link(one);
-        assert!(!reads.is_shipping(Lsn(5)) && reads.is_sending_tail());
+        assert!(!reads.is_shipping(Lsn(5)));
+        assert!(reads.is_sending_tail());
         reads.forget_links();
-        assert!(!reads.is_sending_tail() && !reads.is_empty(), "the store still waits");
+        assert!(!reads.is_sending_tail(), "the store still waits");
+        assert!(!reads.is_empty(), "the store still waits");
     }
 }

@@ -105,8 +105,10 @@ mod tests {
     #[test]
     fn the_open_block_is_held_until_the_last_writer_of_the_previous_one_has_resumed() {
         let mut convoy = held();
-        assert!(convoy.leave(Lsn(2)).is_none() && convoy.before_step(Micros(1)));
-        assert!(convoy.leave(Lsn(1)).is_some() && !convoy.before_step(Micros(1)));
+        assert!(convoy.leave(Lsn(2)).is_none());
+        assert!(convoy.before_step(Micros(1)));
+        assert!(convoy.leave(Lsn(1)).is_some());
+        assert!(!convoy.before_step(Micros(1)));
         assert!(convoy.should_start(Lsn(11), Waker::noop()));
     }
 

@@ -88,7 +88,8 @@ mod tests {
         assert_eq!(corruptions.replace(vec![lost_everywhere, corruption(9)]), [corruption(9)]);
 
         let refused = corruptions.check_writable().unwrap_err().to_string();
-        assert!(refused.contains("read-only") && refused.contains("0/1 to 0/2"), "{refused}");
+        assert!(refused.contains("read-only"), "{refused}");
+        assert!(refused.contains("0/1 to 0/2"), "{refused}");
         assert_eq!(corruptions.replace(Vec::new()), []);
         assert!(corruptions.check_writable().is_ok());
     }

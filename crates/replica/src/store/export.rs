@@ -132,8 +132,12 @@ mod tests {
     #[test]
     fn a_prefix_range_contains_all_keys_with_that_first_byte() {
         let range = KeyRange::prefix(b'r');
-        assert!(range.contains(b"r") && range.contains(b"r\xFF\xFF") && !range.contains(b"s"));
-        assert!(!range.contains(b"q\xFF") && KeyRange::prefix(255).contains(b"\xFF\xFF"));
-        assert!(KeyRange::all().contains(b"") && KeyRange::all().contains(b"\xFF"));
+        assert!(range.contains(b"r"));
+        assert!(range.contains(b"r\xFF\xFF"));
+        assert!(!range.contains(b"s"));
+        assert!(!range.contains(b"q\xFF"));
+        assert!(KeyRange::prefix(255).contains(b"\xFF\xFF"));
+        assert!(KeyRange::all().contains(b""));
+        assert!(KeyRange::all().contains(b"\xFF"));
     }
 }

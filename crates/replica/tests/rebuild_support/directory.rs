@@ -70,5 +70,6 @@ pub fn check(dir: &Path, primary: &Primary) {
 
     let mut disk = PlainDisk::open(PlainOptions::new(dir.join("wal"))).unwrap();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
-    assert!(report.is_sound() && report.end >= found.at, "{report:?}");
+    assert!(report.is_sound(), "{report:?}");
+    assert!(report.end >= found.at, "{report:?}");
 }

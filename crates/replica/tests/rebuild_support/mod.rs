@@ -539,9 +539,11 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
 
     let mut disk = directory.home.disk.clone();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
-    assert!(report.is_sound() && report.tail.is_none(), "{report:?}");
+    assert!(report.is_sound(), "{report:?}");
+    assert!(report.tail.is_none(), "{report:?}");
     let (_, mut control) = ControlFile::open(&mut disk.blocking()).unwrap();
-    assert!(!control.in_sync && control.truncation.is_none());
+    assert!(!control.in_sync);
+    assert!(control.truncation.is_none());
     assert_eq!(control.identity, identity(REPLICA));
     let found = recover_log(&mut disk, &mut control, at, Rules::all(), None).unwrap().unwrap();
     assert!(found.start <= at && at <= found.end && found.end <= primary.log.durable());

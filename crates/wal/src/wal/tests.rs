@@ -208,7 +208,8 @@ fn interrupted_truncation_removes_only_a_suffix() {
             break;
         }
     }
-    assert!(seen.contains(&RECORDS) && seen.len() > 2, "{seen:?}");
+    assert!(seen.contains(&RECORDS), "{seen:?}");
+    assert!(seen.len() > 2, "{seen:?}");
 }
 
 #[test]

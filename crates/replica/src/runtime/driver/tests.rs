@@ -148,12 +148,14 @@ fn a_failure_and_its_cause_appear_in_one_status() {
         for action in out {
             shared.perform(core, action);
             let status = shared.status();
-            assert!(status.failed.is_none() && status.serving_epoch.is_some(), "{status:?}");
+            assert!(status.failed.is_none(), "{status:?}");
+            assert!(status.serving_epoch.is_some(), "{status:?}");
         }
 
         shared.publish(core);
         let status = shared.status();
-        assert!(status.failed.is_some() && status.serving_epoch.is_none(), "{status:?}");
+        assert!(status.failed.is_some(), "{status:?}");
+        assert!(status.serving_epoch.is_none(), "{status:?}");
         assert_eq!(status.role, crate::core::Role::Down);
     });
 }

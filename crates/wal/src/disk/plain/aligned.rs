@@ -79,7 +79,8 @@ mod tests {
         let buffers = AlignedBuffers::default();
         for round in 0..3_u8 {
             let parts = [Bytes::from(vec![round; 100]), Bytes::from(vec![round + 1; PAGE - 100])];
-            assert!(covers_pages(2 * PAGE_BYTES, &parts) && !covers_pages(7, &parts));
+            assert!(covers_pages(2 * PAGE_BYTES, &parts));
+            assert!(!covers_pages(7, &parts));
             assert!(!are_page_aligned(&parts));
             let aligned = buffers.gather(&parts);
             assert!(aligned.bytes().as_ptr().addr().is_multiple_of(PAGE));

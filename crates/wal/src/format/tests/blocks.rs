@@ -14,7 +14,8 @@ fn every_kind_round_trips() {
         assert_eq!(read.stored().len(), read.header().stored_len as usize);
         assert_eq!((read.stored().len() + read.padding_bytes()) % 4096, 0);
         assert!(read.padding_bytes() < 4096);
-        assert!(read.lsn() < read.end() && read.end().is_aligned());
+        assert!(read.lsn() < read.end());
+        assert!(read.end().is_aligned());
     }
 }
 

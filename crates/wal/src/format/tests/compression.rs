@@ -54,10 +54,12 @@ fn compressed_blocks_fill_whole_pages_padded_with_zeros() {
         assert_eq!(block.header().compression, COMPRESSION_ZSTD);
 
         let pages = block.pages().expect("it consists of whole pages");
-        assert!(pages.as_ptr().addr().is_multiple_of(4096) && pages.len().is_multiple_of(4096));
+        assert!(pages.as_ptr().addr().is_multiple_of(4096));
+        assert!(pages.len().is_multiple_of(4096));
         let (stored, zeros) = pages.split_at(block.stored().len());
         assert_eq!(stored, block.stored());
-        assert!(zeros.len() == block.padding_bytes() && zeros.iter().all(|byte| *byte == 0));
+        assert!(zeros.len() == block.padding_bytes());
+        assert!(zeros.iter().all(|byte| *byte == 0));
         assert_eq!(block.records().unwrap().next().unwrap().unwrap().body, body);
     }
 }

@@ -71,7 +71,8 @@ fn the_largest_record_fits_and_one_byte_more_does_not() {
     assert!(open_block.fits(largest));
 
     open_block.push(&vec![7; largest], RecordFlag::Record);
-    assert!(!open_block.fits(4096) && open_block.fits(0));
+    assert!(!open_block.fits(4096));
+    assert!(open_block.fits(0));
     let block = open(open_block.seal(&seal_at(0)).stored().clone(), 0).unwrap();
     assert_eq!(block.end(), Lsn(u64::from(MAX_BLOCK_BYTES)));
     assert_eq!(block.records().unwrap().next().unwrap().unwrap().body.len(), largest);

@@ -116,14 +116,16 @@ fn retired_file_is_reused_only_after_its_renames_are_durable() {
         "sync directory".to_owned(),
     ];
     assert_eq!(harness.completed_ops, steps);
-    assert!(harness.segments.is_ready(4) && harness.segments.is_idle());
+    assert!(harness.segments.is_ready(4));
+    assert!(harness.segments.is_idle());
 
     // The log does not write until the name is durable.
     let mut harness = Harness::new(0..4, 2);
     harness.retire_below(1);
     harness.prepare(3 * SIZE + 1);
     for _ in steps {
-        assert!(!harness.segments.is_ready(4) && !harness.segments.is_idle());
+        assert!(!harness.segments.is_ready(4));
+        assert!(!harness.segments.is_idle());
         harness.complete(Ok(DiskOutput::Done));
     }
     assert!(harness.segments.is_ready(4));
@@ -194,7 +196,8 @@ fn preallocation_is_paced_and_finishes_in_time() {
         assert!(harness.pending_ops.len() <= 1, "one operation at a time");
 
         if let Some((_, DiskOp::Zero { at, len, .. })) = harness.pending_ops.first() {
-            assert!(*at == filled && *len <= 32 << 10, "{len} bytes at {at}, after {filled}");
+            assert!(*at == filled, "{len} bytes at {at}, after {filled}");
+            assert!(*len <= 32 << 10, "{len} bytes at {at}, after {filled}");
             filled += len;
         }
 

@@ -191,7 +191,8 @@ fn unmappable_segment_is_read_with_plain_reads() {
     file.lock().unwrap();
     read_all(&mut wal.reader(Lsn::ZERO).unwrap(), &places);
     let is_mapped = |number| wal.handle.segment_cache.get(number, wal.shared()).is_some();
-    assert!(!is_mapped(0) && is_mapped(1));
+    assert!(!is_mapped(0));
+    assert!(is_mapped(1));
 }
 
 #[test]
