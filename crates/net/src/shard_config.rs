@@ -30,6 +30,9 @@ pub(crate) const MAX_ADDRESS_BYTES: usize = 255;
 pub struct ConfigVersion(pub u64);
 
 impl ConfigVersion {
+    /// Stands for no configuration. The first one has version 1.
+    pub const NONE: Self = Self(0);
+
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))

@@ -27,6 +27,7 @@ use crate::recover::is_zero;
 const READ_BYTES: u64 = 256 << 10;
 /// Minimum time between the starts of two passes, so that a short log is not read endlessly.
 const PASS_INTERVAL: Duration = Duration::from_secs(3_600);
+const NEVER: Micros = Micros(u64::MAX);
 /// Interval between checks for newly sealed segments.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -154,7 +155,7 @@ impl Scrub {
     pub fn next_step(&mut self, now: Micros, sealed: &Range<Lsn>) -> ScrubStep {
         self.skip_recycled(sealed.start);
         if self.bytes_per_second == 0 {
-            return ScrubStep::Wait { until: Micros(u64::MAX) };
+            return ScrubStep::Wait { until: NEVER };
         }
         if now < self.next_read_at {
             return ScrubStep::Wait { until: self.next_read_at };

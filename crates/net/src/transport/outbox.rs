@@ -76,9 +76,9 @@ impl Outbox {
         self.shared.peer_identity.get()
     }
 
-    /// Queues a frame: a head from [`crate::frame::encode_frame`], and the blocks after it. On a closing
-    /// or closed connection the frame is dropped, like all frames in flight; the `Closed` event
-    /// reports that.
+    /// Queues a frame: a head from [`crate::frame::encode_frame`], and the blocks after it. On a
+    /// closing or closed connection the frame is dropped, like all frames in flight; the `Closed`
+    /// event reports that.
     ///
     /// # Errors
     /// [`OutboxFull`] if the window has no space for the frame; nothing was queued.
@@ -91,7 +91,7 @@ impl Outbox {
         let bytes = body.iter().fold(head.len(), |sum, piece| sum.saturating_add(piece.len()));
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         let mut state = self.shared.lock();
-        if state.closing || state.closed {
+        if state.phase != Phase::Open {
             return Ok(());
         }
         if state.bytes > 0 && state.bytes.saturating_add(bytes) > self.shared.window_bytes {
@@ -119,7 +119,7 @@ impl Outbox {
 
     /// Closes the connection after all queued frames were sent.
     pub fn close(&self) {
-        self.shared.lock().closing = true;
+        self.shared.lock().begin_closing();
         self.shared.to_send.notify_one();
     }
 
@@ -146,7 +146,7 @@ impl Outbox {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.shared.lock().closed
+        self.shared.lock().phase == Phase::Closed
     }
 
     /// Returns when the connection has closed.
@@ -157,7 +157,7 @@ impl Outbox {
         let mut closed = pin!(self.shared.ended.notified());
         // From here on, no notification is missed.
         closed.as_mut().enable();
-        let is_gone = self.shared.lock().closed;
+        let is_gone = self.shared.lock().phase == Phase::Closed;
         if !is_gone {
             closed.await;
         }
@@ -214,6 +214,15 @@ pub(super) struct Shared {
     ended: Notify,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Phase {
+    #[default]
+    Open,
+    /// No further frames are accepted. The connection closes when the queued ones are written.
+    Closing,
+    Closed,
+}
+
 #[derive(Default)]
 struct State {
     frames: VecDeque<OutgoingFrame>,
@@ -221,8 +230,7 @@ struct State {
     bytes: u64,
     awaits_writable: bool,
     limits: Option<FrameLimits>,
-    closing: bool,
-    closed: bool,
+    phase: Phase,
     keepalive: Option<Bytes>,
     progress_keepalive: Option<Bytes>,
     /// Whether the task has taken frames and is writing them.
@@ -238,6 +246,12 @@ struct OutgoingFrame {
 }
 
 impl State {
+    fn begin_closing(&mut self) {
+        if self.phase == Phase::Open {
+            self.phase = Phase::Closing;
+        }
+    }
+
     fn keepalive_if_idle(&self) -> Option<Bytes> {
         if self.frames.is_empty() { self.keepalive.clone() } else { None }
     }
@@ -331,7 +345,7 @@ impl Shared {
         }
 
         state.writing = batch.bytes > 0;
-        (batch, state.closing)
+        (batch, state.phase == Phase::Closing)
     }
 
     /// Returns the keepalive to write now, unless frames are queued.
@@ -365,7 +379,7 @@ impl Shared {
     /// Lets callers write small frames directly to `socket`, which is the connection's.
     pub(super) fn set_inline_socket(&self, socket: TcpStream) {
         let mut state = self.lock();
-        if !state.closed {
+        if state.phase != Phase::Closed {
             state.socket = Some(socket);
         }
     }
@@ -395,7 +409,7 @@ impl Shared {
 
     pub(super) fn mark_closed(&self) {
         let mut state = self.lock();
-        state.closed = true;
+        state.phase = Phase::Closed;
         state.frames.clear();
         state.keepalive = None;
         state.progress_keepalive = None;

@@ -179,7 +179,7 @@ impl LocalCluster {
         let nonce = random()?;
         let mut inner = self.shared.inner.lock();
         let new = inner.register.promotion(to, nonce).map_err(refused)?;
-        let seen = inner.register.config().map_or(ConfigVersion(0), |config| config.version);
+        let seen = inner.register.config().map_or(ConfigVersion::NONE, |config| config.version);
         inner
             .register
             .compare_and_swap(seen, &new, Initiator::Coordinator, Rules::all())

@@ -15,6 +15,9 @@ use outrigger_wal::{Epoch, InstanceId, Lsn};
 use super::ReplicaCore;
 use super::peers::Peer;
 
+/// Log is retained from here on if nobody needs any: every other position is lower.
+const NOTHING_RETAINED: Lsn = Lsn(u64::MAX);
+
 /// Reason why a base backup is refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -85,7 +88,7 @@ impl RetentionHolds {
     pub(super) fn retain_from(&self, end: Lsn, max_bytes: u64) -> Lsn {
         let oldest = Lsn(end.0.saturating_sub(max_bytes));
         let holds = self.0.values().copied().filter(|from| *from >= oldest);
-        holds.min().unwrap_or(Lsn(u64::MAX))
+        holds.min().unwrap_or(NOTHING_RETAINED)
     }
 
     /// Returns whether log is retained for a rebuild of this replica. Then
@@ -166,13 +169,13 @@ mod tests {
         holds.set(RetainReason::Repair, Some(Lsn::ZERO), Lsn(95));
         assert_eq!(holds.retain_from(Lsn(100), 10), Lsn(95));
         holds.set(RetainReason::Repair, None, Lsn(95));
-        assert_eq!(holds.retain_from(Lsn(100), 10), Lsn(u64::MAX));
+        assert_eq!(holds.retain_from(Lsn(100), 10), NOTHING_RETAINED);
     }
 
     #[test]
     fn log_is_retained_for_the_slowest_hold_within_the_limit() {
         let mut holds = RetentionHolds::default();
-        assert_eq!(holds.retain_from(Lsn(100), 10), Lsn(u64::MAX));
+        assert_eq!(holds.retain_from(Lsn(100), 10), NOTHING_RETAINED);
         holds.0.insert(RetainReason::Rebuild(InstanceId(1)), Lsn(70));
         holds.0.insert(RetainReason::Repair, Lsn(80));
         assert_eq!(holds.retain_from(Lsn(100), 1000), Lsn(70));
@@ -182,7 +185,7 @@ mod tests {
             Lsn(80),
             "a hold that is too far behind is ignored"
         );
-        assert_eq!(holds.retain_from(Lsn(100), 10), Lsn(u64::MAX));
+        assert_eq!(holds.retain_from(Lsn(100), 10), NOTHING_RETAINED);
 
         holds.release_rebuild(InstanceId(1));
         assert_eq!(

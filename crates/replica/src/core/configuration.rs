@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use outrigger_net::ShardConfig;
+use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_wal::Epoch;
 
 use super::ReplicaCore;
@@ -24,8 +24,8 @@ impl ReplicaCore {
         }
 
         self.config_requested_at = Some(self.now);
-        // Version 0 is no configuration. A coordinator sends it only to announce its epoch.
-        if config.version.0 == 0 {
+        // A coordinator sends no configuration when it only announces its epoch.
+        if config.version == ConfigVersion::NONE {
             return;
         }
 

@@ -33,8 +33,7 @@ pub struct CoreOptions {
     pub keepalive_interval: Duration,
     /// Maximum delay until mirrors learn a new commit LSN that no block carries. Default 1 ms.
     pub commit_notice_delay: Duration,
-    /// How long to wait for an answer of the configuration store before asking again. Default 200
-    /// ms.
+    /// How long to wait for the configuration store before asking again. Default 200 ms.
     pub config_retry_interval: Duration,
     /// Interval at which the replica persists and reports its durable LSN if nothing else does.
     /// Default 1 s.

@@ -346,7 +346,7 @@ fn check_current(
     epoch: Epoch,
     config: Option<&ShardConfig>,
 ) -> Result<(), String> {
-    let version = config.map_or(ConfigVersion(0), |config| config.version);
+    let version = config.map_or(ConfigVersion::NONE, |config| config.version);
     if request.epoch != epoch || request.version != version {
         return Err(format!(
             "the request is for epoch {} and configuration version {}, but epoch {epoch} and \

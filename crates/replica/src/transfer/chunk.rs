@@ -61,66 +61,62 @@ pub(crate) struct Chunk {
 
 /// A state that is divided into chunks, one after the other.
 pub(crate) trait ChunkSource: Send {
-    /// Returns the next chunk, which has about `chunk_bytes` bytes.
+    /// Returns the next chunk, which has about `chunk_bytes` bytes. After an error, the source must
+    /// be dropped, because it has lost its position.
     fn next_chunk(&mut self, chunk_bytes: usize) -> Result<Option<Chunk>, StoreError>;
 
     /// Returns the hash of the whole state, once the last chunk was returned.
     fn state_hash(&self) -> Option<u128>;
 }
 
+/// What a source has read ahead, because a chunk's range ends where the next one begins.
+pub(super) enum Lookahead<T> {
+    Unread,
+    Next(T),
+    Ended,
+}
+
 /// Divides a snapshot into chunks of pairs.
 pub(crate) struct SnapshotChunker {
     pairs: Snapshot,
     /// First pair of the next chunk.
-    next: Option<Pair>,
+    next: Lookahead<Pair>,
     from: Bytes,
     hasher: Xxh3,
-    begun: bool,
-    ended: bool,
 }
 
 impl SnapshotChunker {
     pub(crate) fn new(pairs: Snapshot) -> Self {
-        Self {
-            pairs,
-            next: None,
-            from: Bytes::new(),
-            hasher: Xxh3::new(),
-            begun: false,
-            ended: false,
-        }
+        Self { pairs, next: Lookahead::Unread, from: Bytes::new(), hasher: Xxh3::new() }
     }
 }
 
 impl ChunkSource for SnapshotChunker {
     fn state_hash(&self) -> Option<u128> {
-        self.ended.then(|| self.hasher.digest128())
+        matches!(self.next, Lookahead::Ended).then(|| self.hasher.digest128())
     }
 
     // A chunk exceeds `chunk_bytes` only if it is a single pair.
     fn next_chunk(&mut self, chunk_bytes: usize) -> Result<Option<Chunk>, StoreError> {
-        if self.ended {
-            return Ok(None);
-        }
-
-        if !self.begun {
-            self.begun = true;
-            self.next = self.pairs.next().transpose()?;
-        }
+        let mut next = match std::mem::replace(&mut self.next, Lookahead::Ended) {
+            Lookahead::Unread => self.pairs.next().transpose()?,
+            Lookahead::Next(pair) => Some(pair),
+            Lookahead::Ended => return Ok(None),
+        };
 
         let mut encoded = BytesMut::with_capacity(chunk_bytes);
-        while let Some((key, value)) = &self.next {
+        while let Some((key, value)) = &next {
             let bytes = key.len().saturating_add(value.len()).saturating_add(8);
             if !encoded.is_empty() && encoded.len().saturating_add(bytes) > chunk_bytes {
                 break;
             }
             put_bytes(&mut encoded, key);
             put_bytes(&mut encoded, value);
-            self.next = self.pairs.next().transpose()?;
+            next = self.pairs.next().transpose()?;
         }
 
-        let to = self.next.as_ref().map(|(key, _)| key.clone());
-        self.ended = to.is_none();
+        let to = next.as_ref().map(|(key, _)| key.clone());
+        self.next = next.map_or(Lookahead::Ended, Lookahead::Next);
         let from = std::mem::replace(&mut self.from, to.clone().unwrap_or_default());
         let bytes = u64::try_from(encoded.len()).unwrap_or(u64::MAX);
         self.hasher.update(&encoded);

@@ -9,7 +9,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::chunk::{Chunk, ChunkSource, RangeDigest, RangeHash};
+use super::chunk::{Chunk, ChunkSource, Lookahead, RangeDigest, RangeHash};
 use crate::store::files::{FileChunk, FilePosition, StoreFiles, is_safe_name};
 use crate::store::{KeyRange, StoreError};
 
@@ -54,45 +54,33 @@ pub(super) struct FileChunker {
     /// Whether the receiver has files from an earlier attempt. See [`RangeHash::of_file`].
     is_resumed: bool,
     /// The chunk after the last one that was returned.
-    next: Option<FileChunk>,
+    next: Lookahead<FileChunk>,
     hasher: FileListHash,
-    begun: bool,
-    ended: bool,
 }
 
 impl FileChunker {
     pub(super) fn new(files: StoreFiles, is_resumed: bool) -> Self {
-        Self {
-            files,
-            is_resumed,
-            next: None,
-            hasher: FileListHash::default(),
-            begun: false,
-            ended: false,
-        }
+        Self { files, is_resumed, next: Lookahead::Unread, hasher: FileListHash::default() }
     }
 }
 
 impl ChunkSource for FileChunker {
     fn state_hash(&self) -> Option<u128> {
-        self.ended.then(|| self.hasher.digest())
+        matches!(self.next, Lookahead::Ended).then(|| self.hasher.digest())
     }
 
     fn next_chunk(&mut self, chunk_bytes: usize) -> Result<Option<Chunk>, StoreError> {
-        if !self.begun {
-            self.begun = true;
-            self.next = self.files.next_chunk(chunk_bytes)?;
-        }
-
-        let Some(chunk) = self.next.take() else {
-            self.ended = true;
-            return Ok(None);
+        let current = match std::mem::replace(&mut self.next, Lookahead::Ended) {
+            Lookahead::Unread => self.files.next_chunk(chunk_bytes)?,
+            Lookahead::Next(chunk) => Some(chunk),
+            Lookahead::Ended => None,
         };
+        let Some(chunk) = current else { return Ok(None) };
 
-        self.next = self.files.next_chunk(chunk_bytes)?;
-        self.ended = self.next.is_none();
+        let next = self.files.next_chunk(chunk_bytes)?;
+        let to = next.as_ref().map(|next| encode_key(&next.position));
+        self.next = next.map_or(Lookahead::Ended, Lookahead::Next);
 
-        let to = self.next.as_ref().map(|next| encode_key(&next.position));
         let range = KeyRange { from: encode_key(&chunk.position), to };
 
         let hash = RangeHash::of_file(&chunk.bytes, self.is_resumed);

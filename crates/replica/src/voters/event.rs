@@ -36,8 +36,7 @@ pub struct QuorumOptions {
     /// replica.
     pub takeover: Option<Duration>,
     /// Whether a primary that cannot work gives way, and mirrors take over in the order of their
-    /// progress, as the nodes of a group do. It has no effect on a primary unless `takeover` is
-    /// set; default `false`.
+    /// progress, as the nodes of a group do. It needs `takeover`; default `false`.
     pub is_group: bool,
 }
 

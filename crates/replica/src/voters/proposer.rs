@@ -90,7 +90,7 @@ impl PaxosProposer {
             op,
             stage: Stage::Idle,
             highest_epoch: 0,
-            highest_version: ConfigVersion(0),
+            highest_version: ConfigVersion::NONE,
             missed_epoch: 0,
             outcome: None,
             forced_quorum: None,

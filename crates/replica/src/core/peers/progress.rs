@@ -167,7 +167,9 @@ impl ConnectedPeer {
             && shipped >= awaited.received;
         let needs_applied =
             awaited.applied > known.applied().max(requested.applied) && commit > requested.applied;
-        if (needs_received || needs_applied) && self.notify_commit(0, 0, output) {
+        if (needs_received || needs_applied)
+            && self.notify_commit(Duration::ZERO, Duration::ZERO, output)
+        {
             self.requested_levels = Levels { local: Lsn::ZERO, received: shipped, applied: commit };
         }
     }
