@@ -97,7 +97,8 @@ impl ReplicaCore {
             self.drop_connection(link, reason, out);
         }
 
-        // ORDER: the closing of a connection adds to what is forgotten here.
+        // ORDER: after the connections are dropped, because dropping one adds its stream to the
+        // catch-up that is forgotten here.
         if let Some(peers) = self.phase.peers_mut() {
             peers.forget_catch_up(&changes.left);
         }

@@ -478,8 +478,8 @@ impl RebuildTarget {
         }
 
         if self.wants_files != by_files {
-            // It is known only now which data the directory has, and that requires another kind of
-            // session.
+            // The data in the directory decides whether files or ranges are fetched. This session
+            // was opened for the other form, before that data was known.
             return Ok(());
         }
 

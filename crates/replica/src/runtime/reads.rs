@@ -122,8 +122,8 @@ impl Replica {
             // two.
             let (changes_seen, last_epoch_start) = self.shared.last_epoch();
 
-            // ORDER: so is this. A write that is applied between the two must not look like one
-            // whose status only a later epoch can decide.
+            // ORDER: the applied LSN is read before the commit status too. A write that is applied
+            // between the two must not look like one whose status only a later epoch can decide.
             let reached = applied.reached();
             match self.commit_status(epoch, end) {
                 CommitStatus::Committed => return self.applied(end).await,

@@ -79,8 +79,11 @@ pub fn admit_member(
 
     // Only a new node proves that the old one at its address is gone. Two members may merely have
     // each other's disks.
-    let is_member = own.is_some() || (vote.is_some() && vote != Some(&addresses));
-    if (vote.is_some() && old_vote.is_some()) || (is_member && replaced.is_some()) {
+    let votes_elsewhere = vote.is_some() && vote != Some(&addresses);
+    let is_member = own.is_some() || votes_elsewhere;
+    let displaces_voter = vote.is_some() && old_vote.is_some();
+    let displaces_replica = is_member && replaced.is_some();
+    if displaces_voter || displaces_replica {
         return MemberStep::Refuse(
             "another member has this address; move this node to a free one first",
         );

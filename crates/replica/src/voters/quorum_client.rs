@@ -483,11 +483,10 @@ impl QuorumClient {
             self.primary_silence.is_none() && (!is_recorded || config.primary == me);
         let rival = if newest.primary == me { &config } else { &newest };
 
-        if (goal == Goal::PollSilence || knows_no_primary)
-            && (config.is_in_sync(me) || newest.is_in_sync(me))
-            && self.is_unheard(rival)
-            && self.give_way_until <= self.now
-        {
+        let suspects_primary = goal == Goal::PollSilence || knows_no_primary;
+        let is_in_sync = config.is_in_sync(me) || newest.is_in_sync(me);
+        let is_giving_way = self.now < self.give_way_until;
+        if suspects_primary && is_in_sync && self.is_unheard(rival) && !is_giving_way {
             if let Some(evidence) = self.proposer.rolled_back(&newest) {
                 self.log_rollback(evidence, out);
             } else {

@@ -90,9 +90,9 @@ impl Watermark {
     /// Returns whether reaching `lsn` would release any waiter. For threads this is an estimate.
     #[must_use]
     pub fn is_awaited(&self, lsn: Lsn) -> bool {
-        let first = self.lowest_task.load(Ordering::Relaxed);
+        let releases_task = self.lowest_task.load(Ordering::Relaxed) < lsn.0;
         let reached = self.reached();
-        first < lsn.0 || (reached < lsn && self.threads.waiting(reached, lsn) > 0)
+        releases_task || (reached < lsn && self.threads.waiting(reached, lsn) > 0)
     }
 
     /// Returns about how many threads [`Watermark::advance`] would wake.

@@ -127,7 +127,8 @@ impl Shared {
                 tracing::info!(%shard, ?event, "this replica is the primary");
             }
             Event::SteppedDown { epoch, .. } => {
-                // ORDER: writers look at this as soon as the epoch ends.
+                // ORDER: `is_unfit` is set first, because writers read it as soon as the epoch
+                // ends.
                 if let Some(handle) = &*self.epoch_handle.lock() {
                     let is_unfit = state.core.fitness() == Fitness::SteppedDown(*epoch);
                     handle.is_unfit.store(is_unfit, Ordering::Release);
@@ -160,7 +161,8 @@ impl Shared {
                 state.status_update.last_join = Some(join);
             }
             Event::LeftInSync { replica } => {
-                // Only what it is sent from now on counts towards its return.
+                // The next join reports the bytes that the replica was sent after it left, so the
+                // count starts again.
                 self.links.take_sent_bytes(*replica);
                 let is_its_join = |join: &mut Join| join.replica == *replica;
                 state.status_update.last_join.take_if(is_its_join);
