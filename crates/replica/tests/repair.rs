@@ -9,11 +9,11 @@ use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
     RepairError, RepairJob, TransferResponse, find_corrupt_ranges, read_blocks,
 };
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::{
     Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId,
 };
 use outrigger_wal::format::{Block, CleanMark};
-use outrigger_wal::{Lsn, Micros};
 
 use crate::rebuild_support::{PRIMARY, Primary, SEGMENT, body, bytes_of, identity, replica_of};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_sim::{SimDisk, SimDiskOptions};
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::{
     Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId, PlainDisk,
     PlainOptions, SyncMode, WriteMethod,
 };
-use outrigger_wal::{Lsn, Micros};
 
 /// A disk and a way to reopen it.
 struct DiskUnderTest {

@@ -18,7 +18,7 @@ use outrigger_wal::disk::{
 use outrigger_wal::format::{
     Block, BlockBuilder, COMPRESSION_ZSTD, HEADER_BYTES, Kind, RecordFlag,
 };
-use outrigger_wal::{Error, Lsn, Micros, VerifyOptions, recover, scan_blocks, verify};
+use outrigger_wal::{Error, Lsn, VerifyOptions, recover, scan_blocks, verify};
 
 use crate::support::*;
 use crate::sweep::Sweep;

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::{
-    CreateOptions, Error, Lsn, Micros, RecoverOptions, RecoveredLog, create, recover,
-};
+use outrigger_wal::{CreateOptions, Error, Lsn, RecoverOptions, RecoveredLog, create, recover};
 
 use crate::support::*;
 

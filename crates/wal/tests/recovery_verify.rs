@@ -7,9 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, MemoryDisk, OpId};
 use outrigger_wal::format::{Block, BlockHeader, CleanMark, HEADER_BYTES, Kind};
-use outrigger_wal::{
-    Error, Finding, LogId, Lsn, Micros, VerifyOptions, VerifyReport, scan_blocks, verify,
-};
+use outrigger_wal::{Error, Finding, LogId, Lsn, VerifyOptions, VerifyReport, scan_blocks, verify};
 
 use crate::support::*;
 use crate::sweep::Sweep;

@@ -87,9 +87,9 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
 ) -> ConnectionEnd {
     let mut closing = ClosedEventGuard { shared: &shared, on_event, error: None };
     on_event(PeerEvent::Connected { outbox: Outbox::new(Arc::clone(&shared)), remote, side });
-    let idle = settings.idle_timeout;
-    let stall = settings.stall_timeout;
-    let Connection { mut reader, mut writer } = Connection::new(io, idle, stall);
+
+    let Connection { mut reader, mut writer } =
+        Connection::new(io, settings.idle_timeout, settings.stall_timeout);
     reader.last_received = shared.last_received.clone();
     reader.progress = Some(ProgressNotifier::new(&shared));
 

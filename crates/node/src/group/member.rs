@@ -30,7 +30,6 @@ use super::{NodeRole, blocking_task, directory, switchover};
 use crate::data_dir;
 use crate::error::Error;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
-use crate::settings::millis;
 use crate::voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterEvent};
 
 /// Every mirror asks the voters for the configuration once a second, so a primary that nobody has

@@ -11,6 +11,7 @@
 //!   operator changes replicas, addresses and exclusions, and accepts data loss (S10).
 //! - No intact replica leaves an in-sync set that would fall below `min_in_sync` (S2).
 //! - A recorded configuration contains the durable floor of every replica (S6).
+//!
 //! Production enforces every rule. [`Rules`] exists so that the simulator can leave one out, and
 //! prove that it finds the resulting loss.
 //!

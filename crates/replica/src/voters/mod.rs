@@ -2,10 +2,11 @@
 //!
 //! The protocol is Paxos for a single compare-and-swap register (safety rule S8). A value is
 //! recorded once a majority of the voters holds it durably. Every later start of a coordinator, or
-//! activation of a standby, finds that value or a newer one. No clock decides. The nodes of a group
-//! use the same register for the group's configuration. The primary of the catalog is the
-//! coordinator, so in this module both words mean the primary that the register names. It gets its
-//! epoch in one of these ways, each of which is an election:
+//! activation of a standby, finds that value or a newer one. No clock decides.
+//!
+//! The nodes of a group use the same register for the group's configuration. The primary of the
+//! catalog is the coordinator, so in this module both words mean the primary that the register
+//! names. It gets its epoch in one of these ways, each of which is an election:
 //! - A *start*: the recorded primary takes a new epoch, as it must after a restart (S5).
 //! - An *activation*: an operator makes another replica the primary.
 //! - A *takeover*: a replica activates itself, because the primary is silent or has stepped down.

@@ -3,9 +3,8 @@
 //! Processes crash; messages are lost, duplicated and delayed. `world.rs` says what is abstracted.
 //!
 //! `cargo test --profile simulator -p outrigger-replica --features seeded-bugs --test all
-//! voters_model --
-//! --nocapture` explores several million states and prints their number. A debug build explores
-//! fewer.
+//! voters_model -- --nocapture` explores several million states and prints their number. A debug
+//! build explores fewer.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 #![expect(clippy::indexing_slicing, reason = "tests")]
 

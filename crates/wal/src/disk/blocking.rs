@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Dir, Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
-use crate::lsn::Micros;
 
 const WAIT: Duration = Duration::from_secs(1);
 

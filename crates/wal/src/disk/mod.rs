@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::lsn::{Lsn, Micros};
+use crate::lsn::Lsn;
 
 mod blocking;
 pub(crate) mod lock;

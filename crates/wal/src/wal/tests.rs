@@ -268,7 +268,7 @@ fn append_during_a_concurrent_read_is_written() {
         let waiting = wal.wait_durable(end);
         let (tell, told) = mpsc::channel();
         std::thread::spawn(move || tell.send(waiting.blocking()));
-        let received = told.recv_timeout(std::time::Duration::from_secs(20));
+        let received = told.recv_timeout(Duration::from_secs(20));
         assert!(matches!(received, Ok(Ok(_))), "append {n}: {received:?}");
     }
 }

@@ -22,7 +22,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_net::rpc::Services;
 use outrigger_net::{Tls, TransportConfig};
-use outrigger_node::settings::millis;
 use outrigger_node::{
     Certificates, Error, LockedReplica, PrimarySilence, ProcessKind, ReplicaHost, ReplicaParts,
     VoterClient, VoterEvent, check_exposure, create_data_dir, create_dir, finish_data_dir, random,

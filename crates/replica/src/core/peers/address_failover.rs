@@ -7,6 +7,8 @@
 //! A replica whose disk hangs keeps its path, because it answers a `Commit` message without its
 //! disk. `outrigger_net::path_monitor` decides when a path has failed.
 
+use std::time::Duration;
+
 use outrigger_net::{PathAction, PathOptions, SenderStage, ShardConfig};
 use outrigger_wal::{InstanceId, Micros};
 
@@ -41,7 +43,7 @@ impl Peers {
             match connection.path.next_action(now, &options) {
                 PathAction::Probe => {
                     connection.path.on_probe_sent(now);
-                    connection.notify_commit(0, 0, output);
+                    connection.notify_commit(Duration::ZERO, Duration::ZERO, output);
                 }
                 PathAction::TryAlternative => {
                     connection.path.on_alternative_started();

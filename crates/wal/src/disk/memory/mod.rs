@@ -11,7 +11,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
-use crate::lsn::Micros;
 
 mod sparse;
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::PlainDisk;
 use crate::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
-use crate::lsn::Micros;
 
 /// Synchronous second interface to a disk's files; see [`PlainDisk::inline_disk`].
 pub struct InlineDisk {

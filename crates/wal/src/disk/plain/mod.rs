@@ -21,7 +21,6 @@ use rustix::io::Errno;
 
 use super::method::{Backend, WriteMethod};
 use super::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
-use crate::lsn::Micros;
 
 mod aligned;
 mod directory;
