@@ -14,7 +14,8 @@ use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, ShardId};
 use proptest::prelude::*;
 
 use crate::support::{
-    A, B, C, CLUSTER, Log, SHARD, catalog, create, log_record, next, pair, replica,
+    A, B, C, CLUSTER, Log, SHARD, catalog, create, in_sync_replica, log_record, next,
+    out_of_sync_replica, pair,
 };
 
 fn swap(seen: u64, new: outrigger_net::ShardConfig, proposer: Initiator) -> Change {
@@ -38,7 +39,7 @@ fn sample_log() -> Log {
     log.change(3, swap(5, new_epoch(11), Initiator::Instance(A)));
     log.change(4, swap(5, new_epoch(12), Initiator::Instance(A)));
 
-    let moved = next(&new_epoch(11), |new| new.replicas.push(replica(C, false, 0)));
+    let moved = next(&new_epoch(11), |new| new.replicas.push(out_of_sync_replica(C, 0)));
     log.change(5, swap(6, moved, Initiator::Operator));
     log.change(
         6,
@@ -141,7 +142,7 @@ fn invalid_changes_are_refused_and_change_nothing() {
     log.change(24, nowhere);
 
     let taken =
-        next(&recorded(&catalog), |new| new.replicas.push(replica(InstanceId(7), false, 0)));
+        next(&recorded(&catalog), |new| new.replicas.push(out_of_sync_replica(InstanceId(7), 0)));
     log.change(25, swap(7, taken, Initiator::Operator));
     catalog.apply(&log.records).unwrap();
 
@@ -339,7 +340,7 @@ proptest! {
         let mut store = catalog(&slots);
         let mut log = Log::default();
         let trio = outrigger_net::ShardConfig {
-            replicas: vec![replica(A, true, 0), replica(B, true, 0), replica(C, true, 0)],
+            replicas: vec![in_sync_replica(A, 0), in_sync_replica(B, 0), in_sync_replica(C, 0)],
             ..pair()
         };
         log.change(0, create(trio));

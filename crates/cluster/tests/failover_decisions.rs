@@ -9,7 +9,7 @@ use outrigger_wal::{InstanceId, Lsn, Micros};
 use proptest::prelude::*;
 
 use crate::detector_world::{Answers, World, beat, recovering};
-use crate::support::{A, B, C, next, pair, replica};
+use crate::support::{A, B, C, in_sync_replica, next, pair};
 
 const NOW: Micros = Micros(60_000_000);
 const UP: Health = Health::Up;
@@ -423,7 +423,7 @@ fn a_flapping_mirror_is_still_promoted_when_its_primary_dies() {
 #[test]
 fn the_responsive_mirror_with_the_longest_log_is_promoted() {
     let mut case = Case::of(dead(FailureReason::Exited), suspect());
-    case.config = next(&case.config, |new| new.replicas.push(replica(C, true, 0)));
+    case.config = next(&case.config, |new| new.replicas.push(in_sync_replica(C, 0)));
     case.replicas.push(ReplicaView { durable: Some(Lsn(1)), ..replica_view(C, UP) });
     assert_eq!(case.decide(), Decision::Promote { to: C });
 
@@ -458,7 +458,7 @@ fn decided(world: &World, config: &ShardConfig) -> Decision {
 /// Shard n: instance 2n is the primary, and 2n + 1 is in sync.
 fn shard(n: u128) -> ShardConfig {
     let replicas =
-        vec![replica(InstanceId(2 * n), true, 0), replica(InstanceId(2 * n + 1), true, 0)];
+        vec![in_sync_replica(InstanceId(2 * n), 0), in_sync_replica(InstanceId(2 * n + 1), 0)];
     ShardConfig { primary: InstanceId(2 * n), replicas, ..pair() }
 }
 
@@ -637,7 +637,9 @@ proptest! {
         proved: bool,
     ) {
         let config = next(&pair(), |new| {
-            new.replicas.push(replica(C, in_sync[1], 0));
+            let mut third = in_sync_replica(C, 0);
+third.in_sync = in_sync[1];
+new.replicas.push(third);
             new.replicas[1].in_sync = in_sync[0];
         });
         let all = [seen.0, seen.1, seen.2];

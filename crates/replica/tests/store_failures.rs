@@ -182,7 +182,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
         accepted_loss: None,
     });
     register.push();
-    let both = |status: &outrigger_replica::Status| {
+    let both = |status: &Status| {
         let config = status.config.as_ref();
         status.serving_epoch.is_some()
             && config.is_some_and(|config| config.in_sync_set().count() == 2)
@@ -206,7 +206,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
     store.set(Gate::Broken);
     assert!(matches!(waiting.wait(), CommitOutcome::InDoubt { .. }));
 
-    let down = |status: &outrigger_replica::Status| status.role == Role::Down;
+    let down = |status: &Status| status.role == Role::Down;
     assert!(a.wait_until(TIMEOUT, down), "{:?}", a.status());
     let status = a.status();
     assert!(status.serving_epoch.is_none(), "{status:?}");

@@ -93,7 +93,7 @@ fn a_compressed_backlog_that_nobody_waits_for_becomes_durable() {
     for _ in 0..500 {
         // If too much is pending, time passes instead.
         let is_taken = story.log.appender().append(&[7; 50_000]).is_ok();
-        story.step(if is_taken { 10 } else { 1_000 });
+        story.step(Duration::from_micros(if is_taken { 10 } else { 1_000 }));
     }
 
     let drained = (0..10_000).any(|_| {

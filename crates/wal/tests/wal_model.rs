@@ -82,7 +82,7 @@ fn one_sync_makes_a_backlog_durable_that_nobody_waits_for() {
         while story.unsynced < before.0 + 6 {
             // If too much is pending, time passes instead.
             let is_taken = story.log.appender().append(&[7; 50_000]).is_ok();
-            story.step(if is_taken { 10 } else { 1000 });
+            story.step(Duration::from_micros(if is_taken { 10 } else { 1000 }));
         }
 
         while !story.log.is_drained() {

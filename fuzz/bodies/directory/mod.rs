@@ -16,6 +16,8 @@ mod corruption;
 mod model;
 mod scenario;
 
+use std::time::Duration;
+
 use outrigger_sim::OpKind;
 use scenario::{Crash, LogScenario};
 
@@ -41,7 +43,7 @@ fn apply_event(scenario: &mut LogScenario, [kind, first, second]: [u8; 3]) {
         0..6 => scenario.append(1, usize::from(first) << (second % 8)),
         6 => scenario.append(2 + usize::from(first % 5), usize::from(second) * 5),
         7 | 8 => scenario.fill(1 + first % 6, usize::from(second) << 10),
-        9..14 => scenario.step(u64::from(first) * 16 + u64::from(second)),
+        9..14 => scenario.step(Duration::from_micros(u64::from(first) * 16 + u64::from(second))),
         14 => drop(scenario.settle()),
         15 => scenario.write_control(),
         16 => scenario.commit(first),

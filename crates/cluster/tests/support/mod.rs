@@ -7,7 +7,9 @@ mod configs;
 pub(crate) mod fleet;
 pub(crate) mod operations;
 
-pub(crate) use self::configs::{A, B, C, CLUSTER, epoch, next, pair, replica};
+pub(crate) use self::configs::{
+    A, B, C, CLUSTER, epoch, in_sync_replica, next, out_of_sync_replica, pair,
+};
 
 use std::sync::Arc;
 
