@@ -53,6 +53,7 @@ pub mod conformance;
 mod control;
 mod core;
 mod epoch_table;
+mod if_missing;
 mod log_recovery;
 mod panic;
 mod rebuild;
@@ -81,10 +82,10 @@ pub use core::{
     Action, AtLimit, BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause,
     Fitness, Growth, HostFault, Input, Levels, Limit, LinkId, PauseAt, ReplicaCore, RetainReason,
     Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus, SwitchoverRequest,
-    SyncLevel, slot_millis_left,
+    SyncLevel, slot_time_left,
 };
 pub use log_recovery::recover_log;
-pub use panic::catch_panic;
+pub use panic::{Panic, catch_panic};
 pub use rebuild::{
     Progress, RebuildAction, RebuildError, RebuildMode, RebuildPlan, RebuildStep, RebuildTarget,
     RestoreSink, Staging, StagingDir, StoreFileSink,

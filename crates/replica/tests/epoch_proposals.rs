@@ -1,6 +1,8 @@
 //! Reactions of a replica to a configuration: who serves in which epoch, and which connections are
 //! opened or accepted.
 
+use std::time::Duration;
+
 use outrigger_net::{
     AcceptedDataLoss, ConfigVersion, Envelope, Message, RefusalReason, SessionId, ShardConfig,
 };
@@ -49,7 +51,8 @@ fn a_proposal_recorded_with_another_nonce_or_a_lower_number_loses() {
             Action::SwapConfig { new, .. } => Some(new.epoch),
             _ => None,
         });
-        assert!(again.unwrap() != proposed.epoch && again.unwrap().number > proposed.epoch.number);
+        assert!(again.unwrap() != proposed.epoch);
+        assert!(again.unwrap().number > proposed.epoch.number);
     }
 }
 
@@ -153,7 +156,8 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
     record_config(&mut world, config.clone());
 
     let below = |action: &Action| matches!(action, Action::Event(Event::BelowDurableFloor { .. }));
-    assert!(world.actions.iter().any(below) && world.core.role() == Role::Mirror);
+    assert!(world.actions.iter().any(below));
+    assert!(world.core.role() == Role::Mirror);
     config.epoch = Epoch { number: 8, nonce: 8 };
     config.version = config.version.next();
     config.accepted_loss = Some(AcceptedDataLoss { instance: ME, epoch: 8, end });
@@ -180,7 +184,7 @@ fn an_impossible_switchover_is_refused_and_writes_continue() {
     let mut starting = World::started();
     let any = SwitchoverRequest {
         to: PEER,
-        max_pause_millis: 100,
+        max_pause: Duration::from_millis(100),
         epoch: Epoch::NONE,
         version: ConfigVersion(0),
         coordinator_epoch: 1,

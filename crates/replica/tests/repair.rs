@@ -2,17 +2,18 @@
 //! any operation. Blocks that are not proved to be the original ones are never installed.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
     RepairError, RepairJob, TransferResponse, find_corrupt_ranges, read_blocks,
 };
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::{
     Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId,
 };
 use outrigger_wal::format::{Block, CleanMark};
-use outrigger_wal::{Lsn, Micros};
 
 use crate::rebuild_support::{PRIMARY, Primary, SEGMENT, body, bytes_of, identity, replica_of};
 
@@ -38,7 +39,7 @@ impl Disk for KilledDisk {
 
     fn reap(
         &mut self,
-        wait: Option<Micros>,
+        wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.extend(self.refused.drain(..).map(|op| (op, Err(DiskError::Closed))));

@@ -311,8 +311,13 @@ fn step_down_requests_of_a_deposed_coordinator_are_ignored() {
         let epoch = config.epoch;
         let version = config.version;
         let to = config.replicas[1].instance;
-        let old =
-            SwitchoverRequest { to, max_pause_millis: 500, epoch, version, coordinator_epoch: 1 };
+        let old = SwitchoverRequest {
+            to,
+            max_pause: Duration::from_millis(500),
+            epoch,
+            version,
+            coordinator_epoch: 1,
+        };
 
         shard.restart_coordinator();
         shard.run_for(Duration::from_millis(400));

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_wal::disk::{
@@ -17,7 +18,7 @@ use outrigger_wal::disk::{
 use outrigger_wal::format::{
     Block, BlockBuilder, COMPRESSION_ZSTD, HEADER_BYTES, Kind, RecordFlag,
 };
-use outrigger_wal::{Error, Lsn, Micros, VerifyOptions, recover, scan_blocks, verify};
+use outrigger_wal::{Error, Lsn, VerifyOptions, recover, scan_blocks, verify};
 
 use crate::support::*;
 use crate::sweep::Sweep;
@@ -192,7 +193,7 @@ impl Disk for Files {
 
     fn reap(
         &mut self,
-        _wait: Option<Micros>,
+        _wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.append(&mut self.done);
@@ -284,7 +285,8 @@ impl Reference {
 
         match recover(&mut files, &options(HERE, evidence)) {
             Err(error) => {
-                assert!(corrupt_block.is_some() && is_promised, "{corruption:?}: {error}");
+                assert!(corrupt_block.is_some(), "{corruption:?}: {error}");
+                assert!(is_promised, "{corruption:?}: {error}");
                 assert_eq!(corrupt_lsn(&error), end, "{corruption:?}");
                 assert!(!files.is_changed, "{corruption:?}: a refusal changed something");
             }

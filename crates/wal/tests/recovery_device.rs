@@ -1,11 +1,11 @@
 //! Recovery accepts only bytes that the device has, whatever the page cache shows, and it writes no
 //! more than necessary. The row ids are those of docs/design/recovery.md.
 
+use std::time::Duration;
+
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::{
-    CreateOptions, Error, Lsn, Micros, RecoverOptions, RecoveredLog, create, recover,
-};
+use outrigger_wal::{CreateOptions, Error, Lsn, RecoverOptions, RecoveredLog, create, recover};
 
 use crate::support::*;
 
@@ -58,7 +58,7 @@ impl Disk for WatchedDisk {
 
     fn reap(
         &mut self,
-        wait: Option<Micros>,
+        wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         let unknown = || DiskError::NotFound { file: "a device".to_owned() };
@@ -134,7 +134,8 @@ fn stale_bytes_after_a_valid_block_are_zeroed() {
         let bytes = watched.disk.file_bytes(FileId::Segment(0)).unwrap();
         let from = usize::try_from(from.0).unwrap();
         let to = usize::try_from(torn.end().0).unwrap();
-        assert!(from < to && bytes[from..to].iter().all(|byte| *byte == 0));
+        assert!(from < to);
+        assert!(bytes[from..to].iter().all(|byte| *byte == 0));
     }
 }
 

@@ -7,6 +7,8 @@
     reason = "a test fails by panicking"
 )]
 
+use std::time::Duration;
+
 use outrigger_sim::SimDisk;
 use outrigger_wal::disk::{DiskExt, FileId, OpId};
 use outrigger_wal::format::{CleanMark, HEADER_BYTES, Kind};
@@ -32,7 +34,7 @@ impl Story {
     fn drain(&mut self) {
         let last = self.known.back().map_or(Lsn::ZERO, |known| known.at.end);
         while !self.log.is_drained() || self.log.durable() < last {
-            self.step(100);
+            self.step(Duration::from_micros(100));
         }
     }
 
@@ -46,7 +48,7 @@ impl Story {
                 self.put_bytes(len);
             }
 
-            self.step(300);
+            self.step(Duration::from_micros(300));
             if !self.disk.is_crashed() {
                 self.delete_below(self.log.durable());
             }
@@ -215,7 +217,9 @@ fn torn_block_in_a_reused_file_is_truncated_saved_and_reported() {
 
         let found = found.unwrap();
         let saved = found.torn_tail.expect("a block with a corrupt payload is torn");
-        assert!(found.end <= last.start && saved.from == found.end && saved.to.0 > at);
+        assert!(found.end <= last.start);
+        assert!(saved.from == found.end);
+        assert!(saved.to.0 > at);
 
         disk.power_cut();
         let again = recover(&mut disk.reopen(), &recover_options(None)).unwrap().unwrap();
@@ -275,7 +279,7 @@ fn cleanly_closed_log_keeps_and_uses_its_spare_files() {
     story.drain();
     story.delete_below(story.log.durable());
     while !story.log.is_idle() {
-        story.step(100);
+        story.step(Duration::from_micros(100));
     }
     let mark = CleanMark { log: story.log.id(), end: story.log.end(), hash: story.log.hash() };
     let mut disk = story.disk.reopen();
@@ -284,9 +288,12 @@ fn cleanly_closed_log_keeps_and_uses_its_spare_files() {
     disk.power_cut();
     let mut disk = disk.reopen();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
-    assert!(report.is_sound() && report.clean && report.tail.is_none());
+    assert!(report.is_sound());
+    assert!(report.clean);
+    assert!(report.tail.is_none());
     let found = recover(&mut disk, &recover_options(None)).unwrap().unwrap();
-    assert!(found.was_clean && !found.spares.is_empty());
+    assert!(found.was_clean);
+    assert!(!found.spares.is_empty());
     for spare in &found.spares {
         assert!(disk.files().contains(&FileId::Prepared(*spare)));
     }

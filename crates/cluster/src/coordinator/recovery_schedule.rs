@@ -92,7 +92,7 @@ impl RecoverySchedule {
         let by_error = cause == ExitCause::Failed;
         if attempts.failures == 0 || attempts.run < run {
             // A new failure: the next attempt follows after a pause that grows.
-            let pause = Duration::from_micros(RESTART_BACKOFF.delay_micros(attempts.failures));
+            let pause = RESTART_BACKOFF.delay(attempts.failures);
             let full = wanted == DesiredState::Rebuild(Rebuild::Full) && by_error;
             let first = attempts.failures == 0;
             *attempts = Attempts {

@@ -1,6 +1,7 @@
 //! Durable floor: the LSN up to which this replica is known to have held the log durably (S6).
 //!
-//! The floor never exceeds what is durable here. It is persisted and reported at regular intervals.
+//! The durable floor never exceeds what is durable here. It is persisted and reported at regular
+//! intervals.
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::format::EpochEntry;
@@ -88,8 +89,7 @@ impl ReplicaCore {
 
     /// Persists and reports the durable LSN at regular intervals.
     pub(super) fn poll_report(&mut self, out: &mut Vec<Action>) {
-        let interval = self.options.report_millis.saturating_mul(1000);
-        if self.now.since(self.reported_at) < interval {
+        if !self.now.has_elapsed(self.reported_at, self.options.report_interval) {
             return;
         }
 
@@ -99,7 +99,7 @@ impl ReplicaCore {
         }
 
         self.report(None, out);
-        if matches!(self.phase, Phase::Follower(_)) {
+        if matches!(self.phase, Phase::Mirror(_)) {
             // A pushed configuration may have been lost.
             out.push(Action::ReadConfig);
         }

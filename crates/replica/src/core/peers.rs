@@ -24,6 +24,7 @@ mod progress;
 mod status;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_net::{
     History, Message, PathMonitor, ReplicaInfo, Sender, SenderStage, SessionId, ShardConfig,
@@ -93,9 +94,10 @@ pub(super) struct Peer {
     apply_delay: Lag,
     /// The LSN that it failed to apply in time for those writers. It must reach it before it joins.
     overdue_applied: Option<Lsn>,
-    /// It has lost log or needs a base backup, so it leaves the in-sync set even at the floor.
+    /// It has lost log or needs a base backup, so it leaves the in-sync set even if that falls
+    /// below its minimum size.
     is_incomplete: bool,
-    /// The floor may keep it in sync however long it is away, and this primary has yet to check
+    /// `min_in_sync` may keep it in sync however long it is away, and this primary has yet to check
     /// that it was not rolled back (S6).
     is_unchecked: bool,
 }
@@ -345,12 +347,12 @@ impl ConnectedPeer {
         output.send(self.link, self.session, message);
     }
 
-    /// Announces the commit LSN, unless the replica has learned it within `delay` microseconds or a
-    /// message within `quiet` microseconds. Returns whether a message was sent.
+    /// Announces the commit LSN, unless the replica has learned it within `delay` or a message
+    /// within `quiet`. Returns whether a message was sent.
     pub(super) fn notify_commit(
         &mut self,
-        delay: u64,
-        quiet: u64,
+        delay: Duration,
+        quiet: Duration,
         output: &mut Output<'_>,
     ) -> bool {
         let Output { now, commit, retain_from, .. } = *output;

@@ -2,8 +2,8 @@
 //!
 //! A restarted primary first records a new epoch. Then it asks the in-sync replicas where their
 //! logs end, and adopts the most advanced log. A replica that does not answer leaves the in-sync
-//! set (S2), or is skipped if the floor keeps it there. In both cases the disk then drains, and an
-//! `EpochBegin` block opens the epoch.
+//! set (S2), or is skipped if `min_in_sync` keeps it there. In both cases the disk then drains, and
+//! an `EpochBegin` block opens the epoch.
 
 use bytes::Bytes;
 use outrigger_net::{Message, Verdict, compare_histories, split_blocks};
@@ -21,9 +21,9 @@ use crate::rules::Rule;
 impl ReplicaCore {
     /// Takes the next step towards becoming primary, if this replica is on that way.
     pub(super) fn poll_promotion(&mut self, out: &mut Vec<Action>) {
-        let retry_micros = self.options.config_retry_millis.saturating_mul(1000);
+        let retry_interval = self.options.config_retry_interval;
         let is_request_due = self.pending_configs.is_empty()
-            && self.config_requested_at.is_none_or(|at| self.now.since(at) >= retry_micros);
+            && self.config_requested_at.is_none_or(|at| self.now.has_elapsed(at, retry_interval));
 
         match &self.phase {
             Phase::Waiting if is_request_due => {
@@ -81,8 +81,8 @@ impl ReplicaCore {
         }
 
         // All counted replicas hold everything committed, and this one now holds all that they do.
-        // A truncation may have outdated its own durable floor. So that floor decides only if this
-        // is the sole in-sync replica.
+        // A truncation may have outdated its own durable floor. So the durable floor decides only
+        // if this is the sole in-sync replica.
         let me = self.instance();
         let is_alone = config.in_sync_set().all(|instance| instance == me);
         let floor = self.recorded_floor(&config);

@@ -1,5 +1,7 @@
 //! Inputs, actions, events and options of the [`QuorumClient`](super::QuorumClient).
 
+use std::time::Duration;
+
 use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_wal::{Epoch, InstanceId};
 
@@ -13,37 +15,40 @@ use crate::config::register::{DurableReport, Initiator};
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct QuorumOptions {
     /// Time after which a request is resent to voters that have not replied; default 200 ms.
-    pub resend_millis: u64,
-    /// Time to wait for a majority; default 3 s. An activation fails then; a start reports the
-    /// missing voters and continues. A start or takeover whose voters were too slow to save it gets
-    /// twice the time for its next round, up to eight times this.
-    pub quorum_timeout_millis: u64,
+    pub resend_interval: Duration,
+    /// Time to wait for a majority; default 3 s. After it, an activation fails, whereas a primary
+    /// that asks for a new epoch reports the missing voters and keeps asking.
+    ///
+    /// If the time runs out while voters are saving, their disks may be slow, so the next round
+    /// gets twice as long, up to eight times this value. An operator's activation gets no such
+    /// extension.
+    pub quorum_timeout: Duration,
     /// Interval at which a coordinator asks the voters whether it was deposed, and tells them its
     /// commit LSN; default 1 s.
-    pub watch_millis: u64,
-    /// Delay before a preempted candidate tries again, randomized to one to two times this; default
-    /// 50 ms.
-    pub back_off_millis: u64,
+    pub watch_interval: Duration,
+    /// Delay before a preempted candidate tries again, to which a random delay of up to the same
+    /// length is added; default 50 ms.
+    pub back_off: Duration,
     /// Maximum attempts of an activation against a competing candidate; default 5.
     pub max_attempts: u32,
     /// Silence of a primary after which an in-sync replica takes over by itself, if a majority of
     /// the voters does not hear the primary either; default `None`: only an operator activates a
     /// replica.
-    pub takeover_millis: Option<u32>,
+    pub takeover: Option<Duration>,
     /// Whether a primary that cannot work gives way, and mirrors take over in the order of their
-    /// progress, as the nodes of a group do. It needs `takeover_millis`; default `false`.
+    /// progress, as the nodes of a group do. It needs `takeover`; default `false`.
     pub is_group: bool,
 }
 
 impl Default for QuorumOptions {
     fn default() -> Self {
         Self {
-            resend_millis: 200,
-            quorum_timeout_millis: 3000,
-            watch_millis: 1000,
-            back_off_millis: 50,
+            resend_interval: Duration::from_millis(200),
+            quorum_timeout: Duration::from_secs(3),
+            watch_interval: Duration::from_secs(1),
+            back_off: Duration::from_millis(50),
             max_attempts: 5,
-            takeover_millis: None,
+            takeover: None,
             is_group: false,
         }
     }
@@ -77,9 +82,9 @@ pub enum Input {
         /// Accepts fewer voters than a majority, and a replica that is not known to be in sync.
         force: bool,
     },
-    /// How long the process's own replica has not heard its primary, in milliseconds; `None` if
-    /// it has no other primary.
-    PrimarySilence(Option<u32>),
+    /// How long the process's own replica has not heard its primary; `None` if it has no other
+    /// primary.
+    PrimarySilence(Option<Duration>),
     /// The primary has ended its epoch in favour of the process's own replica (S9).
     PrimarySteppedDown,
     /// A voter has replied.
@@ -105,17 +110,17 @@ pub enum Action {
     StepDown(Epoch),
     /// The activation is recorded.
     Activated {
-        /// Id of the request.
+        /// The `op` of the [`Input::Activate`] that this answers.
         op: u64,
         config: ShardConfig,
-        /// How much of the activation is proved.
+        /// Whether a majority took part and the replica was in sync. If not, commits may be lost.
         outcome: ElectionOutcome,
-        /// The outcome.
+        /// `outcome` as a message for the operator.
         text: String,
     },
     /// The activation was refused or timed out.
     Denied {
-        /// Id of the request.
+        /// The `op` of the [`Input::Activate`] that this answers.
         op: u64,
         /// The reason, and what to do next.
         denial: Denial,
@@ -128,12 +133,7 @@ pub enum Action {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// This client has recorded a configuration.
-    Recorded {
-        /// Version of the configuration.
-        version: ConfigVersion,
-        /// Epoch of the configuration.
-        epoch: Epoch,
-    },
+    Recorded { version: ConfigVersion, epoch: Epoch },
     /// No majority replies, so nothing can start or change. The client keeps asking.
     NoMajority {
         /// Number of voters that replied.
@@ -143,8 +143,8 @@ pub enum Event {
         /// The voters that have not replied.
         missing: Vec<VoterId>,
     },
-    /// The voters that reply have missed a coordinator, so nothing can start. The client keeps
-    /// asking.
+    /// The voters that reply do not know the epoch of a coordinator that a host has worked under.
+    /// Their values are out of date, so no epoch can be recorded. The client keeps asking.
     OutdatedVoters {
         /// The situation, with the next step.
         text: String,
@@ -160,7 +160,7 @@ pub enum Event {
         /// The silent primary.
         from: InstanceId,
     },
-    /// This replica did not take over.
+    /// This replica tried to take over, but was refused or found no majority.
     TakeoverFailed { text: String },
     /// Another instance is the coordinator.
     Deposed {

@@ -79,8 +79,11 @@ pub fn admit_member(
 
     // Only a new node proves that the old one at its address is gone. Two members may merely have
     // each other's disks.
-    let is_member = own.is_some() || (vote.is_some() && vote != Some(&addresses));
-    if (vote.is_some() && old_vote.is_some()) || (is_member && replaced.is_some()) {
+    let votes_elsewhere = vote.is_some() && vote != Some(&addresses);
+    let is_member = own.is_some() || votes_elsewhere;
+    let displaces_voter = vote.is_some() && old_vote.is_some();
+    let displaces_replica = is_member && replaced.is_some();
+    if displaces_voter || displaces_replica {
         return MemberStep::Refuse(
             "another member has this address; move this node to a free one first",
         );
@@ -157,7 +160,8 @@ pub fn remove_member(
         return MemberStep::Refuse("it is the last voter");
     }
 
-    // A lost voter may always go, because after a forced start that is the way back to a majority.
+    // A lost voter may always be removed, because after a forced start that is the way back to a
+    // majority.
     let answering = staying.iter().filter(|(voter, _)| answers(*voter)).count();
     if vote.is_some_and(&answers) && answering * 2 <= staying.len() {
         return MemberStep::Refuse(
@@ -196,7 +200,7 @@ pub fn remove_member(
 }
 
 /// Decides the next step to take a replica that has lost its data out of the in-sync set, in which
-/// the floor may keep it.
+/// `min_in_sync` may keep it.
 #[must_use]
 pub fn release_member(config: &ShardConfig, instance: InstanceId) -> MemberStep {
     if !config.is_in_sync(instance) {

@@ -33,7 +33,7 @@ use super::outcome::{
 use super::position::{ReplicaPosition, raise_floors};
 use super::round::{Purpose, Stage, newest};
 use super::value::RegisterValue;
-use crate::config::register::{Conflict, Initiator, Register, waive_min_in_sync};
+use crate::config::register::{Conflict, Initiator, Register, let_primary_commit_alone};
 use crate::rules::{Rule, Rules};
 
 /// Distance that a forced round keeps from every epoch and version it has seen, so that values of
@@ -69,6 +69,13 @@ pub struct PaxosProposer {
     commit: DurableMark,
 }
 
+/// Whether the current phase still waits for the voters that have not replied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum MoreReplies {
+    Expected,
+    NotExpected,
+}
+
 impl PaxosProposer {
     /// Creates an idle proposer. It asks `voters` first, and finds out whether they were replaced.
     /// Request ids count up from `op`, which should be random.
@@ -83,7 +90,7 @@ impl PaxosProposer {
             op,
             stage: Stage::Idle,
             highest_epoch: 0,
-            highest_version: ConfigVersion(0),
+            highest_version: ConfigVersion::NONE,
             missed_epoch: 0,
             outcome: None,
             forced_quorum: None,
@@ -281,7 +288,7 @@ impl PaxosProposer {
     /// Stops waiting for further replies. A read returns what it has; a forced round continues with
     /// the voters that replied.
     pub fn stop_waiting(&mut self, out: &mut Vec<ProposerAction>) {
-        self.advance(true, out);
+        self.advance(MoreReplies::NotExpected, out);
     }
 
     /// Handles a voter's reply.
@@ -290,13 +297,16 @@ impl PaxosProposer {
         let known = self.voter_ids();
         match reply {
             PaxosReply::Misdirected { newest: Some(newest), .. } => {
-                // The voter was replaced. The one at its address knows by whom.
+                // The voter was replaced. The voter that now has its address sends the list that
+                // names the replacement.
                 self.learn(&newest);
                 return self.ask_new_voters(&known, out);
             }
             PaxosReply::Misdirected { text, .. } => {
                 return out.push(ProposerAction::Misdirected { voter, text });
             }
+            // A reply from another cluster, or from a voter that is not in the list, must not
+            // count.
             _ if cluster != self.identity.cluster || !known.contains(&voter) => return,
             _ => {}
         }
@@ -314,7 +324,7 @@ impl PaxosProposer {
 
         self.record_reply(voter, reply, out);
         self.ask_new_voters(&known, out);
-        self.advance(false, out);
+        self.advance(MoreReplies::Expected, out);
     }
 
     /// Sends the current request to the voters that have become known.
@@ -361,9 +371,9 @@ impl PaxosProposer {
         }
     }
 
-    /// Enters the next phase if enough voters have replied. `stop_waiting`: no further replies are
-    /// expected.
-    fn advance(&mut self, stop_waiting: bool, out: &mut Vec<ProposerAction>) {
+    /// Enters the next phase if enough voters have replied.
+    fn advance(&mut self, more: MoreReplies, out: &mut Vec<ProposerAction>) {
+        let stop_waiting = more == MoreReplies::NotExpected;
         let answered = self.stage.answered();
         let has_majority = self.has_majority();
         let all_replied = self.missing().next().is_none();
@@ -409,14 +419,14 @@ impl PaxosProposer {
         }
     }
 
-    fn finish_read(&mut self, all_replied: bool, out: &mut Vec<ProposerAction>) {
+    fn finish_read(&mut self, is_last_chance: bool, out: &mut Vec<ProposerAction>) {
         let Stage::Reading { replies, .. } = &self.stage else { return };
         let Some(newest) = newest(replies) else { return };
         let is_recorded = |value: &&RegisterValue| {
             value.voters.is_quorum(|voter| replies.get(&voter) == Some(*value), self.rules)
         };
 
-        if is_recorded(&newest) || all_replied {
+        if is_recorded(&newest) || is_last_chance {
             // A majority may hold an older value. That one is recorded if nothing newer is.
             let recorded = replies.values().find(is_recorded);
             let found = QuorumRead {
@@ -498,7 +508,8 @@ impl PaxosProposer {
         let mut config =
             ShardConfig { version: self.highest_version, epoch, primary: me, ..newest };
         if let (Purpose::Replace { .. }, Some(replica)) = (purpose, &self.sole_replica) {
-            // This floor outranks the commit LSN of the lost catalog, which the voters still know.
+            // This durable floor outranks the commit LSN of the lost catalog, which the voters
+            // still know.
             let durable = DurableMark { epoch: epoch.number, lsn: Lsn::ZERO };
             config.replicas = vec![ReplicaInfo { durable, ..replica.clone() }];
             config.accepted_loss = None;
@@ -511,7 +522,7 @@ impl PaxosProposer {
         }
 
         if outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. }) {
-            waive_min_in_sync(&mut config);
+            let_primary_commit_alone(&mut config);
         }
 
         raise_floors(&mut config, self.commit);
@@ -621,8 +632,8 @@ impl PaxosProposer {
             Purpose::Activate { force: false, .. } => {
                 self.rolled_back(newest).map(Ineligibility::RolledBack)
             }
-            // A restarted primary adopts what it lacks from another replica (S5), if its floor
-            // shows the gap. A floor does not reveal a longer log of an older epoch.
+            // A restarted primary adopts what it lacks from another replica (S5), if its durable
+            // floor shows the gap. A durable floor does not reveal a longer log of an older epoch.
             Purpose::Start { .. } => self
                 .rolled_back(newest)
                 .filter(|evidence| evidence.end.lsn >= evidence.held.lsn)

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
@@ -186,7 +187,7 @@ impl TransferSource for Primary {
         Vec::new()
     }
 
-    fn pause_apply(&mut self, at: PauseAt, _: u64) -> Lsn {
+    fn pause_apply(&mut self, at: PauseAt, _: Duration) -> Lsn {
         self.is_paused = true;
         match at {
             PauseAt::Here => self.store.applied(),
@@ -539,9 +540,11 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
 
     let mut disk = directory.home.disk.clone();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
-    assert!(report.is_sound() && report.tail.is_none(), "{report:?}");
+    assert!(report.is_sound(), "{report:?}");
+    assert!(report.tail.is_none(), "{report:?}");
     let (_, mut control) = ControlFile::open(&mut disk.blocking()).unwrap();
-    assert!(!control.in_sync && control.truncation.is_none());
+    assert!(!control.in_sync);
+    assert!(control.truncation.is_none());
     assert_eq!(control.identity, identity(REPLICA));
     let found = recover_log(&mut disk, &mut control, at, Rules::all(), None).unwrap().unwrap();
     assert!(found.start <= at && at <= found.end && found.end <= primary.log.durable());

@@ -2,9 +2,9 @@
 //!
 //! Processes crash; messages are lost, duplicated and delayed. `world.rs` says what is abstracted.
 //!
-//! `cargo test --profile simulator -p outrigger-replica --features seeded-bugs --test all voters_model --
-//! --nocapture` explores several million states and prints their number. A debug build explores
-//! fewer.
+//! `cargo test --profile simulator -p outrigger-replica --features seeded-bugs --test all
+//! voters_model -- --nocapture` explores several million states and prints their number. A debug
+//! build explores fewer.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 #![expect(clippy::indexing_slicing, reason = "tests")]
 
@@ -15,7 +15,7 @@ use outrigger_replica::Rules;
 use outrigger_replica::voters::{PaxosRequest, RegisterValue};
 use outrigger_wal::Epoch;
 use stateright::{Checker, Model, Property};
-use world::{Change, NODES, World};
+use world::{Change, NODES, Proposal, World};
 
 /// Limits of the model.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ enum Step {
     Write(usize),
     Replicate(usize),
     Commit(usize),
-    Propose(usize, bool),
+    Propose(usize, Proposal),
     Suspect(usize),
     ChangeVoters(usize, Change),
 }
@@ -106,7 +106,10 @@ impl Model for CatalogModel {
                 steps.push(Step::Replicate(at));
                 steps.push(Step::Commit(at));
                 if world.proposals < bounds.proposals {
-                    steps.extend([Step::Propose(at, false), Step::Propose(at, true)]);
+                    steps.extend([
+                        Step::Propose(at, Proposal::Remove),
+                        Step::Propose(at, Proposal::Add),
+                    ]);
                 }
             }
         }
@@ -153,7 +156,7 @@ impl Model for CatalogModel {
                 world.commit(at);
                 true
             }
-            Step::Propose(at, in_sync) => world.propose(at, in_sync),
+            Step::Propose(at, proposal) => world.propose(at, proposal),
             Step::Suspect(at) => {
                 world.suspect(at);
                 true

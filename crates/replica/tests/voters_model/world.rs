@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
+use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::voters::{
@@ -101,6 +102,13 @@ pub(crate) struct Node {
     pub(crate) log: u8,
     epoch: u64,
     version: ConfigVersion,
+}
+
+/// What a primary proposes for the other replica's place in the in-sync set.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Proposal {
+    Add,
+    Remove,
 }
 
 impl Node {
@@ -242,7 +250,7 @@ impl World {
     #[cfg(all(feature = "seeded-bugs", debug_assertions))]
     pub(crate) fn one_voter_holds_a_shrink(rules: Rules) -> Self {
         let mut world = Self::new(Rules::all());
-        world.propose(0, false);
+        world.propose(0, Proposal::Remove);
         let first = world
             .requests
             .iter()
@@ -272,7 +280,7 @@ impl World {
         let late = std::mem::take(&mut world.requests);
         world.activate(1);
         world.deliver_all_requests(rules);
-        world.propose(1, false);
+        world.propose(1, Proposal::Remove);
         world.proposals = 0;
         world.deliver_all_requests(rules);
 
@@ -303,7 +311,7 @@ impl World {
 
         world.change_voters(0, Change::Replace);
         deliver_to_new_voters(&mut world);
-        world.propose(0, false);
+        world.propose(0, Proposal::Remove);
         deliver_to_new_voters(&mut world);
         world.proposals = 0;
         world
@@ -459,9 +467,9 @@ impl World {
 
     pub(crate) fn restart(&mut self, index: usize, rules: Rules) {
         let seed = self.draw() << 72;
-        let takeover_millis = self.takes_over.then_some(0);
+        let takeover = self.takes_over.then_some(Duration::ZERO);
         let options =
-            QuorumOptions { back_off_millis: 0, takeover_millis, ..QuorumOptions::default() };
+            QuorumOptions { back_off: Duration::ZERO, takeover, ..QuorumOptions::default() };
         let quorum_client =
             QuorumClient::new(CLUSTER, NODES[index], &list(), options, rules, seed, NOW);
         self.nodes[index].client = Some(Arc::new(quorum_client));
@@ -491,7 +499,7 @@ impl World {
     /// The replica misses its primary for a moment, and asks the voters whether they hear it.
     pub(crate) fn suspect(&mut self, index: usize) {
         self.takeovers += 1;
-        self.step_client(index, Input::PrimarySilence(Some(0)));
+        self.step_client(index, Input::PrimarySilence(Some(Duration::ZERO)));
         self.step_client(index, Input::PrimarySilence(None));
         self.prune();
     }
@@ -539,7 +547,8 @@ impl World {
     }
 
     /// S2, S4: proposes whether the other replica is in sync. Returns whether that makes sense.
-    pub(crate) fn propose(&mut self, index: usize, in_sync: bool) -> bool {
+    pub(crate) fn propose(&mut self, index: usize, proposal: Proposal) -> bool {
+        let in_sync = proposal == Proposal::Add;
         let log = self.nodes[index].log;
         let Phase::Acting(acting) = &mut self.nodes[index].phase else { return false };
         let config = Arc::clone(&acting.config);

@@ -188,7 +188,13 @@ impl ClusterSim {
         connection.last_received = now;
         let request = |to, max_pause_millis| {
             let Envelope { epoch, version, coordinator_epoch, .. } = envelope;
-            SwitchoverRequest { to, max_pause_millis, epoch, version, coordinator_epoch }
+            SwitchoverRequest {
+                to,
+                max_pause: Duration::from_millis(max_pause_millis),
+                epoch,
+                version,
+                coordinator_epoch,
+            }
         };
 
         match message {

@@ -92,7 +92,7 @@ impl<C: Voters> World<C> {
             u64::try_from(now.span_since(at).as_millis()).unwrap_or(u64::MAX)
         });
         let has_other = core.config().is_some_and(|config| config.primary != instance(node));
-        let silence = has_other.then(|| u32::try_from(millis).unwrap_or(u32::MAX));
+        let silence = has_other.then(|| Duration::from_millis(millis));
         C::step_quorum(self, node, Input::PrimarySilence(silence));
     }
 

@@ -12,10 +12,11 @@
 //! derived from a [`FileId`] only, never from a peer's input.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::lsn::{Lsn, Micros};
+use crate::lsn::Lsn;
 
 mod blocking;
 pub(crate) mod lock;
@@ -314,6 +315,10 @@ pub trait Disk: Send {
     }
 
     /// Moves completed operations into `done`. With `wait`, blocks until there is at least one or
-    /// the time in microseconds has passed; with `None`, returns at once.
-    fn reap(&mut self, wait: Option<Micros>, done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>);
+    /// that time has passed; with `None`, returns at once.
+    fn reap(
+        &mut self,
+        wait: Option<Duration>,
+        done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
+    );
 }

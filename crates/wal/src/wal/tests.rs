@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use outrigger_testkit::eventually;
 
@@ -15,7 +16,7 @@ use crate::{Error, Lsn, Wal, WalOptions, Watermark};
 /// Small segments, no watermark between two steps of a test, and all reads go to the files.
 fn options() -> WalOptions {
     let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
-    options.log.idle_micros = u64::MAX / 2;
+    options.log.idle_time = Duration::MAX;
     options.log.tail_bytes = 0;
     options
 }
@@ -207,7 +208,8 @@ fn interrupted_truncation_removes_only_a_suffix() {
             break;
         }
     }
-    assert!(seen.contains(&RECORDS) && seen.len() > 2, "{seen:?}");
+    assert!(seen.contains(&RECORDS), "{seen:?}");
+    assert!(seen.len() > 2, "{seen:?}");
 }
 
 #[test]
@@ -266,7 +268,7 @@ fn append_during_a_concurrent_read_is_written() {
         let waiting = wal.wait_durable(end);
         let (tell, told) = mpsc::channel();
         std::thread::spawn(move || tell.send(waiting.blocking()));
-        let received = told.recv_timeout(std::time::Duration::from_secs(20));
+        let received = told.recv_timeout(Duration::from_secs(20));
         assert!(matches!(received, Ok(Ok(_))), "append {n}: {received:?}");
     }
 }

@@ -49,9 +49,13 @@ impl Timer {
         due: impl Fn() -> bool + Send + 'static,
     ) -> Result<(), DiskError> {
         let timer = Arc::clone(self);
-        let started = thread::Builder::new()
-            .name("outrigger-timer".to_owned())
-            .spawn(move || while timer.sleep() && due() {});
+        let started = thread::Builder::new().name("outrigger-timer".to_owned()).spawn(move || {
+            while timer.sleep() {
+                if !due() {
+                    break;
+                }
+            }
+        });
 
         match started {
             Ok(thread) => {
@@ -68,7 +72,7 @@ impl Timer {
 
     /// Returns the time since the timer was created.
     pub(super) fn now(&self) -> Micros {
-        Micros(u64::try_from(self.began.elapsed().as_micros()).unwrap_or(NEVER))
+        Micros::from_elapsed(self.began.elapsed())
     }
 
     /// Requests a wake-up at `deadline`, unless an earlier one was requested. A caller that is

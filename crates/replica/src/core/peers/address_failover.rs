@@ -7,6 +7,8 @@
 //! A replica whose disk hangs keeps its path, because it answers a `Commit` message without its
 //! disk. `outrigger_net::path_monitor` decides when a path has failed.
 
+use std::time::Duration;
+
 use outrigger_net::{PathAction, PathOptions, SenderStage, ShardConfig};
 use outrigger_wal::{InstanceId, Micros};
 
@@ -41,7 +43,7 @@ impl Peers {
             match connection.path.next_action(now, &options) {
                 PathAction::Probe => {
                     connection.path.on_probe_sent(now);
-                    connection.notify_commit(0, 0, output);
+                    connection.notify_commit(Duration::ZERO, Duration::ZERO, output);
                 }
                 PathAction::TryAlternative => {
                     connection.path.on_alternative_started();
@@ -78,7 +80,7 @@ impl Peers {
         let (replica, peer) = self.by_spare_link(link)?;
         peer.spare_link = None;
         let connection = peer.connected()?;
-        let fails_over = connection.path.on_alternative_finished(now, true, &path_options(options));
+        let fails_over = connection.path.on_alternative_answered(now, &path_options(options));
         fails_over.then_some((replica, connection.link))
     }
 
@@ -100,7 +102,7 @@ impl Peers {
         let Some((_, peer)) = self.by_spare_link(link) else { return false };
         peer.spare_link = None;
         if let Some(connection) = peer.connected() {
-            connection.path.on_alternative_finished(now, false, &path_options(options));
+            connection.path.on_alternative_failed(now, &path_options(options));
         }
         true
     }
@@ -123,8 +125,8 @@ impl ConnectedPeer {
 
 const fn path_options(options: &CoreOptions) -> PathOptions {
     PathOptions {
-        quiet_millis: options.keepalive_millis,
-        probe_timeout_millis: options.path_timeout_millis,
-        retry_millis: options.path_timeout_millis,
+        quiet: options.keepalive_interval,
+        probe_timeout: options.path_timeout,
+        retry_delay: options.path_timeout,
     }
 }

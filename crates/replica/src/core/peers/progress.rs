@@ -1,5 +1,7 @@
 //! What the replicas hold together: commit LSN, sync levels, confirmed reads.
 
+use std::time::Duration;
+
 use outrigger_net::{Message, SenderStage, ShardConfig};
 use outrigger_wal::Lsn;
 
@@ -38,8 +40,8 @@ impl Peers {
         durable
     }
 
-    /// Returns whether the in-sync set has reached its floor, and all replicas that commits wait
-    /// for are answering.
+    /// Returns whether the in-sync set has reached its minimum size, and all replicas that commits
+    /// wait for are answering.
     pub(in crate::core) fn can_commit(&self, config: &ShardConfig) -> bool {
         if config.missing_copies() > 0 {
             return false;
@@ -63,19 +65,19 @@ impl Peers {
         streaming.any(|(instance, peer)| is_better(peer) && is_copy(config, *instance))
     }
 
-    /// Returns whether the mirrors could take over and reach the floor without this replica.
+    /// Returns whether the mirrors could take over and satisfy `min_in_sync` without this replica.
     pub(in crate::core) fn can_commit_without_me(&self, config: &ShardConfig) -> bool {
         let streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
         let mirrors = streaming.filter(|(instance, _)| may_join(config, **instance)).count();
         mirrors >= config.promised_copies() && self.has_successor(config, |_| true)
     }
 
-    /// Announces the commit LSN to replicas that have not learned it within `delay` microseconds,
-    /// and to those that were sent nothing for `quiet` microseconds.
+    /// Announces the commit LSN to replicas that have not learned it within `delay`, and to those
+    /// that were sent nothing for `quiet`.
     pub(in crate::core) fn notify_commit(
         &mut self,
-        delay: u64,
-        quiet: u64,
+        delay: Duration,
+        quiet: Duration,
         output: &mut Output<'_>,
     ) {
         for connection in self.by_instance.values_mut().filter_map(Peer::connected) {
@@ -165,7 +167,9 @@ impl ConnectedPeer {
             && shipped >= awaited.received;
         let needs_applied =
             awaited.applied > known.applied().max(requested.applied) && commit > requested.applied;
-        if (needs_received || needs_applied) && self.notify_commit(0, 0, output) {
+        if (needs_received || needs_applied)
+            && self.notify_commit(Duration::ZERO, Duration::ZERO, output)
+        {
             self.requested_levels = Levels { local: Lsn::ZERO, received: shipped, applied: commit };
         }
     }

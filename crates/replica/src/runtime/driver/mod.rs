@@ -25,7 +25,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
 use super::alarm::Alarm;
-use super::applier::Applier;
+use super::applier::{Applier, Urgency};
 use super::callbacks::Callbacks;
 use super::commit::{EpochHandle, EpochProgress};
 use super::config_store::ConfigStore;
@@ -235,7 +235,7 @@ impl Shared {
     }
 
     pub(super) fn now(&self) -> Micros {
-        Micros(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Micros::from_elapsed(self.started_at.elapsed())
     }
 
     /// Collects completed writes. The network thread may have been woken for one that it had
@@ -405,6 +405,8 @@ impl Shared {
         {
             let mut status = self.status.lock();
             let fresh = status_of(&state.core);
+            // The oldest wait for the disk lasts until the end of the log at its start is durable.
+            // Then the next one starts, if more was appended.
             state.unsynced = match state.unsynced {
                 Some((since, end)) if fresh.durable < end => Some((since, end)),
                 _ if fresh.durable < fresh.end => Some((self.now(), fresh.end)),
@@ -412,7 +414,7 @@ impl Shared {
             };
 
             *status = Status {
-                unsynced_since_micros: state.unsynced.map(|(since, _)| since.0),
+                unsynced_since: state.unsynced.map(|(since, _)| since),
                 last_join: update.last_join.or_else(|| status.last_join.take()),
                 last_truncation: update.last_truncation.or_else(|| status.last_truncation.take()),
                 needs_base_backup: status.needs_base_backup.take(),
@@ -440,13 +442,13 @@ impl Shared {
 
     fn notify_status(&self) {
         self.changed.notify_all();
-        // This costs one load while no task waits.
+        // While no task waits, sending fails at the cost of one load.
         self.changes.send(()).ok();
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let at = self.alarm.begin_sleep()?;
-        Some(Duration::from_micros(at.since(self.now())))
+        Some(at.span_since(self.now()))
     }
 
     /// Counts a tick if the core was stepped since the last call, and returns whether it was.
@@ -469,9 +471,9 @@ impl Shared {
     }
 
     pub(super) fn status(&self) -> Status {
-        let at_micros = self.now().0;
+        let taken_at = self.now();
         let ticks = self.ticks.load(Ordering::Relaxed);
-        Status { at_micros, ticks, ..self.status.lock().clone() }
+        Status { taken_at, ticks, ..self.status.lock().clone() }
     }
 
     pub(super) fn serving_epoch(&self) -> Option<Epoch> {
@@ -608,7 +610,7 @@ impl Shared {
 
     /// Wakes the apply thread, because someone is about to wait for it.
     pub(super) fn wake_apply(&self) {
-        self.applier.wake(true);
+        self.applier.wake(Urgency::Awaited);
     }
 }
 
@@ -633,10 +635,10 @@ fn status_of(core: &ReplicaCore) -> Status {
         durable: core.log().durable(),
         end: core.log().end(),
         writes: core.log().writes(),
-        at_micros: 0,
+        taken_at: Micros(0),
         ticks: 0,
-        unsynced_since_micros: None,
-        primary_heard_micros: core.primary_heard_at().map(|at| at.0),
+        unsynced_since: None,
+        primary_heard_at: core.primary_heard_at(),
         flapping: core.flapping(),
         free_bytes: core.free_bytes(),
         disk_full: core.log().space_fault().map(ToString::to_string),

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
-use crate::lsn::Micros;
 
 mod sparse;
 
@@ -45,7 +45,7 @@ impl Disk for MemoryDisk {
 
     fn reap(
         &mut self,
-        _wait: Option<Micros>,
+        _wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
         done.append(&mut self.done);

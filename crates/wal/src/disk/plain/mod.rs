@@ -21,7 +21,6 @@ use rustix::io::Errno;
 
 use super::method::{Backend, WriteMethod};
 use super::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
-use crate::lsn::Micros;
 
 mod aligned;
 mod directory;
@@ -192,10 +191,10 @@ impl Disk for PlainDisk {
 
     fn reap(
         &mut self,
-        wait: Option<Micros>,
+        wait: Option<Duration>,
         done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
     ) {
-        self.owner.pool.reap(wait.map(|wait| Duration::from_micros(wait.0)), done);
+        self.owner.pool.reap(wait, done);
     }
 }
 

@@ -16,6 +16,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use crate::disk::{DiskError, DiskOp, DiskOutput, OpId};
 use crate::lsn::{LogId, Lsn, Micros};
@@ -23,7 +24,7 @@ use change::{Change, ChangeProgress, SegmentOp};
 use preallocate::{Preallocation, PreallocationProgress};
 
 /// Delay before the next attempt after the disk was full.
-const RETRY_MICROS: u64 = 500_000;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Segment files, spare files, and the operations in progress on them.
 #[derive(Debug)]
@@ -138,15 +139,15 @@ impl Segments {
         now: Micros,
         first: u64,
         end: Lsn,
-        mut op: impl FnMut() -> OpId,
+        mut next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
         self.retry_change_at.take_if(|at| now >= *at);
         self.retry_preallocation_at.take_if(|at| now >= *at);
         let last = end.0.checked_div(self.segment_bytes).unwrap_or_default();
         self.needed = Some(first..=last.saturating_add(1));
-        self.start_change(&mut op, out);
-        self.continue_preallocation(now, end, op, out);
+        self.start_change(&mut next_op, out);
+        self.continue_preallocation(now, end, next_op, out);
     }
 
     /// Processes a completion, or returns `None` if the operation was not started here. Errors
@@ -177,13 +178,13 @@ impl Segments {
     pub(crate) fn retire_below(
         &mut self,
         first: u64,
-        mut op: impl FnMut() -> OpId,
+        mut next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
         let retained = self.ready.split_off(&first);
         self.retired.append(&mut self.ready);
         self.ready = retained;
-        self.start_change(&mut op, out);
+        self.start_change(&mut next_op, out);
     }
 
     /// Returns the first segment that is needed and does not exist.
@@ -204,12 +205,12 @@ impl Segments {
         number
     }
 
-    fn start_change(&mut self, op: &mut impl FnMut() -> OpId, out: &mut Vec<(OpId, DiskOp)>) {
+    fn start_change(&mut self, next_op: &mut impl FnMut() -> OpId, out: &mut Vec<(OpId, DiskOp)>) {
         if self.change.is_some() || self.retry_change_at.is_some() {
             return;
         }
         if let Some(segment_op) = self.next_change() {
-            self.change = Some(Change::start(segment_op, op(), out));
+            self.change = Some(Change::start(segment_op, next_op(), out));
         }
     }
 
@@ -269,7 +270,7 @@ impl Segments {
             ChangeProgress::Complete(SegmentOp::Discard(_)) => {}
             ChangeProgress::NoSpace(segment_op, fault) => {
                 self.warn_once(&fault);
-                self.retry_change_at = Some(now.plus(RETRY_MICROS));
+                self.retry_change_at = Some(now.plus_span(RETRY_DELAY));
                 if let SegmentOp::Link { spare, .. } | SegmentOp::Discard(spare) = segment_op {
                     self.spares.insert(spare);
                 }
@@ -285,7 +286,7 @@ impl Segments {
         &mut self,
         now: Micros,
         end: Lsn,
-        op: impl FnMut() -> OpId,
+        next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
         if self.retry_preallocation_at.is_some() {
@@ -300,7 +301,7 @@ impl Segments {
         if let Some(preallocation) = &mut self.preallocation {
             let needed_at = segment.map(|number| Lsn(number.saturating_mul(self.segment_bytes)));
             let headroom = needed_at.map(|lsn| lsn.since(end));
-            preallocation.advance(now, end, headroom, op, out);
+            preallocation.advance(now, end, headroom, next_op, out);
         }
     }
 
@@ -322,7 +323,7 @@ impl Segments {
             }
             PreallocationProgress::Removed => {
                 self.preallocation = None;
-                self.retry_preallocation_at = Some(now.plus(RETRY_MICROS));
+                self.retry_preallocation_at = Some(now.plus_span(RETRY_DELAY));
             }
         }
 
