@@ -351,8 +351,8 @@ fn silent_connections_are_closed_and_idle_ones_get_keepalives() {
     let a = world.connect(A);
     let b = world.connect(B);
     for _ in 0..4 {
-        let due = world.coordinator.deadline().unwrap().span_since(world.now);
-        world.now = world.now.plus_span(due);
+        let due = world.coordinator.deadline().unwrap().since(world.now);
+        world.now = world.now.plus(due);
         world.step(Input::Tick);
         world.say(a, Message::Keepalive);
     }

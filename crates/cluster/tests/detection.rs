@@ -690,7 +690,7 @@ proptest! {
             let mut out = Vec::new();
             let event = match step {
                 Step::Pass(micros) => {
-                    now = now.plus_span(Duration::from_micros(micros));
+                    now = now.plus(Duration::from_micros(micros));
                     DetectorInput::Tick
                 }
                 Step::Event(kind, instance, counter, incarnation) => {
@@ -709,7 +709,7 @@ proptest! {
                 let known = detector.observation(instance).unwrap();
                 prop_assert_eq!(known.health, health);
                 if let Health::Dead { reason: FailureReason::Silent, since } = health {
-                    let silence = now.span_since(since);
+                    let silence = now.since(since);
                     prop_assert!(silence >= Duration::from_millis(500), "{:?}", (health, now));
                 }
                 if let Health::Dead { since, .. } | Health::Suspect { since } = health {

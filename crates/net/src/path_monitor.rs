@@ -104,19 +104,19 @@ impl PathMonitor {
 
     /// Records that no other address has answered.
     pub const fn on_alternative_failed(&mut self, now: Micros, options: &PathOptions) {
-        self.alternatives = Alternatives::Untested(now.plus_span(options.retry_delay));
+        self.alternatives = Alternatives::Untested(now.plus(options.retry_delay));
     }
 
     /// Returns when the first probe is overdue.
     fn probe_deadline(&self, options: &PathOptions) -> Option<Micros> {
-        self.probed.map(|(first, _)| first.plus_span(options.probe_timeout))
+        self.probed.map(|(first, _)| first.plus(options.probe_timeout))
     }
 
     /// Returns the next step.
     #[must_use]
     pub fn next_action(&self, now: Micros, options: &PathOptions) -> PathAction {
-        if !now.has_elapsed(self.last_received, options.quiet) {
-            return PathAction::Wait(self.last_received.plus_span(options.quiet));
+        if now.since(self.last_received) < options.quiet {
+            return PathAction::Wait(self.last_received.plus(options.quiet));
         }
         let (Some((_, last)), Some(deadline)) = (self.probed, self.probe_deadline(options)) else {
             return PathAction::Probe;
@@ -130,7 +130,7 @@ impl PathMonitor {
             Alternatives::None | Alternatives::Connecting => None,
         };
 
-        let probe = last.plus_span(options.quiet);
+        let probe = last.plus(options.quiet);
         if now >= probe {
             return PathAction::Probe;
         }

@@ -330,8 +330,8 @@ impl Sender {
             self.commit_due_since = Some(now);
         }
 
-        let owed = self.commit_due_since.is_some_and(|since| now.has_elapsed(since, delay));
-        if !owed && !now.has_elapsed(self.last_sent_at, quiet) {
+        let owed = self.commit_due_since.is_some_and(|since| now.since(since) >= delay);
+        if !owed && now.since(self.last_sent_at) < quiet {
             return None;
         }
 

@@ -159,7 +159,7 @@ fn serve(
                 clients.entry(connection).or_insert_with(|| reply.caller().clone());
 
                 loop {
-                    let wait = server.not_before(&request).span_since(now());
+                    let wait = server.not_before(&request).since(now());
                     if wait.is_zero() {
                         break;
                     }

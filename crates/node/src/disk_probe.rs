@@ -80,7 +80,7 @@ impl ProbeAge {
     /// Returns the time since the last success, or since the start if there has been none.
     fn since_success(&self) -> Duration {
         let last = Micros(self.last_success.load(Ordering::Relaxed));
-        self.now().span_since(last)
+        self.now().since(last)
     }
 }
 

@@ -358,5 +358,5 @@ impl ReplicaHost {
 }
 
 const fn age(status: &Status, since: Micros) -> Duration {
-    status.taken_at.span_since(since)
+    status.taken_at.since(since)
 }

@@ -141,7 +141,7 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &RebuildOptions) ->
             RebuildAction::Continue => tokio::task::yield_now().await,
             RebuildAction::Wait(until) => {
                 source.check_timeout(target.waiting_for(), options)?;
-                tokio::time::sleep(until.span_since(now())).await;
+                tokio::time::sleep(until.since(now())).await;
             }
             RebuildAction::Send(request) => {
                 let mut processed = Ok(());

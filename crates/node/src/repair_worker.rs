@@ -167,7 +167,7 @@ impl RepairLoop {
 
         let now = self.now();
         let due = match self.scrub.next_step(now, &sealed) {
-            ScrubStep::Wait { until } => until.span_since(now),
+            ScrubStep::Wait { until } => until.since(now),
             ScrubStep::Read { file, at, len } => {
                 let device = self.disk.blocking().read_device(file, at, len);
                 let read = device.or_else(|_| self.disk.blocking().read(file, at, len));

@@ -248,7 +248,7 @@ impl VoterTask {
     async fn run(mut self, mut queue: UnboundedReceiver<TaskCommand>) {
         loop {
             let now = self.now();
-            let due = self.quorum.deadline().map_or(MAX_IDLE, |deadline| deadline.span_since(now));
+            let due = self.quorum.deadline().map_or(MAX_IDLE, |deadline| deadline.since(now));
             let pause = due.min(MAX_IDLE);
             let input = tokio::select! {
                 biased;

@@ -88,7 +88,7 @@ impl TestQuorum {
     }
 
     fn advance(&mut self, candidate: &mut Candidate, span: Duration) {
-        self.now = self.now.plus_span(span);
+        self.now = self.now.plus(span);
         self.step(candidate, Input::Tick);
     }
 

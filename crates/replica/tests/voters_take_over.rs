@@ -173,7 +173,7 @@ impl Group {
         for action in actions {
             if let Action::Send(request) = action {
                 let delay = Duration::from_millis((self.delay_millis)(index, request.voter.0));
-                let due = self.now.plus_span(delay);
+                let due = self.now.plus(delay);
                 self.in_flight.push((due, Message::Request(index, request)));
             } else {
                 process.actions.push(action);
@@ -183,7 +183,7 @@ impl Group {
 
     fn run(&mut self, span: Duration) {
         for _ in 0..span.as_millis() {
-            self.now = self.now.plus_span(Duration::from_millis(1));
+            self.now = self.now.plus(Duration::from_millis(1));
             for (due, message) in std::mem::take(&mut self.in_flight) {
                 match message {
                     _ if self.now < due => self.in_flight.push((due, message)),
@@ -210,11 +210,11 @@ impl Group {
 
         let reply = voter.voter.handle(now, &request, || {
             voter.saves += 1;
-            voter.saving_until = now.plus_span(voter.save_time);
+            voter.saving_until = now.plus(voter.save_time);
             voter.saving_until
         });
         let delay = Duration::from_millis((self.delay_millis)(from, id.0));
-        let due = now.max(voter.saving_until).plus_span(delay);
+        let due = now.max(voter.saving_until).plus(delay);
         self.in_flight.push((due, Message::Input(from, Input::Reply(reply.unwrap()))));
     }
 }

@@ -50,9 +50,9 @@ impl NodeClock {
         if self.paused == Some(Pause::Machine) {
             return self.shown;
         }
-        let passed = global.span_since(self.since).as_micros().cast_signed();
+        let passed = global.since(self.since).as_micros().cast_signed();
         let passed = passed * (MILLION + i128::from(self.drift_ppm)) / MILLION;
-        self.shown.plus_span(saturating_duration(passed))
+        self.shown.plus(saturating_duration(passed))
     }
 
     /// Returns the first global time, not before `global`, at which the clock shows `node` or
@@ -71,9 +71,9 @@ impl NodeClock {
             return None;
         }
 
-        let needed = node.span_since(self.shown).as_micros().cast_signed() * MILLION;
+        let needed = node.since(self.shown).as_micros().cast_signed() * MILLION;
         let passed = saturating_duration((needed + pace - 1) / pace);
-        Some(self.since.plus_span(passed).max(global))
+        Some(self.since.plus(passed).max(global))
     }
 
     /// Returns whether the node is paused. A paused node must not be stepped.

@@ -87,7 +87,7 @@ fn an_accepted_loss_survives_a_crash_before_the_new_epoch_begins() {
     for seed in 0..20 {
         let mut shard = primary_lost_with_newer_commits(seed);
         shard.accept_loss(1);
-        let until = shard.now().plus_span(Duration::from_micros(300 + seed * 150));
+        let until = shard.now().plus(Duration::from_micros(300 + seed * 150));
         shard.run_until(until);
 
         if seed % 2 == 0 {
@@ -353,7 +353,7 @@ fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
         assert!(shard.append(0, 9_000));
 
         shard.request_step_down(1, 200);
-        let until = shard.now().plus_span(Duration::from_micros(100 + seed * 150));
+        let until = shard.now().plus(Duration::from_micros(100 + seed * 150));
         shard.run_until(until);
         if seed % 2 == 0 {
             shard.kill(0);
@@ -468,7 +468,7 @@ fn old_primary_commits_late(seed: u64, at_once: bool) -> bool {
     shard.run_for(Duration::from_millis(50));
     assert!(shard.append(0, 9_000));
 
-    shard.run_until(shard.now().plus_span(Duration::from_micros(seed * 40)));
+    shard.run_until(shard.now().plus(Duration::from_micros(seed * 40)));
     shard.pause_node(0);
     let committed = shard.core(0).map(|core| core.commit());
     shard.restart(2);

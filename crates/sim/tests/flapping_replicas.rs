@@ -33,7 +33,7 @@ fn measure_commit(
 
     while shard.stats().commits == commits {
         assert!(shard.violation().is_none(), "{:?}", shard.violation());
-        let waited = shard.now().span_since(began);
+        let waited = shard.now().since(began);
         assert!(waited <= most, "a commit waits for {waited:?}");
 
         for _ in 0..interval.as_millis() / 10 {
@@ -44,7 +44,7 @@ fn measure_commit(
         act(shard);
     }
 
-    shard.now().span_since(began)
+    shard.now().since(began)
 }
 
 /// The mirror's disk hangs, and its connection breaks again and again, each time for less than the

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use std::time::Duration;
-
 use outrigger_net::{Copies, MinInSync};
 use outrigger_replica::{Fitness, HostFault};
 use outrigger_sim::{Latency, Plan, ShardSim};

@@ -28,7 +28,7 @@ fn both_replicas_down(seed: u64) -> ShardSim {
 fn measure(shard: &mut ShardSim, most: Duration, wait: impl FnMut(&ShardSim) -> bool) -> Duration {
     let began = shard.now();
     assert!(shard.run_while(most, wait), "after {most:?}; {:?}", shard.violation());
-    shard.now().span_since(began)
+    shard.now().since(began)
 }
 
 /// A shard starts on a busy machine. The mirror starts one second after its primary, five times

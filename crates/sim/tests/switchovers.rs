@@ -198,7 +198,7 @@ fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
         shard.disk(0).set_latency(latency);
         shard.request_switchover(usize::from(seed % 2 == 1), 1, 300);
 
-        let until = shard.now().plus_span(most);
+        let until = shard.now().plus(most);
         shard.run_until(until);
         let dies = usize::from(seed % 5 == 4);
         if seed % 2 == 0 {
@@ -362,7 +362,7 @@ fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
         assert!(shard.append(0, 9_000));
 
         shard.request_switchover(usize::from(seed % 2 == 1), 1, 300);
-        let until = shard.now().plus_span(Duration::from_micros(seed * 150));
+        let until = shard.now().plus(Duration::from_micros(seed * 150));
         shard.run_until(until);
         shard.pause_node(0);
         shard.run_for(Duration::from_secs(3));

@@ -246,41 +246,38 @@ impl Micros {
     }
 
     /// Returns the moment that is `span` later, or the last moment of the clock.
+    ///
+    /// A fraction of a microsecond is rounded up, so that [`Self::since`] has reached `span` at this
+    /// deadline. Otherwise a step function would be woken again and again with nothing to do.
     #[must_use]
-    pub const fn plus_span(self, span: Duration) -> Self {
-        Self(self.0.saturating_add(Self::from_elapsed(span).0))
+    pub const fn plus(self, span: Duration) -> Self {
+        let rounded_up = span.saturating_add(Duration::from_nanos(999));
+        Self(self.0.saturating_add(Self::from_elapsed(rounded_up).0))
     }
 
     /// Returns the time since `earlier`, which is zero if `earlier` is later.
     #[must_use]
-    pub const fn span_since(self, earlier: Self) -> Duration {
+    pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
-    }
-
-    /// Returns whether `span` has passed since `earlier`. Unlike a comparison with
-    /// [`Self::span_since`], this holds at the deadline `earlier.plus_span(span)` even if `span` is
-    /// no whole number of microseconds.
-    #[must_use]
-    pub const fn has_elapsed(self, earlier: Self, span: Duration) -> bool {
-        self.0.saturating_sub(earlier.0) >= Self::from_elapsed(span).0
-    }
-
-    /// Returns the moment `micros` microseconds later.
-    #[must_use]
-    pub const fn plus(self, micros: u64) -> Self {
-        Self(self.0.saturating_add(micros))
-    }
-
-    /// Returns the microseconds since `earlier`, or 0 if `earlier` is later.
-    #[must_use]
-    pub const fn since(self, earlier: Self) -> u64 {
-        self.0.saturating_sub(earlier.0)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_span_has_passed_at_its_deadline_and_not_before() {
+        let start = Micros(7);
+        for nanos in [1, 999, 1_000, 1_001, 333_333_333] {
+            let span = Duration::from_nanos(nanos);
+            let deadline = start.plus(span);
+
+            assert!(deadline.since(start) >= span, "{span:?}");
+            assert!(Micros(deadline.0 - 1).since(start) < span, "{span:?}");
+        }
+        assert_eq!(start.plus(Duration::MAX), Micros(u64::MAX));
+    }
 
     #[test]
     fn an_lsn_is_parsed_as_printed_and_as_an_integer() {

@@ -167,9 +167,9 @@ impl Scrub {
         }
 
         if self.at >= sealed.end {
-            let due_at = self.pass_started_at.map_or(now, |began| began.plus_span(PASS_INTERVAL));
+            let due_at = self.pass_started_at.map_or(now, |began| began.plus(PASS_INTERVAL));
             if now < due_at || sealed.is_empty() {
-                let next_look = now.plus_span(POLL_INTERVAL);
+                let next_look = now.plus(POLL_INTERVAL);
                 self.next_pass_at = if now < due_at { due_at.min(next_look) } else { next_look };
                 return ScrubStep::Wait { until: self.next_pass_at };
             }
@@ -192,7 +192,7 @@ impl Scrub {
     pub fn complete_read(&mut self, now: Micros, start: Lsn, read: Result<&Bytes, &DiskError>) {
         let asked = self.read_bytes.min(self.segment_end().since(self.at));
         let pause_micros = asked.saturating_mul(1_000_000).div_ceil(self.bytes_per_second.max(1));
-        self.next_read_at = now.plus_span(Duration::from_micros(pause_micros));
+        self.next_read_at = now.plus(Duration::from_micros(pause_micros));
 
         if self.at < start {
             // The segment was recycled and its file may hold later blocks, so the bytes prove

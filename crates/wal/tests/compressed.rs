@@ -248,7 +248,7 @@ impl SlowDiskHarness {
 
     /// Completes the oldest write after this time.
     fn complete_write(&mut self, took: Duration) {
-        self.now = Micros(self.now).plus_span(took).0;
+        self.now = Micros(self.now).plus(took).0;
         let (op, io) = self.writes.remove(0);
         self.disk.submit(op, io);
         self.reap();

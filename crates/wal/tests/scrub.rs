@@ -129,7 +129,7 @@ impl ScrubHarness {
     }
 
     fn pass(&mut self) -> &[CorruptRange] {
-        self.run_until(self.now.plus_span(ALMOST_AN_HOUR))
+        self.run_until(self.now.plus(ALMOST_AN_HOUR))
     }
 }
 
@@ -208,7 +208,11 @@ fn transient_read_failure_is_not_reported() {
         let is_first_attempt = failed_reads == harness.reads.len();
         let step = harness.scrub.next_step(harness.now, &harness.sealed);
         if is_first_attempt && matches!(step, ScrubStep::Read { .. }) {
-            let fault = DiskError::Closed;
+            let fault = DiskError::Failed {
+                file: "segment".to_owned(),
+                operation: "read",
+                cause: "Input/output error".to_owned(),
+            };
             let rubbish = Bytes::from_static(&[7; 8192]);
             // The failures alternate between wrong bytes and an error.
             let read = if failed_reads % 2 == 0 { Ok(&rubbish) } else { Err(&fault) };
@@ -251,7 +255,7 @@ fn unreadable_segment_is_one_range_and_the_scrub_continues() {
     let mut harness = ScrubHarness::new();
     harness.flip(Lsn(2 * SEGMENT + INSIDE_SEGMENT));
     let fault = DiskError::NotFound { file: "it".to_owned() };
-    let end = harness.now.plus_span(ALMOST_AN_HOUR);
+    let end = harness.now.plus(ALMOST_AN_HOUR);
 
     while harness.now < end {
         match harness.scrub.next_step(harness.now, &harness.sealed) {

@@ -126,7 +126,7 @@ impl LogScenario {
 
     /// Advances the time by `span` and executes the actions of the log.
     pub(super) fn step(&mut self, span: Duration) {
-        self.now = self.now.plus_span(span);
+        self.now = self.now.plus(span);
         self.disk.advance(self.now);
         let mut done = Vec::new();
         let mut sealed = Vec::new();
@@ -152,7 +152,7 @@ impl LogScenario {
         self.step(Duration::ZERO);
         while self.log.is_busy() {
             let due = self.disk.next_due().unwrap_or(self.now);
-            self.step(due.span_since(self.now));
+            self.step(due.since(self.now));
         }
         self.log.poison().is_none() && self.log.durable() == self.log.appender().end()
     }

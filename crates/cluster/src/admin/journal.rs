@@ -88,19 +88,19 @@ impl Journal {
         let mut known = std::mem::take(&mut self.incidents);
         for subject in subjects {
             let incident = known.remove(&subject).unwrap_or_else(|| Incident {
-                since_seconds: utc.span_since(Micros(0)).as_secs(),
+                since_seconds: utc.since(Micros(0)).as_secs(),
                 is_inherited: previous.is_none(),
                 cause: String::new(),
             });
             self.incidents.insert(subject, incident);
         }
 
-        self.deaths.retain(|_, died_at| utc.span_since(*died_at) < DEATH_WINDOW);
+        self.deaths.retain(|_, died_at| utc.since(*died_at) < DEATH_WINDOW);
         let before = previous.as_ref().map(Index::new);
         self.find_causes(&state, &now, before.as_ref());
         if let Some(before) = &before {
             for shard in &state.shards {
-                self.find_events(shard, before, &now, utc.plus_span(CAUSE_WAIT));
+                self.find_events(shard, before, &now, utc.plus(CAUSE_WAIT));
             }
         }
 

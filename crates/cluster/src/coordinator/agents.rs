@@ -257,7 +257,7 @@ impl Agents {
             Some(agent) => agent.connection_changed,
             None => self.epoch_start,
         };
-        Some(since.plus_span(RECONNECT_TIMEOUT))
+        Some(since.plus(RECONNECT_TIMEOUT))
     }
 
     /// Returns whether any instance other than the coordinators is known to have a process.
@@ -328,7 +328,7 @@ impl Agents {
             let Some(sent) = &mut agent.sent else { continue };
             let is_due = match sent.delivery {
                 Delivery::Unsent => true,
-                Delivery::SentAt(sent_at) => now.span_since(sent_at) >= RETRY_PAUSE,
+                Delivery::SentAt(sent_at) => now.since(sent_at) >= RETRY_PAUSE,
                 Delivery::Accepted => false,
             };
             if !is_due {
@@ -352,7 +352,7 @@ impl Agents {
         let connected = self.hosts.values().filter(|agent| agent.connected);
         let sent = connected.filter_map(|agent| agent.sent.as_ref());
         sent.filter_map(|sent| match sent.delivery {
-            Delivery::SentAt(sent_at) => Some(sent_at.plus_span(RETRY_PAUSE)),
+            Delivery::SentAt(sent_at) => Some(sent_at.plus(RETRY_PAUSE)),
             Delivery::Unsent | Delivery::Accepted => None,
         })
         .chain(self.specs_expire)

@@ -99,10 +99,10 @@ impl Coordinator {
             // The requester repeats a compare-and-swap itself.
             Some(PendingRecord::Swap { .. } | PendingRecord::Reports) | None => {}
             Some(PendingRecord::FailOver { shard }) => {
-                self.primary_changes.back_off(shard, self.now.plus_span(RETRY_PAUSE));
+                self.primary_changes.back_off(shard, self.now.plus(RETRY_PAUSE));
             }
             Some(PendingRecord::ShutDown) => {
-                self.primary_changes.back_off_all(self.now.plus_span(RETRY_PAUSE));
+                self.primary_changes.back_off_all(self.now.plus(RETRY_PAUSE));
             }
             Some(PendingRecord::MarkUnverified | PendingRecord::MarkVerified) => {
                 self.verification.back_off(self.now)

@@ -119,8 +119,7 @@ impl Connections {
             return self.catalog_replicas.contains(&instance);
         }
         self.open.values().any(|connection| {
-            connection.is_to(shard, instance)
-                && now < connection.last_received.plus_span(self.silence)
+            connection.is_to(shard, instance) && now < connection.last_received.plus(self.silence)
         })
     }
 
@@ -196,9 +195,9 @@ impl Connections {
         let mut silent = Vec::new();
         let mut idle = Vec::new();
         for (id, connection) in self.instances() {
-            if now >= connection.last_received.plus_span(self.silence) {
+            if now >= connection.last_received.plus(self.silence) {
                 silent.push(id);
-            } else if now >= connection.last_sent.plus_span(self.quiet) {
+            } else if now >= connection.last_sent.plus(self.quiet) {
                 idle.push(id);
             }
         }
@@ -208,8 +207,8 @@ impl Connections {
     /// Returns when the next connection is silent or idle for too long.
     pub(super) fn deadline(&self) -> Option<Micros> {
         let due = self.instances().map(|(_, connection)| {
-            let silent = connection.last_received.plus_span(self.silence);
-            silent.min(connection.last_sent.plus_span(self.quiet))
+            let silent = connection.last_received.plus(self.silence);
+            silent.min(connection.last_sent.plus(self.quiet))
         });
         due.min()
     }

@@ -178,7 +178,7 @@ impl Detection {
         let last_heard = self.observation(instance).and_then(|observation| observation.last_heard);
         let limit = self.options().interval().saturating_mul(3) / 2;
         self.link_only.contains_key(&instance)
-            || last_heard.is_none_or(|heard_at| now.span_since(heard_at) > limit)
+            || last_heard.is_none_or(|heard_at| now.since(heard_at) > limit)
     }
 
     pub(super) fn heard_over_link(&mut self, instance: InstanceId) {
@@ -267,7 +267,7 @@ impl Detection {
             self.isolated_since.remove(&shard);
             return Duration::ZERO;
         }
-        now.span_since(*self.isolated_since.entry(shard).or_insert(now))
+        now.since(*self.isolated_since.entry(shard).or_insert(now))
     }
 
     /// Returns whether an instance is the recorded primary and answers, but does not start to

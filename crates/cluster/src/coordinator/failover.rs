@@ -260,7 +260,7 @@ impl Coordinator {
             }
             out.push(Action::Event(Event::FailoverStarted { shard, to }));
         } else {
-            self.primary_changes.back_off(shard, self.now.plus_span(RETRY_PAUSE));
+            self.primary_changes.back_off(shard, self.now.plus(RETRY_PAUSE));
         }
     }
 
@@ -275,7 +275,7 @@ impl Coordinator {
             Err(CatalogError::Conflict(Conflict::VersionMoved { .. })) => Duration::ZERO,
             Err(_) => self.detection.options().timeout(),
         };
-        self.primary_changes.back_off(shard, self.now.plus_span(pause));
+        self.primary_changes.back_off(shard, self.now.plus(pause));
     }
 
     /// S9: asks the primary, directly or through its mirror, to switch over to `to`.
@@ -322,7 +322,7 @@ impl Coordinator {
 
         let change = Change::SetRunState(ClusterRunState::ShutDown { reason });
         if !self.append(change, PendingRecord::ShutDown, out) {
-            self.primary_changes.back_off(shard, self.now.plus_span(RETRY_PAUSE));
+            self.primary_changes.back_off(shard, self.now.plus(RETRY_PAUSE));
         }
     }
 }

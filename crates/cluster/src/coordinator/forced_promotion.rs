@@ -241,7 +241,7 @@ impl Coordinator {
         let Some(link) = link else { return Err(self.not_stepped_down(primary).into()) };
 
         let timeout = self.catalog.settings().switchover_timeout;
-        let deadline = self.now.plus_span(timeout.saturating_mul(2));
+        let deadline = self.now.plus(timeout.saturating_mul(2));
         let request =
             StepDownRequest { requester, primary, epoch, deadline, stepped_down_at: None };
         self.step_downs.insert(shard, request);

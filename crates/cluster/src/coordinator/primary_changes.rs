@@ -109,7 +109,7 @@ impl PrimaryChanges {
 
         let limit = catalog.settings().switchover_timeout.saturating_mul(SWITCHOVER_TIMEOUT_FACTOR);
         let is_late = match change {
-            PrimaryChange::Switchover { since, .. } => now.span_since(*since) >= limit,
+            PrimaryChange::Switchover { since, .. } => now.since(*since) >= limit,
             PrimaryChange::Promotion { .. } => false,
         };
         let is_outdated = catalog.config(shard).is_none_or(|config| config.epoch != *started_in);

@@ -85,7 +85,7 @@ impl RecoverySchedule {
             if !is_source_up || now < attempts.retry_at {
                 return None;
             }
-            attempts.retry_at = now.plus_span(RETRY_PAUSE);
+            attempts.retry_at = now.plus(RETRY_PAUSE);
             return Some(NextStep::Retry(wanted));
         }
 
@@ -99,7 +99,7 @@ impl RecoverySchedule {
                 run,
                 failures: attempts.failures.saturating_add(1),
                 full_failures: attempts.full_failures.saturating_add(u32::from(full)),
-                retry_at: if first { now } else { now.plus_span(pause) },
+                retry_at: if first { now } else { now.plus(pause) },
             };
         }
 
@@ -108,7 +108,7 @@ impl RecoverySchedule {
         }
 
         // If the catalog does not accept the change, it is proposed again.
-        attempts.retry_at = now.plus_span(RETRY_PAUSE);
+        attempts.retry_at = now.plus(RETRY_PAUSE);
         Some(escalate(wanted, by_error, attempts.full_failures))
     }
 
@@ -125,9 +125,8 @@ impl RecoverySchedule {
             let since = known.get(&instance).copied().unwrap_or(now);
             self.excluded_since.insert(instance, since);
             let last_readmission = self.readmitted_at.get(&shard);
-            let is_too_soon =
-                last_readmission.is_some_and(|time| now.span_since(*time) < RETRY_PAUSE);
-            if now >= since.plus_span(delay) && !is_too_soon {
+            let is_too_soon = last_readmission.is_some_and(|time| now.since(*time) < RETRY_PAUSE);
+            if now >= since.plus(delay) && !is_too_soon {
                 due.insert(shard);
             }
         }
@@ -159,7 +158,7 @@ impl RecoverySchedule {
 
     /// Returns whether the deletion of removed replicas may be proposed now. Then a pause follows.
     pub(super) fn start_deletion(&mut self, now: Micros) -> bool {
-        if self.deleted_at.is_some_and(|time| now.span_since(time) < RETRY_PAUSE) {
+        if self.deleted_at.is_some_and(|time| now.since(time) < RETRY_PAUSE) {
             return false;
         }
 
@@ -171,11 +170,11 @@ impl RecoverySchedule {
     pub(super) fn deadline(&self, auto_rejoin: AutoRejoin, now: Micros) -> Option<Micros> {
         let rejoins = self.excluded_since.values().filter_map(|since| {
             let AutoRejoin::After(delay) = auto_rejoin else { return None };
-            let due = since.plus_span(delay);
-            Some(if due > now { due } else { now.plus_span(RETRY_PAUSE) })
+            let due = since.plus(delay);
+            Some(if due > now { due } else { now.plus(RETRY_PAUSE) })
         });
         let attempts = self.attempts.values().map(|attempts| attempts.retry_at);
-        let deletion = self.deleted_at.map(|time| time.plus_span(RETRY_PAUSE));
+        let deletion = self.deleted_at.map(|time| time.plus(RETRY_PAUSE));
         rejoins.chain(attempts.chain(deletion).filter(|time| *time > now)).min()
     }
 }
@@ -221,12 +220,12 @@ mod tests {
             }
 
             tried.push(wanted);
-            now = now.plus_span(MAX_PAUSE);
+            now = now.plus(MAX_PAUSE);
 
             // The pause after a failure starts when the failure is first seen.
             let next = schedule.next_step(Dbid(2), wanted, run + 1, ExitCause::Failed, true, now);
             assert_eq!(next, None);
-            now = now.plus_span(MAX_PAUSE);
+            now = now.plus(MAX_PAUSE);
         }
 
         assert_eq!(tried, [DIFFERENTIAL, FULL, FULL, FULL]);
@@ -242,9 +241,6 @@ mod tests {
         assert_eq!(next(false, Micros(0)), None);
         assert_eq!(next(true, Micros(1)), Some(NextStep::Retry(DIFFERENTIAL)));
         assert_eq!(next(true, Micros(2)), None);
-        assert_eq!(
-            next(true, Micros(1).plus_span(RETRY_PAUSE)),
-            Some(NextStep::Retry(DIFFERENTIAL))
-        );
+        assert_eq!(next(true, Micros(1).plus(RETRY_PAUSE)), Some(NextStep::Retry(DIFFERENTIAL)));
     }
 }

@@ -87,7 +87,7 @@ impl ReplicaReports {
 
         let kept = self.unrecorded.entry((shard, instance)).or_insert(report);
         *kept = kept.merge(report);
-        self.record_at.get_or_insert(now.plus_span(RECORD_INTERVAL));
+        self.record_at.get_or_insert(now.plus(RECORD_INTERVAL));
         true
     }
 

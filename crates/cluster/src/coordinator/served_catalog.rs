@@ -83,7 +83,7 @@ impl ServedCatalog {
 
     /// Returns how long the coordinator has served.
     pub(super) fn served_for(&self, now: Micros) -> Duration {
-        self.serving.map_or(Duration::ZERO, |(_, since)| now.span_since(since))
+        self.serving.map_or(Duration::ZERO, |(_, since)| now.since(since))
     }
 
     pub(super) fn read<T>(&self, reader: impl FnOnce(&CatalogState) -> T) -> T {

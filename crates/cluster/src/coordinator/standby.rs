@@ -58,7 +58,7 @@ impl StandbyChanges {
         agents: &Agents,
         out: &mut Vec<Action>,
     ) -> Option<Change> {
-        if self.requested_at.is_some_and(|time| now.span_since(time) < RETRY_PAUSE) {
+        if self.requested_at.is_some_and(|time| now.since(time) < RETRY_PAUSE) {
             return None;
         }
 
@@ -79,7 +79,7 @@ impl StandbyChanges {
 
     /// Returns when the change must be requested again.
     pub(super) fn deadline(&self, now: Micros) -> Option<Micros> {
-        self.requested_at.map(|time| time.plus_span(RETRY_PAUSE)).filter(|time| *time > now)
+        self.requested_at.map(|time| time.plus(RETRY_PAUSE)).filter(|time| *time > now)
     }
 }
 

@@ -122,7 +122,7 @@ impl Verification {
 
     /// Delays the next record, because the last one could not be appended.
     pub(super) fn back_off(&mut self, now: Micros) {
-        self.record_at = Some(now.plus_span(RETRY_PAUSE));
+        self.record_at = Some(now.plus(RETRY_PAUSE));
     }
 
     pub(super) fn is_verified(

@@ -139,9 +139,9 @@ impl Coordinator {
             absent.map(|vote| (vote.id, since(vote.id))).collect()
         });
 
-        self.votes.next_check = now.plus_span(CHECK_INTERVAL);
+        self.votes.next_check = now.plus(CHECK_INTERVAL);
         if polls_all {
-            self.votes.next_poll = now.plus_span(POLL_INTERVAL);
+            self.votes.next_poll = now.plus(POLL_INTERVAL);
         }
     }
 
@@ -222,7 +222,7 @@ impl Coordinator {
 
         let absent_since = self.votes.absent_since.get(&id);
         let is_overdue = status != VoteStatus::Voting
-            && absent_since.is_some_and(|since| self.now.span_since(*since) >= MAX_ABSENCE);
+            && absent_since.is_some_and(|since| self.now.since(*since) >= MAX_ABSENCE);
         Vote { id, addresses, place, status, is_overdue }
     }
 }

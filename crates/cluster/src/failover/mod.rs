@@ -78,7 +78,7 @@ fn replace_primary(
     options: &DetectOptions,
 ) -> Decision {
     let primary = view.config.primary;
-    let silence = view.now.span_since(since);
+    let silence = view.now.since(since);
     let is_recent = silence < options.timeout().saturating_mul(2);
     if view.mirrors == Mirrors::Absent {
         // A cluster shutdown is more expensive than a short wait.
@@ -100,7 +100,7 @@ fn replace_primary(
 
     // Silence may mean that this coordinator is cut off. Only a mirror that answers all the while
     // shows that the primary is the one that is gone.
-    let is_steady = best.health.is_up() && view.now.span_since(best.health_since) > margin;
+    let is_steady = best.health.is_up() && view.now.since(best.health_since) > margin;
     if reason == FailureReason::Silent && !is_steady {
         return Decision::WaitFor { replica: best.instance };
     }
@@ -108,7 +108,7 @@ fn replace_primary(
     // A mirror that heard the primary after the coordinator last did shows that the primary is
     // still alive, and can pass on a request to step down.
     let witness = candidates.iter().find(|replica| {
-        replica.primary_last_heard.is_some_and(|heard_at| heard_at.span_since(since) > margin)
+        replica.primary_last_heard.is_some_and(|heard_at| heard_at.since(since) > margin)
     });
     if reason == FailureReason::Silent
         && is_recent
@@ -119,7 +119,7 @@ fn replace_primary(
 
     // A promotion that was just proposed gets time to be recorded.
     if let Some(PrimaryChange::Promotion { to, since }) = view.pending_change
-        && view.now.span_since(since) < options.timeout()
+        && view.now.since(since) < options.timeout()
         && candidates.iter().any(|replica| replica.instance == to)
     {
         return Decision::Nothing;
@@ -167,9 +167,9 @@ fn check_mirrors(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     let grace = options.mirror_grace();
     let is_down = |replica: &&ReplicaView| match replica.health {
         Health::Dead { .. } => true,
-        Health::Up => replica
-            .primary_last_heard
-            .is_some_and(|heard_at| view.now.span_since(heard_at) >= grace),
+        Health::Up => {
+            replica.primary_last_heard.is_some_and(|heard_at| view.now.since(heard_at) >= grace)
+        }
         Health::Suspect { .. } | Health::Recovering { .. } => false,
     };
 
@@ -226,7 +226,7 @@ impl ShardView<'_> {
         match self.pending_change {
             // The request was sent a moment ago.
             Some(PrimaryChange::Switchover { to, since, .. })
-                if to == mirror && self.now.span_since(since) < options.interval() =>
+                if to == mirror && self.now.since(since) < options.interval() =>
             {
                 Decision::Nothing
             }

@@ -247,7 +247,7 @@ impl Fleet {
 
     /// Advances the time in steps of 50 ms.
     pub(crate) fn run(&mut self, span: Duration) {
-        let end = self.world.now.plus_span(span);
+        let end = self.world.now.plus(span);
         self.carry_out();
         while self.world.now < end {
             self.world.pass(Duration::from_millis(50));

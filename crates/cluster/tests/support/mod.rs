@@ -153,7 +153,7 @@ impl World {
     }
 
     pub(crate) fn pass(&mut self, span: Duration) {
-        self.now = self.now.plus_span(span);
+        self.now = self.now.plus(span);
         self.step(Input::Tick);
     }
 

@@ -266,7 +266,7 @@ impl BucketMigration {
             self.task = self.next_group(map, ready);
             if self.task.is_none() && map.moves().next().is_some() {
                 self.last_error = Some("the target contents are not in sync yet".to_owned());
-                self.not_before = self.now.plus_span(READY_POLL_INTERVAL);
+                self.not_before = self.now.plus(READY_POLL_INTERVAL);
             }
         }
 
@@ -439,7 +439,7 @@ impl BucketMigration {
 
         if written_bytes > 0 && self.max_rate_bytes > 0 && self.may_throttle() {
             let micros = written_bytes.saturating_mul(1_000_000) / self.max_rate_bytes;
-            self.not_before = self.now.plus_span(Duration::from_micros(micros));
+            self.not_before = self.now.plus(Duration::from_micros(micros));
         }
     }
 
@@ -478,7 +478,7 @@ impl BucketMigration {
     fn fail(&mut self, text: String) {
         self.task = None;
         self.last_error = Some(text);
-        self.not_before = self.now.plus_span(RETRY_PAUSE);
+        self.not_before = self.now.plus(RETRY_PAUSE);
     }
 }
 

@@ -72,7 +72,7 @@ pub(crate) async fn wait_for_path_failover(
 
         match path.next_action(last_received.now(), options) {
             PathAction::Wait(at) => {
-                sleep(at.span_since(last_received.now()).max(Duration::from_millis(1))).await
+                sleep(at.since(last_received.now()).max(Duration::from_millis(1))).await
             }
             PathAction::Probe => {
                 path.on_probe_sent(last_received.now());

@@ -68,7 +68,7 @@ impl ReplicaCore {
             PauseAt::End => self.log.end(),
             PauseAt::At(at) => at,
         };
-        self.apply_queue.pause(at, self.now.plus_span(max_pause))
+        self.apply_queue.pause(at, self.now.plus(max_pause))
     }
 
     /// Ends the pause with the next step.

@@ -237,7 +237,7 @@ impl ReplicaCore {
             self.options.keepalive_interval.saturating_add(self.options.replica_grace);
         let was_silent = self
             .primary_heard_at()
-            .is_some_and(|heard_at| self.now.has_elapsed(heard_at, silence_limit));
+            .is_some_and(|heard_at| self.now.since(heard_at) >= silence_limit);
 
         self.dismiss_primary(out);
         self.primary_marks.commit = self.commit;

@@ -89,7 +89,7 @@ impl ReplicaCore {
 
     /// Persists and reports the durable LSN at regular intervals.
     pub(super) fn poll_report(&mut self, out: &mut Vec<Action>) {
-        if !self.now.has_elapsed(self.reported_at, self.options.report_interval) {
+        if self.now.since(self.reported_at) < self.options.report_interval {
             return;
         }
 

@@ -68,7 +68,7 @@ impl Stall {
             _ => now,
         };
         self.0 = Some((at, since));
-        now.span_since(since)
+        now.since(since)
     }
 }
 

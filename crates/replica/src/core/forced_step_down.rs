@@ -71,7 +71,7 @@ impl ReplicaCore {
 
         let generation = self.control_writer.persist();
         let max_pause = request.max_pause.min(MAX_PAUSE);
-        let until = self.now.plus_span(max_pause.saturating_mul(2));
+        let until = self.now.plus(max_pause.saturating_mul(2));
 
         // Everything that this epoch took over counts as committed, even if it was not committed in
         // it. An earlier primary that was suspended may still receive the acknowledgements for it,

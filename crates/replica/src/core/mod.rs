@@ -220,7 +220,7 @@ impl ReplicaCore {
             rules,
             random: fastrand::Rng::with_seed(seed),
             now,
-            startup_grace_until: now.plus_span(options.startup_grace),
+            startup_grace_until: now.plus(options.startup_grace),
             wall_micros: 0,
             control_writer,
             log_generation: 0,
@@ -329,7 +329,7 @@ impl ReplicaCore {
         let mut report = None;
         let mut log = None;
         if !self.is_truncating() {
-            report = Some(self.reported_at.plus_span(self.options.report_interval));
+            report = Some(self.reported_at.plus(self.options.report_interval));
             log = self.log.deadline();
             if log.is_some() && self.are_writes_paused() {
                 log = None;
@@ -338,7 +338,7 @@ impl ReplicaCore {
 
         let config_retry = match self.phase {
             Phase::Waiting | Phase::ProposingEpoch(_) => {
-                self.config_requested_at.map(|at| at.plus_span(self.options.config_retry_interval))
+                self.config_requested_at.map(|at| at.plus(self.options.config_retry_interval))
             }
             _ => None,
         };

@@ -23,7 +23,7 @@ impl ReplicaCore {
     pub(super) fn poll_promotion(&mut self, out: &mut Vec<Action>) {
         let retry_interval = self.options.config_retry_interval;
         let is_request_due = self.pending_configs.is_empty()
-            && self.config_requested_at.is_none_or(|at| self.now.has_elapsed(at, retry_interval));
+            && self.config_requested_at.is_none_or(|at| self.now.since(at) >= retry_interval);
 
         match &self.phase {
             Phase::Waiting if is_request_due => {

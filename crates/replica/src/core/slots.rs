@@ -151,7 +151,7 @@ impl Growth {
             return;
         };
 
-        let elapsed = now.span_since(at);
+        let elapsed = now.since(at);
         if elapsed < MEASURE_INTERVAL {
             return;
         }
@@ -319,7 +319,7 @@ impl Slots {
         SlotNeed {
             blocks_commits: in_sync || peer.is_some_and(Peer::is_joining),
             behind_bytes: end.since(observed.max(recorded_need(control, replica))),
-            away: now.span_since(since),
+            away: now.since(since),
         }
     }
 
@@ -338,7 +338,7 @@ impl Slots {
         let end = log.end();
         let segment_bytes = log.segment_bytes();
         let mut dropped_links = Vec::new();
-        if now.span_since(checked_at) < CHECK_INTERVAL && end.since(checked_end) < segment_bytes {
+        if now.since(checked_at) < CHECK_INTERVAL && end.since(checked_end) < segment_bytes {
             return dropped_links;
         }
 

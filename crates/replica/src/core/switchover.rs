@@ -118,7 +118,7 @@ impl Switchover {
             SwitchoverStage::Frozen(until) => {
                 let successor = peers.get(self.to).and_then(Peer::connection);
                 let asked_at = successor.map(ConnectedPeer::last_sent_at);
-                Some(asked_at.map_or(until, |at| at.plus_span(notice_delay).min(until)))
+                Some(asked_at.map_or(until, |at| at.plus(notice_delay).min(until)))
             }
             SwitchoverStage::SteppingDown(_) => None,
             SwitchoverStage::SteppedDown(until) => Some(until),
@@ -239,7 +239,7 @@ impl ReplicaCore {
             if let Some(active) = &primary.switchover {
                 return Err(format!("a switchover to instance {} is already under way", active.to));
             }
-            let stage = SwitchoverStage::Frozen(self.now.plus_span(max_pause));
+            let stage = SwitchoverStage::Frozen(self.now.plus(max_pause));
             primary.switchover = Some(Switchover { to: request.to, max_pause, requesters, stage });
         }
 
@@ -281,7 +281,7 @@ impl ReplicaCore {
             SwitchoverStage::SteppingDown(generation)
                 if self.control_writer.is_persisted(generation) =>
             {
-                let until = self.now.plus_span(switchover.max_pause.saturating_mul(2));
+                let until = self.now.plus(switchover.max_pause.saturating_mul(2));
                 switchover.stage = SwitchoverStage::SteppedDown(until);
                 let requesters = switchover.requesters;
                 let epoch = self.control.epoch;

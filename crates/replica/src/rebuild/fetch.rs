@@ -237,7 +237,7 @@ impl RebuildTarget {
         if !*last {
             self.phase = Phase::List(window.saturating_add(1));
             // This makes the progress visible to other processes.
-            if now.span_since(self.last_progress_write) < PROGRESS_INTERVAL {
+            if now.since(self.last_progress_write) < PROGRESS_INTERVAL {
                 return Ok(());
             }
             self.last_progress_write = now;

@@ -314,7 +314,7 @@ impl RebuildTarget {
         if let Some(rate) = self.plan.bytes_per_second {
             let micros = u128::from(bytes).saturating_mul(1_000_000) / u128::from(rate.max(1));
             let pause = Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX));
-            self.not_before = self.not_before.max(now).plus_span(pause);
+            self.not_before = self.not_before.max(now).plus(pause);
         }
 
         let response = TransferResponse::decode(&body)?;
@@ -396,7 +396,7 @@ impl RebuildTarget {
     /// rebuild can continue without its response.
     pub fn connection_lost(&mut self, now: Micros) {
         self.after_release();
-        self.not_before = self.not_before.max(now.plus_span(RETRY_DELAY));
+        self.not_before = self.not_before.max(now.plus(RETRY_DELAY));
     }
 
     #[must_use]
@@ -430,7 +430,7 @@ impl RebuildTarget {
     }
 
     fn retry_later(&mut self, now: Micros, reason: String) {
-        self.not_before = self.not_before.max(now.plus_span(RETRY_DELAY));
+        self.not_before = self.not_before.max(now.plus(RETRY_DELAY));
         self.waiting_for = Some(reason);
     }
 
@@ -460,7 +460,7 @@ impl RebuildTarget {
                  {free}; free some space"
             );
             self.retry_later(now, reason);
-            self.not_before = now.plus_span(FULL_DISK_POLL_INTERVAL);
+            self.not_before = now.plus(FULL_DISK_POLL_INTERVAL);
             return Ok(());
         }
 

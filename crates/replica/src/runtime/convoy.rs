@@ -74,7 +74,7 @@ impl Convoy {
         if sealed > self.sealed {
             self.holding_after = std::mem::replace(&mut self.sealed, sealed);
             self.holding = self.unsealed.extract_if(.., |end| *end <= sealed).count();
-            self.deadline = if self.holding > 0 { Some(now.plus_span(MAX_HOLD)) } else { None };
+            self.deadline = if self.holding > 0 { Some(now.plus(MAX_HOLD)) } else { None };
             self.starter = None;
         }
         self.deadline

@@ -44,6 +44,6 @@ impl SyncTimer {
     pub(super) fn stop(&mut self, op: OpId, now: Micros) -> Option<Duration> {
         let index = self.0.iter().position(|(running, _)| *running == op)?;
         let (_, started_at) = self.0.swap_remove(index);
-        Some(now.span_since(started_at))
+        Some(now.since(started_at))
     }
 }

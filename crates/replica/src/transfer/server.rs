@@ -121,7 +121,7 @@ impl TransferServer {
             if let Some(micros) = bytes.saturating_mul(1_000_000).checked_div(self.bytes_per_second)
             {
                 self.next_response_at =
-                    self.next_response_at.max(now).plus_span(Duration::from_micros(micros));
+                    self.next_response_at.max(now).plus(Duration::from_micros(micros));
             }
         }
         response
@@ -148,7 +148,7 @@ impl TransferServer {
             let Client::GoneSince(closed_at) = session.client else { return true };
 
             let limit = if session.ranges.is_some() { RECONNECT_TIME } else { LOG_RETENTION };
-            let is_alive = now.span_since(closed_at) < limit;
+            let is_alive = now.since(closed_at) < limit;
             if !is_alive && let Some(target) = session.target {
                 tracing::info!(%target, "a base backup has expired; its log is no longer retained");
                 source.retain_log(target, None);

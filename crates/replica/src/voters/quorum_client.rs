@@ -213,12 +213,10 @@ impl QuorumClient {
         let resend = self
             .proposer
             .is_waiting()
-            .then(|| self.requested_at.plus_span(self.options.resend_interval));
-        let timeout = (self.goal != Goal::Idle).then(|| self.goal_since.plus_span(self.timeout()));
-        let watch = self
-            .proposer
-            .recorded()
-            .map(|_| self.watched_at.plus_span(self.options.watch_interval));
+            .then(|| self.requested_at.plus(self.options.resend_interval));
+        let timeout = (self.goal != Goal::Idle).then(|| self.goal_since.plus(self.timeout()));
+        let watch =
+            self.proposer.recorded().map(|_| self.watched_at.plus(self.options.watch_interval));
         [resend, timeout, watch, self.retry_at, self.next_read_without_epoch()]
             .into_iter()
             .flatten()
@@ -536,7 +534,7 @@ impl QuorumClient {
             && self.proposer.recorded().is_none()
             && self.last_notified.as_ref().is_some_and(is_primary)
             && self.rules.enforces(Rule::S8OwnEpoch);
-        has_lost_epoch.then(|| self.goal_since.plus_span(self.options.resend_interval))
+        has_lost_epoch.then(|| self.goal_since.plus(self.options.resend_interval))
     }
 
     /// Logs the evidence once, because the replica keeps trying.
@@ -613,11 +611,10 @@ impl QuorumClient {
     /// Polls continue meanwhile, since they tell the voters that this candidate has given up.
     fn give_way(&mut self) {
         let longest_round = self.options.quorum_timeout;
-        let round = self.now.span_since(self.goal_since).min(longest_round);
+        let round = self.now.since(self.goal_since).min(longest_round);
         let takeover = self.options.takeover.unwrap_or_default();
 
-        self.give_way_until =
-            self.now.plus_span(takeover).plus_span(round.saturating_mul(GIVE_WAY_ROUNDS));
+        self.give_way_until = self.now.plus(takeover).plus(round.saturating_mul(GIVE_WAY_ROUNDS));
     }
 
     fn tick(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
@@ -736,7 +733,7 @@ impl QuorumClient {
             }
             Fitness::Blocked(epoch)
                 if !self.proposer.is_forced()
-                    && self.now.span_since(succession.elected_at) >= patience
+                    && self.now.since(succession.elected_at) >= patience
                     && !self.proposer.is_majority(&succession.answering(self.now, patience)) =>
             {
                 epoch
@@ -820,7 +817,7 @@ impl QuorumClient {
     }
 
     fn has_elapsed(&self, since: Micros, span: Duration) -> bool {
-        since.plus_span(span) <= self.now
+        since.plus(span) <= self.now
     }
 
     /// Returns a time that is one to two times `pause` from now.
@@ -828,7 +825,7 @@ impl QuorumClient {
         let random = u64::try_from(self.next_random() >> 64).unwrap_or_default();
         let pause_micros = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
         let jitter = Duration::from_micros(random % pause_micros.max(1));
-        self.now.plus_span(pause.saturating_add(jitter))
+        self.now.plus(pause.saturating_add(jitter))
     }
 
     fn next_random(&mut self) -> u128 {

@@ -43,7 +43,7 @@ impl Succession {
     /// Returns the voters that have answered within the last `span`.
     pub(super) fn answering(&self, now: Micros, span: Duration) -> BTreeSet<VoterId> {
         let recent =
-            self.answered_at.iter().filter(|(_, answered_at)| now.span_since(**answered_at) < span);
+            self.answered_at.iter().filter(|(_, answered_at)| now.since(**answered_at) < span);
         recent.map(|(voter, _)| *voter).collect()
     }
 
@@ -56,7 +56,7 @@ impl Succession {
     }
 
     pub(super) const fn hold_off(&mut self, now: Micros, takeover: Duration) {
-        self.hold_off_until = now.plus_span(takeover.saturating_mul(HOLD_OFF_FACTOR));
+        self.hold_off_until = now.plus(takeover.saturating_mul(HOLD_OFF_FACTOR));
     }
 
     /// Returns whether this process leaves the next epoch to the others.
@@ -70,7 +70,7 @@ impl Succession {
             self.orphaned_at = None;
             return Duration::ZERO;
         }
-        now.span_since(*self.orphaned_at.get_or_insert(now))
+        now.since(*self.orphaned_at.get_or_insert(now))
     }
 }
 

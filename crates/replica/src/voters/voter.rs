@@ -76,8 +76,8 @@ impl Voter {
         if self.file.saves() != saves {
             debug_assert!(may_save, "the voter saved although it had promised not to block");
             finished = now_after_save();
-            let pause = finished.span_since(now).saturating_mul(COMMIT_SAVE_PAUSE_FACTOR);
-            self.next_commit_save = finished.plus_span(pause.max(COMMIT_SAVE_PAUSE));
+            let pause = finished.since(now).saturating_mul(COMMIT_SAVE_PAUSE_FACTOR);
+            self.next_commit_save = finished.plus(pause.max(COMMIT_SAVE_PAUSE));
         }
         match reply.reply {
             PaxosReply::Promised { .. } => self.candidate = Some((request.from, finished)),
@@ -106,7 +106,7 @@ impl Voter {
     fn silence_millis(&self, now: Micros) -> u32 {
         let candidate_heard = self.candidate.map(|(_, heard)| heard);
         match self.primary_heard.max(candidate_heard) {
-            Some(heard) => u32::try_from(now.span_since(heard).as_millis()).unwrap_or(u32::MAX),
+            Some(heard) => u32::try_from(now.since(heard).as_millis()).unwrap_or(u32::MAX),
             None => u32::MAX,
         }
     }

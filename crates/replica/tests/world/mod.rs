@@ -155,7 +155,7 @@ impl World {
 
     /// Lets time pass.
     pub(crate) const fn pass(&mut self, span: Duration) {
-        self.now = Micros(self.now).plus_span(span).0;
+        self.now = Micros(self.now).plus(span).0;
     }
 
     /// Passes an event to the replica, and performs the resulting work on the disk and in the

@@ -251,7 +251,7 @@ impl ClusterSim {
 
     /// Sends a request over a coordinator's connection to an agent, if there is one.
     pub(super) fn send_to_agent(&mut self, node: usize, host: usize, request: AgentRequest) {
-        let arrival = self.now.plus_span(self.network.delay());
+        let arrival = self.now.plus(self.network.delay());
         let Some(runtime) = &mut self.control.instances[node].runtime else { return };
         let Some(connection) = runtime.agents.get_mut(&host) else { return };
         connection.last_arrival = connection.last_arrival.max(arrival);

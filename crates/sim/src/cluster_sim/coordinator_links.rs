@@ -68,14 +68,14 @@ impl ClusterSim {
 
         let Connection { link, is_open, last_sent, last_received, .. } = *connection;
         let has_timed_out = if is_open {
-            now.span_since(last_received) > MAX_SILENCE
+            now.since(last_received) > MAX_SILENCE
         } else {
-            now.span_since(last_sent) > HANDSHAKE_TIMEOUT
+            now.since(last_sent) > HANDSHAKE_TIMEOUT
         };
 
         if has_timed_out {
             self.close_coordinator_link(node, link);
-        } else if is_open && now.span_since(last_sent) > KEEPALIVE_INTERVAL {
+        } else if is_open && now.since(last_sent) > KEEPALIVE_INTERVAL {
             connection.last_sent = now;
             self.send_to_coordinator(node, Epoch::NONE, Message::Keepalive);
         }

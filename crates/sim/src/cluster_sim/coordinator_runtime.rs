@@ -220,13 +220,11 @@ impl ClusterSim {
 
         let due = [runtime.quorum.deadline(), runtime.coordinator.deadline()];
         let due = due.into_iter().flatten().min().and_then(|due| clock.global_at(due, now));
-        if let Some(due) = due.map(|due| due.max(now.plus_span(Duration::from_micros(500))))
+        if let Some(due) = due.map(|due| due.max(now.plus(Duration::from_micros(500))))
             && runtime.next_deadline.is_none_or(|known| due < known || known < now)
         {
             runtime.next_deadline = Some(due);
-            self.after_if_alive(due.span_since(now), process, move |world| {
-                world.tick_coordinator(node)
-            });
+            self.after_if_alive(due.since(now), process, move |world| world.tick_coordinator(node));
         }
     }
 

@@ -119,7 +119,7 @@ impl ClusterSim {
             let host = self.random_host();
             let duration = self.faults.micros(500_000..8_000_000);
             let closed = &mut self.control.hosts[host];
-            let until = self.now.plus_span(duration);
+            let until = self.now.plus(duration);
 
             match self.faults.below(10) {
                 0..4 => closed.datagrams_closed_until = until,
@@ -198,7 +198,7 @@ impl ClusterSim {
     /// tell the standby that its catalog is old.
     pub(super) fn advance_forced_scenario(&mut self) {
         let Some(began) = self.control.plan.forced_at else { return };
-        let elapsed = self.now.span_since(began);
+        let elapsed = self.now.since(began);
         let has_witnesses = self.plan.seed % 2 == 1;
         let coordinator_host = 0;
         let standby_host = 1;

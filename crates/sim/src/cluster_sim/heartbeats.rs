@@ -122,5 +122,5 @@ impl ClusterSim {
 
 /// Returns an age in the unit in which a heartbeat carries it.
 fn micros_between(earlier: Micros, later: Micros) -> u64 {
-    u64::try_from(later.span_since(earlier).as_micros()).unwrap_or(u64::MAX)
+    u64::try_from(later.since(earlier).as_micros()).unwrap_or(u64::MAX)
 }

@@ -69,8 +69,8 @@ impl ClusterSim {
             } else {
                 self.faults.micros(500_000..4_000_000)
             };
-            if self.now.span_since(since) > timeout {
-                self.restore_coordinator(self.now.span_since(since));
+            if self.now.since(since) > timeout {
+                self.restore_coordinator(self.now.since(since));
             }
             return;
         };
@@ -108,7 +108,7 @@ impl ClusterSim {
         }
 
         let due =
-            self.now.span_since(self.control.operator.last_recovery) > Duration::from_millis(1_500);
+            self.now.since(self.control.operator.last_recovery) > Duration::from_millis(1_500);
         if (self.healed && due) || self.faults.chance_per_mille(150) {
             self.control.operator.last_recovery = self.now;
             let mode = match self.faults.below(10) {

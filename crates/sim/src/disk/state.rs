@@ -100,7 +100,7 @@ impl DiskState {
         }
 
         let pending = PendingOp {
-            due: self.now.plus_span(self.latency(&io)),
+            due: self.now.plus(self.latency(&io)),
             stamp: self.next_stamp(),
             fails: self.draw_fault(&io),
             snapshot: self.snapshot_for_sync(&io),

@@ -61,7 +61,7 @@ impl ShardSim {
         }
 
         let timeout = if self.healed { Duration::from_secs(4) } else { Duration::from_millis(700) };
-        if self.now.span_since(self.control.last_served) > timeout && !self.happens(300) {
+        if self.now.since(self.control.last_served) > timeout && !self.happens(300) {
             self.promote_random();
         }
     }

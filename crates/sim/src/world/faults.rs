@@ -164,7 +164,7 @@ impl<C: ControlPlane> World<C> {
                     let nodes = self.network.nodes(direction);
                     let duration = self.fault_duration(5_000, 18);
                     self.trace(|| format!("the direction {nodes:?} stalls for {duration:?}"));
-                    self.network.stall(direction, self.now.plus_span(duration));
+                    self.network.stall(direction, self.now.plus(duration));
                 }
             }
         }
@@ -174,7 +174,7 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn block_for(&mut self, from: usize, to: usize, duration: Duration) {
         self.trace(|| format!("partition from h{from} to h{to} for {duration:?}"));
         let until = self.network.blocked.entry((from, to)).or_default();
-        *until = self.now.plus_span(duration).max(*until);
+        *until = self.now.plus(duration).max(*until);
     }
 
     fn inject_disk_faults(&mut self) {

@@ -189,7 +189,7 @@ impl<C: ControlPlane> World<C> {
     }
 
     pub(crate) fn after(&mut self, delay: Duration, event: impl FnOnce(&mut Self) + 'static) {
-        self.at(self.now.plus_span(delay), event);
+        self.at(self.now.plus(delay), event);
     }
 
     /// Schedules an event that is dropped if the process has exited by then.

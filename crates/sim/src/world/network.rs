@@ -323,7 +323,7 @@ impl<C: ControlPlane> World<C> {
             self.network.last_acks.insert(self.network.nodes(direction), packet.clone());
         }
 
-        let arrival = self.now.plus_span(self.network.delay());
+        let arrival = self.now.plus(self.network.delay());
         let sending = &mut self.network.directions[direction];
         if sending.is_cut {
             return self.keep_stale(direction, packet);
@@ -345,7 +345,7 @@ impl<C: ControlPlane> World<C> {
         let Direction { is_cut, stalled_until, .. } = self.network.directions[direction];
         if !is_cut && self.is_blocked(self.nodes[from].host, self.nodes[to].host) {
             // As in TCP, the packet waits until the path works again or the connection is closed.
-            let retry = self.now.plus_span(self.network.rng.micros(5_000..30_000));
+            let retry = self.now.plus(self.network.rng.micros(5_000..30_000));
             return self.schedule_arrival(direction, retry);
         }
         if !is_cut && self.now < stalled_until {
@@ -412,7 +412,7 @@ impl<C: ControlPlane> World<C> {
             }
 
             let notice = self.network.rng.micros(notice_micros.clone());
-            self.announce_close(direction, drained_at.plus_span(notice));
+            self.announce_close(direction, drained_at.plus(notice));
         }
     }
 
@@ -427,7 +427,7 @@ impl<C: ControlPlane> World<C> {
         if self.network.mark_cut(direction) {
             let drained_at = self.network.directions[direction].last_arrival.max(self.now);
             let delay = self.network.delay();
-            self.announce_close(direction, drained_at.plus_span(delay));
+            self.announce_close(direction, drained_at.plus(delay));
         }
     }
 }

@@ -78,7 +78,7 @@ impl<C: ControlPlane> World<C> {
 
     /// Runs until every shard has failed over and then committed a write, as far as it must.
     pub(crate) fn demand_progress(&mut self) {
-        let deadline = self.now.plus_span(PROGRESS_TIMEOUT);
+        let deadline = self.now.plus(PROGRESS_TIMEOUT);
 
         // By shard: the number of its commits when its failover was seen to be finished.
         let mut commits_before = vec![None; self.shards.len()];

@@ -240,7 +240,7 @@ impl<C: ControlPlane> World<C> {
 
         // An event is needed only if it comes before the one that is scheduled already.
         let mut new_deadline = None;
-        if let Some(due) = deadline.map(|due| due.max(now.plus_span(Duration::from_micros(200))))
+        if let Some(due) = deadline.map(|due| due.max(now.plus(Duration::from_micros(200))))
             && process.deadline_at.is_none_or(|scheduled| due < scheduled || scheduled < now)
         {
             process.deadline_at = Some(due);
@@ -256,12 +256,10 @@ impl<C: ControlPlane> World<C> {
         }
 
         if let Some(due) = new_deadline {
-            self.after_if_alive(due.span_since(now), id, move |world| world.on_deadline(node));
+            self.after_if_alive(due.since(now), id, move |world| world.on_deadline(node));
         }
         if let Some(due) = new_completion {
-            self.after_if_alive(due.span_since(now), id, move |world| {
-                world.complete_disk_ops(node)
-            });
+            self.after_if_alive(due.since(now), id, move |world| world.complete_disk_ops(node));
         }
     }
 

@@ -54,7 +54,7 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn run_with_faults(&mut self, delay: Duration) {
         self.start_clients();
         self.after(delay, Self::inject_faults);
-        self.run_until(self.now.plus_span(self.plan.fault_phase));
+        self.run_until(self.now.plus(self.plan.fault_phase));
     }
 
     pub(crate) fn finish(mut self) -> Outcome {
@@ -100,13 +100,13 @@ impl<C: ControlPlane> World<C> {
 
     /// Runs for this much simulated time.
     pub fn run_for(&mut self, duration: Duration) {
-        self.run_until(self.now.plus_span(duration));
+        self.run_until(self.now.plus(duration));
     }
 
     /// Runs while the condition holds, at most for this time. Returns `false` if it still holds
     /// then, or if a property is violated.
     pub fn run_while(&mut self, limit: Duration, mut condition: impl FnMut(&Self) -> bool) -> bool {
-        let until = self.now.plus_span(limit);
+        let until = self.now.plus(limit);
         while condition(self) {
             if !self.run_next_event(until) {
                 return false;
@@ -128,7 +128,7 @@ impl<C: ControlPlane> World<C> {
             let has_written = |shard: usize| {
                 !self.holds_rows(shard) || self.shards[shard].commits > before[shard] + 2
             };
-            if self.now.span_since(began) >= Duration::from_secs(1)
+            if self.now.since(began) >= Duration::from_secs(1)
                 && (0..self.shards.len()).all(has_written)
             {
                 self.are_clients_stopped = true;
@@ -136,7 +136,7 @@ impl<C: ControlPlane> World<C> {
 
             let is_idle =
                 self.are_clients_stopped && self.clients.iter().all(|client| client.in_flight == 0);
-            let is_late = self.now.span_since(began) >= C::CONVERGE_TIMEOUT;
+            let is_late = self.now.since(began) >= C::CONVERGE_TIMEOUT;
             if !is_idle && !is_late {
                 continue;
             }

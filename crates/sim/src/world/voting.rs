@@ -79,7 +79,7 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn slow_down_voter(&mut self, host: usize, save_time: Duration, duration: Duration) {
         let disk = &mut self.vote_disks[host];
         disk.slow_save_time = save_time;
-        disk.slow_until = self.now.plus_span(duration);
+        disk.slow_until = self.now.plus(duration);
     }
 }
 
@@ -88,9 +88,9 @@ impl<C: Voters> World<C> {
     pub(crate) fn report_primary_silence(&mut self, node: usize) {
         let Some(core) = self.core(node) else { return };
         let now = self.nodes[node].clock.node_now(self.now);
-        let millis = core.primary_heard_at().map_or(u64::MAX, |at| {
-            u64::try_from(now.span_since(at).as_millis()).unwrap_or(u64::MAX)
-        });
+        let millis = core
+            .primary_heard_at()
+            .map_or(u64::MAX, |at| u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX));
         let has_other = core.config().is_some_and(|config| config.primary != instance(node));
         let silence = has_other.then(|| Duration::from_millis(millis));
         C::step_quorum(self, node, Input::PrimarySilence(silence));
@@ -110,7 +110,7 @@ impl<C: Voters> World<C> {
             let sent = SentRequest {
                 from,
                 host,
-                timeout: self.now.plus_span(timeout),
+                timeout: self.now.plus(timeout),
                 request: request.clone(),
             };
             self.after(delay, move |world| world.vote(sent));
@@ -147,7 +147,7 @@ impl<C: Voters> World<C> {
         let handled = voter.handle(now, request, || {
             let healthy = self.rng.micros(HEALTHY_SAVE_MICROS);
             let save_time = if now < disk.slow_until { disk.slow_save_time } else { healthy };
-            disk.saving_until = now.plus_span(save_time);
+            disk.saving_until = now.plus(save_time);
             disk.saving_until
         });
         voter.check_invariants();
@@ -164,15 +164,11 @@ impl<C: Voters> World<C> {
 
         let is_late = timeout < finished && !(C::HAS_OWN_VOTER && host == from_host);
         if is_late || self.is_blocked(host, from_host) {
-            return self.send_to_quorum(timeout.span_since(now), from, unreachable);
+            return self.send_to_quorum(timeout.since(now), from, unreachable);
         }
 
         for delay in self.network.datagram_arrivals() {
-            self.send_to_quorum(
-                finished.span_since(now) + delay,
-                from,
-                Input::Reply(reply.clone()),
-            );
+            self.send_to_quorum(finished.since(now) + delay, from, Input::Reply(reply.clone()));
         }
     }
 }

@@ -586,7 +586,7 @@ impl Log {
         }
 
         let watermark = match self.busy_since {
-            Some(since) if self.is_settled() => Some(since.plus_span(self.options.idle_time)),
+            Some(since) if self.is_settled() => Some(since.plus(self.options.idle_time)),
             _ => None,
         };
         let deadlines = [watermark, self.segments.deadline(), self.more_to_compress_since];
@@ -643,7 +643,7 @@ impl Log {
     /// durable.
     fn seal_idle_watermark(&mut self, now: Micros) {
         let Some(since) = self.busy_since else { return };
-        let is_quiet = now.has_elapsed(since, self.options.idle_time) && self.is_settled();
+        let is_quiet = now.since(since) >= self.options.idle_time && self.is_settled();
         if is_quiet && !self.appender.has_pending() {
             self.appender.append_control(ControlBlock::Watermark);
         }

@@ -192,7 +192,7 @@ impl Shared {
 
     /// Schedules [`Shared::drive`] for a little later, unless a caller waits before.
     pub(super) fn drive_soon(&self) {
-        self.timer.wake_at(self.timer.now().plus_span(LAZY_FLUSH_DELAY));
+        self.timer.wake_at(self.timer.now().plus(LAZY_FLUSH_DELAY));
     }
 
     /// As [`Shared::drive`], for a thread that is about to wait for durability. This thread
@@ -233,7 +233,7 @@ impl Shared {
 
     /// Records that an append has waited for space since `began`.
     pub(super) fn record_stall_since(&self, began: Micros) {
-        let waited = self.timer.now().span_since(began);
+        let waited = self.timer.now().since(began);
         self.with_core(|core| {
             if let Some(core) = core {
                 core.metrics.record_stall(waited);

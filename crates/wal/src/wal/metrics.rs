@@ -86,7 +86,7 @@ impl WalMetrics {
         };
 
         let TimedOp { began, is_sync, .. } = self.in_flight.swap_remove(at);
-        let took = now.span_since(began);
+        let took = now.since(began);
         let histogram = if is_sync { &self.sync_seconds } else { &self.write_seconds };
         histogram.record(took);
 

@@ -44,7 +44,7 @@ impl ScrubThread {
             let began = Instant::now();
             let now = || Micros::from_elapsed(began.elapsed());
             while let Some(until) = worker.step(now()) {
-                if worker.shared.wait_for_stop(until.span_since(now())) {
+                if worker.shared.wait_for_stop(until.since(now())) {
                     return;
                 }
             }
@@ -240,12 +240,10 @@ mod tests {
 
     /// Lets more than an hour pass, which is one pass over everything.
     fn run_full_pass(worker: &mut ScrubWorker, now: &mut Micros, mut beside: impl FnMut()) {
-        let end = now.plus_span(Duration::from_secs(3_700));
+        let end = now.plus(Duration::from_secs(3_700));
         while *now < end {
-            *now = worker
-                .step(*now)
-                .expect("the log is open")
-                .max(now.plus_span(Duration::from_micros(1)));
+            *now =
+                worker.step(*now).expect("the log is open").max(now.plus(Duration::from_micros(1)));
             beside();
         }
     }

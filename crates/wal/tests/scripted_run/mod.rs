@@ -259,7 +259,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
 
     /// Polls the log once, as its driver does.
     fn step(&mut self) -> Result<(), Error> {
-        self.disk.now = self.disk.now.plus_span(Duration::from_micros(150));
+        self.disk.now = self.disk.now.plus(Duration::from_micros(150));
         self.disk.disk.advance(self.disk.now);
         let mut done = Vec::new();
         let mut sealed = Vec::new();
@@ -321,7 +321,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
 
             if self.log.space_fault().is_some() && !self.log.is_busy() {
                 self.disk.hook.make_room();
-                self.disk.now = self.disk.now.plus_span(Duration::from_secs(1));
+                self.disk.now = self.disk.now.plus(Duration::from_secs(1));
             }
         }
 
@@ -333,7 +333,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
         if matches!(error, Error::Poisoned { .. }) {
             let operations = self.disk.operations;
             for _ in 0..5 {
-                self.disk.now = self.disk.now.plus_span(Duration::from_secs(1));
+                self.disk.now = self.disk.now.plus(Duration::from_secs(1));
                 assert_eq!(self.step(), Err(error.clone()));
                 assert_eq!(self.append(&[10]), Err(error.clone()));
                 let beyond = self.log.end().saturating_add(1);

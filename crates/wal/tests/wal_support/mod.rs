@@ -143,7 +143,7 @@ impl Story {
 
     /// Lets `span` pass, polls the log and executes its operations.
     pub(crate) fn step(&mut self, span: Duration) {
-        self.now = self.now.plus_span(span);
+        self.now = self.now.plus(span);
         self.disk.advance(self.now);
         let mut done = Vec::new();
         let mut sealed = Vec::new();

@@ -55,7 +55,7 @@ impl Coordinator {
             return Ok(());
         }
 
-        let is_early = self.now.span_since(turn.since) < AGENTS_TIMEOUT;
+        let is_early = self.now.since(turn.since) < AGENTS_TIMEOUT;
         let check = self.operations.start_check.get_or_insert_with(StartCheck::default);
         match check.advance(state, &self.agents, turn.out) {
             Err(Denial { reason: DenialReason::NotReady, text }) if is_early => turn.wait(text),
@@ -90,7 +90,7 @@ impl Coordinator {
     /// healthy.
     pub(super) fn replicas_to_await(&self, turn: &Turn<'_>) -> Vec<Wait> {
         let state = turn.state;
-        let is_early = self.now.span_since(turn.since) < STANDBY_TIMEOUT;
+        let is_early = self.now.since(turn.since) < STANDBY_TIMEOUT;
         let missing = state.instances.iter().filter(|(_, row)| {
             let is_expected = self.is_in_sync(state, row) || (row.shard == CATALOG && is_early);
             is_expected && row.desired_state.should_run() && !self.has_joined(row, turn)

@@ -32,7 +32,7 @@ impl Coordinator {
     ) -> Result<(), String> {
         let row = row_of(turn.state, to)?;
         let shard = row.shard;
-        let is_late = self.now.span_since(turn.since) >= STEP_TIMEOUT;
+        let is_late = self.now.since(turn.since) >= STEP_TIMEOUT;
         let Some(config) = self.catalog.config(shard) else {
             turn.wait(format!("content {shard} has no configuration yet"));
             return Ok(());
@@ -81,7 +81,7 @@ impl Coordinator {
         turn: &mut Turn<'_>,
     ) -> Result<(), String> {
         let shard = primary.shard;
-        let elapsed = self.now.span_since(turn.since);
+        let elapsed = self.now.since(turn.since);
         if shard != CATALOG && config.copies() == 1 {
             self.readmit_old_primary(shard, config, turn);
         }
@@ -149,7 +149,7 @@ impl Coordinator {
         });
 
         if let Some(administrator) = administrator {
-            self.operations.activate_at = self.now.plus_span(ACTIVATION_PAUSE);
+            self.operations.activate_at = self.now.plus(ACTIVATION_PAUSE);
             out.push(Action::Activate { administrator });
         }
     }
@@ -173,7 +173,7 @@ impl Coordinator {
         };
 
         let has_failed_over = row.shard != CATALOG && self.is_primary(row);
-        if self.now.span_since(turn.since) < RESTART_TIMEOUT && !has_failed_over {
+        if self.now.since(turn.since) < RESTART_TIMEOUT && !has_failed_over {
             turn.wait(format!("{}: {obstacle}", row.label(dbid)));
         } else {
             turn.fail(format!("{} was not restarted: {obstacle}", row.label(dbid)));

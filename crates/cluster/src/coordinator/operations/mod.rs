@@ -149,8 +149,7 @@ impl Coordinator {
         let operations = &mut self.operations;
         operations.attempts.retain(|id, _| state.running_operations().any(|row| row.id == *id));
         let has_work = !operations.commands.is_empty() || state.running_operations().count() > 0;
-        operations.next_check =
-            if has_work { Some(self.now.plus_span(CHECK_INTERVAL)) } else { None };
+        operations.next_check = if has_work { Some(self.now.plus(CHECK_INTERVAL)) } else { None };
 
         if has_work && !operations.is_current {
             let barrier = vec![Change::RecordReports { reports: Vec::new() }];
@@ -191,7 +190,7 @@ impl Coordinator {
         let since = attempt.since;
         let may_ask = attempt.ask_at <= now;
         if may_ask {
-            attempt.ask_at = now.plus_span(RETRY_PAUSE);
+            attempt.ask_at = now.plus(RETRY_PAUSE);
         }
 
         // A configuration must not contain an instance whose row was refused.
@@ -251,7 +250,7 @@ impl Coordinator {
             Step::AddShards(spec) => turn.changes = self.shard_additions(state, spec)?,
             Step::AwaitRows => turn.waits.extend(super::expansion::remaining(state)),
             Step::AwaitVotes => match self.pending_vote_change() {
-                Some(text) if self.now.span_since(turn.since) < VOTES_TIMEOUT => turn.wait(text),
+                Some(text) if self.now.since(turn.since) < VOTES_TIMEOUT => turn.wait(text),
                 Some(text) => turn.warn(format!("{text}; see `outrigger votes`")),
                 None => {}
             },
@@ -303,7 +302,7 @@ impl Coordinator {
         let Some((_, id)) = operations.batch.take_if(|(own, _)| *own == batch) else { return };
         if let Some(text) = failure.cloned() {
             if let Some(attempt) = id.and_then(|id| operations.attempts.get_mut(&id)) {
-                attempt.propose_at = self.now.plus_span(RETRY_PAUSE);
+                attempt.propose_at = self.now.plus(RETRY_PAUSE);
                 attempt.waits = vec![Wait { text, ..Wait::default() }];
             }
             return;

@@ -126,7 +126,7 @@ impl EventLoop {
         loop {
             // This check does not wait for an empty queue, because under load there is none.
             if self.now >= next_check {
-                next_check = self.now.plus_span(CHECK_INTERVAL);
+                next_check = self.now.plus(CHECK_INTERVAL);
                 let status = self.replica.status();
                 if let Some(reason) = status.failed {
                     return reason;
@@ -228,7 +228,7 @@ impl EventLoop {
             let config =
                 status.config.as_ref().filter(|config| config.primary != self.identity.instance)?;
             let address = |instance| config.replica(instance)?.addresses.first().cloned();
-            let age = |heard_at| status.taken_at.span_since(heard_at);
+            let age = |heard_at| status.taken_at.since(heard_at);
             return Some(ClusterReport::Standby {
                 coordinator: address(config.primary)?,
                 is_heard: status

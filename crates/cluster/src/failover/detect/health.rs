@@ -80,8 +80,8 @@ impl Health {
     /// Returns the same state with its times later by `span`.
     pub(super) const fn shifted(self, span: Duration) -> Self {
         match self {
-            Self::Suspect { since } => Self::Suspect { since: since.plus_span(span) },
-            Self::Dead { reason, since } => Self::Dead { reason, since: since.plus_span(span) },
+            Self::Suspect { since } => Self::Suspect { since: since.plus(span) },
+            Self::Dead { reason, since } => Self::Dead { reason, since: since.plus(span) },
             other => other,
         }
     }

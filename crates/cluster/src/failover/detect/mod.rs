@@ -107,19 +107,19 @@ impl Detector {
             let ping = monitor.next_ping(&self.options);
             monitor.next_change(now, &self.options).map_or(ping, |change| change.min(ping))
         });
-        deadlines.min().map(|due| due.plus_span(self.suspended))
+        deadlines.min().map(|due| due.plus(self.suspended))
     }
 
     /// Returns what is known of a watched instance.
     #[must_use]
     pub fn observation(&self, instance: InstanceId) -> Option<Observation> {
         let monitor = self.monitors.get(&instance)?;
-        let heard = monitor.last_heard.map(|heard| heard.plus_span(self.suspended));
+        let heard = monitor.last_heard.map(|heard| heard.plus(self.suspended));
         let stream_age = monitor.last_heartbeat.and_then(|heartbeat| heartbeat.stream_age_micros);
         Some(Observation {
             shard: monitor.shard,
             health: monitor.health.shifted(self.suspended),
-            health_since: monitor.health_since.plus_span(self.suspended),
+            health_since: monitor.health_since.plus(self.suspended),
             last_heard: heard,
             primary_last_heard: heard
                 .zip(stream_age)
@@ -137,7 +137,7 @@ impl Detector {
     #[must_use]
     pub fn idle_for(&self, instance: InstanceId, from: Micros) -> Duration {
         let idle = self.monitors.get(&instance).and_then(InstanceMonitor::idle_span);
-        idle.map_or(Duration::ZERO, |(since, until)| until.span_since(since.max(from)))
+        idle.map_or(Duration::ZERO, |(since, until)| until.since(since.max(from)))
     }
 
     /// Returns whether an instance has answered a request that was sent after `time`, which is a
@@ -170,7 +170,7 @@ impl Detector {
     /// larger tolerance, two late rounds would add up to the silence that makes an instance
     /// suspect, and no mirror would stay up long enough to be promoted.
     fn detect_own_stall(&mut self) {
-        let delay = self.next_due.map_or(Duration::ZERO, |due| self.now.span_since(due));
+        let delay = self.next_due.map_or(Duration::ZERO, |due| self.now.since(due));
         if delay > self.options.interval() / 5 {
             self.suspended = self.suspended.saturating_add(delay);
             self.counters.own_stalls = self.counters.own_stalls.saturating_add(1);

@@ -124,7 +124,7 @@ impl InstanceMonitor {
         self.last_counter = counter;
         self.last_ping = Some(now);
 
-        let is_old = |(_, sent_at): &(u64, Micros)| now.span_since(*sent_at) >= options.timeout();
+        let is_old = |(_, sent_at): &(u64, Micros)| now.since(*sent_at) >= options.timeout();
         while self.outstanding.len() >= MAX_OUTSTANDING
             || self.outstanding.front().is_some_and(is_old)
         {
@@ -230,7 +230,7 @@ impl InstanceMonitor {
 
         let reported = (heartbeat.incarnation, heartbeat.liveness_counter);
         let is_continued = |span: StuckSpan| {
-            span.reported == reported && asked_at.span_since(span.until) < options.stuck() / 2
+            span.reported == reported && asked_at.since(span.until) < options.stuck() / 2
         };
         let since = match self.stuck {
             Some(span) if is_continued(span) => span.since,
@@ -299,7 +299,7 @@ impl InstanceMonitor {
 
         let refused = if self.is_refused(options) { self.refused } else { None };
         let Some(last_heard) = self.last_heard else {
-            if now.span_since(self.watched_since) < options.first_heartbeat() {
+            if now.since(self.watched_since) < options.first_heartbeat() {
                 return Health::Suspect { since: self.watched_since };
             }
             return match refused {
@@ -312,7 +312,7 @@ impl InstanceMonitor {
             return dead(FailureReason::Refused, since);
         }
 
-        let silence = now.span_since(last_heard);
+        let silence = now.since(last_heard);
         if silence >= options.timeout() {
             return dead(FailureReason::Silent, last_heard);
         }
@@ -328,7 +328,7 @@ impl InstanceMonitor {
         match self.recovery {
             Some(RecoveryProgress { best, moved }) => {
                 let at = self.last_heartbeat.and_then(|heartbeat| heartbeat.recovering_at).or(best);
-                let advancing = now.span_since(moved) < options.stall() / 2;
+                let advancing = now.since(moved) < options.stall() / 2;
                 Health::Recovering { at, advancing }
             }
             None => Health::Up,
@@ -356,13 +356,13 @@ impl InstanceMonitor {
         }
 
         if let Some(span) = self.stuck
-            && span.until.span_since(span.since) >= options.stuck()
+            && span.until.since(span.since) >= options.stuck()
         {
             return dead(FailureReason::Stuck, span.since);
         }
 
         if let Some(recovery) = self.recovery
-            && now.span_since(recovery.moved) >= options.stall()
+            && now.since(recovery.moved) >= options.stall()
         {
             return dead(FailureReason::Stalled, recovery.moved);
         }
@@ -376,19 +376,17 @@ impl InstanceMonitor {
 
     /// Returns when the next heartbeat request is due.
     pub(super) fn next_ping(&self, options: &DetectOptions) -> Micros {
-        self.last_ping.map_or(self.watched_since, |pinged| pinged.plus_span(options.interval()))
+        self.last_ping.map_or(self.watched_since, |pinged| pinged.plus(options.interval()))
     }
 
     /// Returns when the health may change without an event.
     pub(super) fn next_change(&self, now: Micros, options: &DetectOptions) -> Option<Micros> {
         // Health changes when half of a time limit has passed, and again when all of it has.
         let next_threshold = |since: Micros, limit: Duration| {
-            [since.plus_span(limit / 2), since.plus_span(limit)]
-                .into_iter()
-                .find(|time| *time > now)
+            [since.plus(limit / 2), since.plus(limit)].into_iter().find(|time| *time > now)
         };
 
-        let first_heartbeat_due = self.watched_since.plus_span(options.first_heartbeat());
+        let first_heartbeat_due = self.watched_since.plus(options.first_heartbeat());
         let silent = match self.last_heard {
             Some(last_heard) => next_threshold(last_heard, options.timeout()),
             None if first_heartbeat_due > now => Some(first_heartbeat_due),

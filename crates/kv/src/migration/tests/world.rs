@@ -253,7 +253,7 @@ impl World {
     }
 
     pub(crate) fn pass(&mut self, span: Duration) {
-        self.now = self.now.plus_span(span);
+        self.now = self.now.plus(span);
     }
 
     pub(crate) fn migration_deadline(&self) -> Option<Micros> {
@@ -304,7 +304,7 @@ impl World {
             return;
         }
 
-        self.now = self.now.plus_span(Duration::from_secs(1));
+        self.now = self.now.plus(Duration::from_secs(1));
         match zombie.mover.next_action(self.now, &zombie.map, |_| true) {
             None => {}
             Some(MigrationAction::Send(shard, ask)) => {

@@ -80,7 +80,7 @@ impl Peers {
 
         peer.failed_attempts = peer.failed_attempts.saturating_add(1);
         peer.connection =
-            PeerConnection::Down(now.plus_span(redial_delay(peer.failed_attempts, jitter)));
+            PeerConnection::Down(now.plus(redial_delay(peer.failed_attempts, jitter)));
 
         // S4: a join that was not requested yet is abandoned. After the request, commits keep
         // waiting for the replica.
@@ -108,7 +108,7 @@ impl Peers {
         }
 
         let stalled_at = if peer.is_streaming() { connection.last_progress } else { peer.lost_at };
-        if !now.has_elapsed(stalled_at, options.replica_grace) {
+        if now.since(stalled_at) < options.replica_grace {
             return None;
         }
         Some(connection.link)
@@ -163,14 +163,14 @@ impl Peers {
 
             if !is_behind || connection.stage() != SenderStage::Streaming {
                 connection.last_progress = now;
-            } else if now.has_elapsed(connection.last_progress, options.replica_stall_timeout) {
+            } else if now.since(connection.last_progress) >= options.replica_stall_timeout {
                 // The replica is alive but takes nothing, for example because its disk hangs.
                 // Commits wait for it.
                 stalled.push((connection.link, "the replica acknowledges nothing new"));
                 continue;
             }
 
-            if now.has_elapsed(connection.sender.last_received_at(), options.silence_timeout) {
+            if now.since(connection.sender.last_received_at()) >= options.silence_timeout {
                 lost.push((connection.link, "the replica does not answer"));
             } else if !connection.is_start_sent
                 && let Some(mine) = own_history
@@ -221,8 +221,7 @@ impl Peers {
         has_stepped_down: bool,
     ) -> Option<Micros> {
         let change = if has_stepped_down { None } else { self.change.as_ref() };
-        let retry =
-            change.map(|change| change.requested_at.plus_span(options.config_retry_interval));
+        let retry = change.map(|change| change.requested_at.plus(options.config_retry_interval));
 
         let peer_deadlines = self.by_instance.iter().flat_map(|(instance, peer)| {
             let may_dial = || config.is_some_and(|config| may_connect(config, *instance));
@@ -235,7 +234,7 @@ impl Peers {
             let blocks_commits =
                 config.is_some_and(|config| config.is_in_sync(*instance)) || peer.is_joining();
             let grace_end = if blocks_commits && peer.connection().is_none() && change.is_none() {
-                Some(peer.lost_at.plus_span(options.replica_grace).max(peer.grace_until))
+                Some(peer.lost_at.plus(options.replica_grace).max(peer.grace_until))
             } else {
                 None
             };
@@ -253,13 +252,11 @@ impl Peers {
 impl ConnectedPeer {
     /// Returns when this connection counts as silent, or a message is due on it.
     fn deadline(&self, now: Micros, options: &CoreOptions) -> Option<Micros> {
-        let silent_at = self.sender.last_received_at().plus_span(options.silence_timeout);
-        let keepalive_at = self.last_sent_at().plus_span(options.keepalive_interval);
+        let silent_at = self.sender.last_received_at().plus(options.silence_timeout);
+        let keepalive_at = self.last_sent_at().plus(options.keepalive_interval);
         let keepalive = if keepalive_at > now { Some(keepalive_at) } else { None };
-        let commit_notice = self
-            .sender
-            .commit_due_since()
-            .map(|since| since.plus_span(options.commit_notice_delay));
+        let commit_notice =
+            self.sender.commit_due_since().map(|since| since.plus(options.commit_notice_delay));
         let path = self.path_deadline(now, options);
 
         [Some(silent_at), keepalive, commit_notice, path].into_iter().flatten().min()

@@ -32,13 +32,13 @@ impl Lag {
     /// Takes note of what is `durable` at the mirror, and of what could commit without it.
     pub(super) fn observe(&mut self, now: Micros, durable: Lsn, committable: Lsn, limit: Duration) {
         if self.awaited.take_if(|awaited| durable >= *awaited).is_some() {
-            let debt = self.debt.saturating_add(now.span_since(self.since));
+            let debt = self.debt.saturating_add(now.since(self.since));
             self.debt = debt.saturating_sub(forgiven_part(limit)).min(limit);
             self.since = now;
         }
 
         if self.awaited.is_none() && durable < committable {
-            self.debt = self.debt.saturating_sub(forgiven_part(now.span_since(self.since)));
+            self.debt = self.debt.saturating_sub(forgiven_part(now.since(self.since)));
             self.awaited = Some(committable);
             self.since = now;
         }
@@ -46,7 +46,7 @@ impl Lag {
 
     /// Returns when the mirror exceeds the limit, unless it catches up before.
     pub(super) fn overdue_at(&self, limit: Duration) -> Option<Micros> {
-        self.awaited.map(|_| self.since.plus_span(limit.saturating_sub(self.debt)))
+        self.awaited.map(|_| self.since.plus(limit.saturating_sub(self.debt)))
     }
 
     /// Forgets the delays of a mirror for which commits no longer wait.
@@ -57,11 +57,11 @@ impl Lag {
 
     /// Keeps the mirror out for twice as long as the last time.
     pub(super) fn defer_rejoin(&mut self, now: Micros) {
-        if now.span_since(self.rejoin_at) >= FORGET_AFTER {
+        if now.since(self.rejoin_at) >= FORGET_AFTER {
             self.recent_removals = 0;
         }
 
-        self.rejoin_at = now.plus_span(REJOIN_BACKOFF.delay(self.recent_removals));
+        self.rejoin_at = now.plus(REJOIN_BACKOFF.delay(self.recent_removals));
         self.recent_removals = self.recent_removals.saturating_add(1);
     }
 
@@ -92,7 +92,7 @@ mod tests {
         (1..10_000).find(|commit| {
             let now = Micros::from_elapsed(late * u32::try_from(*commit).unwrap());
             lag.observe(now, Lsn(commit - 1), Lsn(*commit), LIMIT);
-            lag.overdue_at(LIMIT).is_some_and(|at| at <= now.plus_span(late))
+            lag.overdue_at(LIMIT).is_some_and(|at| at <= now.plus(late))
         })
     }
 
@@ -110,9 +110,9 @@ mod tests {
         let mut times_in_sync = [Duration::ZERO; 8];
         times_in_sync[7] = FORGET_AFTER;
         let delays = times_in_sync.map(|in_sync_for| {
-            let now = lag.rejoin_at.plus_span(in_sync_for);
+            let now = lag.rejoin_at.plus(in_sync_for);
             lag.defer_rejoin(now);
-            lag.rejoin_at.span_since(now).as_millis()
+            lag.rejoin_at.since(now).as_millis()
         });
         assert_eq!(delays, [250, 500, 1_000, 2_000, 4_000, 8_000, 8_000, 250]);
     }

@@ -267,7 +267,7 @@ impl Peers {
         if let Some(change) = &mut self.change {
             // The answer may be lost. Repeat the request, or replace it by a removal that overrides
             // it.
-            if !now.has_elapsed(change.requested_at, options.config_retry_interval) {
+            if now.since(change.requested_at) < options.config_retry_interval {
                 return;
             }
             if !lost.is_some_and(|instance| change.new.is_in_sync(instance)) {
@@ -556,7 +556,7 @@ impl Peer {
         if self.is_deposed && (self.was_silent || self.failed_attempts > 0) {
             return true;
         }
-        now >= self.grace_until && now.has_elapsed(self.lost_at, grace)
+        now >= self.grace_until && now.since(self.lost_at) >= grace
     }
 
     fn joined_event(&mut self, replica: InstanceId) -> Event {

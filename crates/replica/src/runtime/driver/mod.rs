@@ -448,7 +448,7 @@ impl Shared {
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let at = self.alarm.begin_sleep()?;
-        Some(at.span_since(self.now()))
+        Some(at.since(self.now()))
     }
 
     /// Counts a tick if the core was stepped since the last call, and returns whether it was.

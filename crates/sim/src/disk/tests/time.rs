@@ -89,7 +89,7 @@ fn random_run(seed: u64) -> SimDisk {
             }
         };
         disk.submit(OpId(op), io);
-        now = now.plus_span(rng.micros(0..300));
+        now = now.plus(rng.micros(0..300));
         disk.advance(now);
         disk.reap(None, &mut completions);
 

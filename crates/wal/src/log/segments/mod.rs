@@ -270,7 +270,7 @@ impl Segments {
             ChangeProgress::Complete(SegmentOp::Discard(_)) => {}
             ChangeProgress::NoSpace(segment_op, fault) => {
                 self.warn_once(&fault);
-                self.retry_change_at = Some(now.plus_span(RETRY_DELAY));
+                self.retry_change_at = Some(now.plus(RETRY_DELAY));
                 if let SegmentOp::Link { spare, .. } | SegmentOp::Discard(spare) = segment_op {
                     self.spares.insert(spare);
                 }
@@ -323,7 +323,7 @@ impl Segments {
             }
             PreallocationProgress::Removed => {
                 self.preallocation = None;
-                self.retry_preallocation_at = Some(now.plus_span(RETRY_DELAY));
+                self.retry_preallocation_at = Some(now.plus(RETRY_DELAY));
             }
         }
 

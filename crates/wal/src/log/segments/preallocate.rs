@@ -108,7 +108,7 @@ impl Preallocation {
 
         if self.last_end != end {
             self.last_end = end;
-            self.quiet_at = now.plus_span(QUIET_TIME);
+            self.quiet_at = now.plus(QUIET_TIME);
         }
 
         let file = FileId::Prepared(self.number);
@@ -126,7 +126,7 @@ impl Preallocation {
                 let len = due.min(self.left_bytes()).min(SYNC_BYTES - at % SYNC_BYTES);
                 self.filled_bytes = at.saturating_add(len);
                 self.last_write_end = end;
-                self.quiet_at = now.plus_span(QUIET_TIME);
+                self.quiet_at = now.plus(QUIET_TIME);
                 DiskOp::Zero { file, at, len }
             }
             (Step::Create | Step::Zero, _) => return,

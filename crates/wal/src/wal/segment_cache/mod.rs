@@ -265,7 +265,7 @@ impl MappedSegment {
 
     fn expire_checks(&self, now: Micros) {
         let since = Micros(self.checked_since.load(Ordering::Acquire));
-        if now.span_since(since) > CHECK_VALIDITY {
+        if now.since(since) > CHECK_VALIDITY {
             for bits in &self.checked {
                 bits.store(0, Ordering::Relaxed);
             }
