@@ -20,9 +20,8 @@ use crate::buffer_pool::BufferPool;
 use crate::disk::DiskError;
 use crate::error::Error;
 use crate::format::{
-    BlockBuilder, EpochBegin, HEADER_BYTES, OpenMark, RecordFlag, record_frame_bytes,
+    BlockBuilder, Compress, EpochBegin, HEADER_BYTES, OpenMark, RecordFlag, record_frame_bytes,
 };
-use crate::log::Compress;
 use crate::lsn::{Lsn, PAGE_BYTES};
 
 /// LSN range of an appended record or batch.

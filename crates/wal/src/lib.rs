@@ -56,8 +56,9 @@ pub use append::{AppendEpoch, Appender, DurableRange, LsnRange};
 pub use buffer_pool::BufferPool;
 pub use create::{CreateOptions, create};
 pub use error::Error;
+pub use format::compress::Compress;
 pub use index::BlockIndex;
-pub use log::{Compress, Fetch, Log, LogOptions};
+pub use log::{Fetch, Log, LogOptions};
 pub use lsn::{
     ClusterId, Epoch, InstanceId, InvalidLsn, LogId, Lsn, Micros, PAGE_BYTES, RunningHash, ShardId,
 };

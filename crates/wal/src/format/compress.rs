@@ -19,6 +19,18 @@ use super::header::{COMPRESSION_ZSTD, HEADER_BYTES, Kind};
 use crate::buffer_pool::BufferPool;
 use crate::lsn::PAGE;
 
+/// Mode of compression for blocks of records, before they are written and sent to the replicas.
+/// Readers need no setting, because each block says how it is stored.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Compress {
+    /// Never compress.
+    #[default]
+    Off,
+    /// Compress every block of more than 8 KiB that becomes at least a page shorter. Use this for a
+    /// slow disk or link, or to store more log on the same disk.
+    On,
+}
+
 /// Supported compression levels: those of zstd, without the ones that are slower than any disk.
 pub const COMPRESS_LEVELS: RangeInclusive<i32> = 1..=9;
 

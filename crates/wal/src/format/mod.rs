@@ -33,7 +33,7 @@
 mod block;
 mod builder;
 mod clean;
-mod compress;
+pub(crate) mod compress;
 mod control;
 mod error;
 mod header;
@@ -45,6 +45,7 @@ mod tests;
 pub use block::Block;
 pub use builder::{BlockBuilder, Seal};
 pub use clean::{CLEAN_MARK_BYTES, CleanMark, CleanMarkError};
+pub(crate) use compress::Compress;
 pub use compress::{COMPRESS_LEVELS, CompressingSealer};
 pub use control::{EpochBegin, EpochEntry, MAX_EPOCH_ENTRIES, OpenMark, SegmentHead};
 pub use error::BlockError;

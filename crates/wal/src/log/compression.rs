@@ -1,22 +1,10 @@
 //! The choice of the blocks that are compressed. [`CompressingSealer`] compresses them.
 
-use crate::format::{Block, BlockBuilder, CompressingSealer, Seal};
+use crate::format::{Block, BlockBuilder, Compress, CompressingSealer, Seal};
 
 /// Blocks up to this length are never compressed: they save at most a page, and a commit waits for
 /// them.
 const SMALL_BLOCK_BYTES: u32 = 8 << 10;
-
-/// Mode of compression for blocks of records, before they are written and sent to the replicas.
-/// Readers need no setting, because each block says how it is stored.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum Compress {
-    /// Never compress.
-    #[default]
-    Off,
-    /// Compress every block of more than 8 KiB that becomes at least a page shorter. Use this for a
-    /// slow disk or link, or to store more log on the same disk.
-    On,
-}
 
 /// Seals Data blocks in the configured mode.
 #[derive(Debug)]

@@ -268,7 +268,8 @@ mod tests {
     use super::*;
     use crate::disk::Disk;
     use crate::disk::memory::MemoryDisk;
-    use crate::log::{Compress, LogOptions};
+    use crate::format::Compress;
+    use crate::log::LogOptions;
     use crate::lsn::{Epoch, InstanceId, LogId, Lsn, ShardId};
     use crate::recover::{RecoverOptions, recover};
     use crate::{CreateOptions, create};
