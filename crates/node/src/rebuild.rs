@@ -400,10 +400,9 @@ async fn source_deposed(connection: &RpcConnection) -> RpcError {
         tokio::time::sleep(ROLE_CHECK_INTERVAL).await;
 
         match connection.call(&TransferRequest::Summary).await {
-            Ok(TransferResponse::Summary(summary)) if !summary.is_primary => {
-                return RpcError("the source is no longer the primary".to_owned());
-            }
-            Ok(_) => {}
+            Ok(TransferResponse::Summary(summary)) if summary.is_primary => {}
+            // A source that is closing refuses the request, and counts as deposed too.
+            Ok(_) => return RpcError("the source is no longer the primary".to_owned()),
             Err(error) => return error,
         }
     }

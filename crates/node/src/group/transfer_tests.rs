@@ -68,8 +68,8 @@ struct Hang {
     has_begun: Notify,
 }
 
-static HANGS: [Hang; 2] =
-    [const { Hang { release: Mutex::new(None), has_begun: Notify::const_new() } }; 2];
+static HANGS: [Hang; 3] =
+    [const { Hang { release: Mutex::new(None), has_begun: Notify::const_new() } }; 3];
 
 impl<const TEST: usize> HangsOnce<TEST> {
     /// Makes the next copy hang for as long as the returned value exists.
@@ -123,6 +123,23 @@ async fn a_node_whose_source_hangs_fetches_the_state_from_the_next_primary() {
     wait_until_all_are_in_sync(&third).await;
 }
 
+/// Returns the options for a new replica of the first node, which fails as soon as it doubts that.
+fn impatient_rebuild<S: StateMachine>(group: &Group) -> RebuildOptions {
+    let source_identity = Replica::read_identity(&group.dir.path().join("0")).unwrap();
+    RebuildOptions {
+        from: vec![group.peers[0].clone()],
+        mode: None,
+        bytes_per_second: None,
+        repair: false,
+        identity: Some(Identity { instance: InstanceId(77), ..source_identity }),
+        keep_old: false,
+        keep_until_in_sync: false,
+        source_timeout: Duration::ZERO,
+        on_progress: Arc::new(|_| ()),
+        open_store: store_opener::<S>(&Arc::default()),
+    }
+}
+
 /// Clusters, standbys and the command line rebuild through the same function.
 #[tokio::test]
 async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
@@ -135,20 +152,7 @@ async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
     wait_until_all_are_in_sync(&second).await;
     wait_until_all_are_in_sync(&third).await;
 
-    let source_identity = Replica::read_identity(&group.dir.path().join("0")).unwrap();
-    let options = RebuildOptions {
-        from: vec![group.peers[0].clone()],
-        mode: None,
-        bytes_per_second: None,
-        repair: false,
-        identity: Some(Identity { instance: InstanceId(77), ..source_identity }),
-        keep_old: false,
-        keep_until_in_sync: false,
-        // The rebuild fails as soon as it doubts its source.
-        source_timeout: Duration::ZERO,
-        on_progress: Arc::new(|_| ()),
-        open_store: store_opener::<State>(&Arc::default()),
-    };
+    let options = impatient_rebuild::<State>(&group);
     let dir = tempfile::tempdir().unwrap();
 
     let _hang = State::hang_next_copy();
@@ -165,6 +169,34 @@ async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
     second.switch_over(&group.peers[1]).await.unwrap();
 
     let outcome = timeout(TIME_LIMIT, rebuilding).await.expect("the rebuild gives up");
+    let message = outcome.unwrap_err().to_string();
+    assert!(message.contains("no longer the primary"), "{message}");
+}
+
+/// The source cannot finish closing while its copy hangs, so its connection stays open.
+#[tokio::test]
+async fn a_rebuild_does_not_wait_for_a_silent_source_that_is_closing() {
+    type State = HangsOnce<2>;
+
+    let group = Group::new(1);
+    let config = founding_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
+    let source = Node::<State>::open(config).await.unwrap();
+    source.write(()).await.unwrap();
+
+    let options = impatient_rebuild::<State>(&group);
+    let dir = tempfile::tempdir().unwrap();
+    let hang = State::hang_next_copy();
+    let rebuilding = async {
+        let outcome = timeout(TIME_LIMIT, rebuild(dir.path(), None, &options)).await;
+        drop(hang);
+        outcome.expect("the rebuild gives up")
+    };
+    let closing = async {
+        State::wait_until_copy_hangs().await;
+        source.shutdown().await.unwrap();
+    };
+    let (outcome, ()) = tokio::join!(rebuilding, closing);
+
     let message = outcome.unwrap_err().to_string();
     assert!(message.contains("no longer the primary"), "{message}");
 }
