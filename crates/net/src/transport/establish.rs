@@ -61,10 +61,11 @@ async fn handshake_tls<W: ConnectionObserver>(
     use super::admission::PeerClass;
     use super::connection::timed_out;
 
-    let deadline = match side {
+    let limit = match side {
         Side::Accepted => settings.handshake_timeout,
         Side::Dialled => settings.connect_timeout,
     };
+    let time_left = limit.saturating_sub(shared.created_at.elapsed());
     let handshake = async {
         match side {
             Side::Accepted => tls.accept(stream).await,
@@ -72,8 +73,8 @@ async fn handshake_tls<W: ConnectionObserver>(
         }
     };
     let (stream, identity) = tokio::select! {
-        secured = tokio::time::timeout_at(shared.created_at + deadline, handshake) => {
-            secured.map_err(|_| timed_out("the TLS handshake", deadline))??
+        secured = tokio::time::timeout(time_left, handshake) => {
+            secured.map_err(|_| timed_out("the TLS handshake", limit))??
         }
         () = shared.evicted.notified() => return Err(Error::Evicted),
     };
