@@ -71,7 +71,7 @@ fn every_test_named_on_the_page_exists() {
         .iter()
         .filter(|path| !root().join(path).is_file() && !crates.join(path).is_file())
         .collect();
-    assert!(paths.len() > 5, "{lost:?}");
+    assert!(paths.len() > 5, "{paths:?}");
     assert!(lost.is_empty(), "{lost:?}");
 }
 

@@ -1,7 +1,7 @@
 //! Tests of the configuration register: which changes are recorded, which are refused and why, and
 //! what is recorded with them.
 
-use outrigger_net::{AcceptedDataLoss, ConfigVersion, Copies, MinInSync, ShardConfig};
+use outrigger_net::{AcceptedDataLoss, ConfigVersion, Copies, MinInSync, ReplicaKind, ShardConfig};
 use outrigger_replica::{Conflict, DurableReport, Initiator, Register, ReportError, Rules};
 use outrigger_wal::{DurableMark, Epoch, Lsn};
 use proptest::prelude::*;
@@ -43,7 +43,7 @@ fn the_primary_shrinks_and_grows_the_in_sync_set_within_its_epoch() {
 }
 
 #[test]
-fn a_primary_can_neither_shrink_the_set_below_its_floor_nor_lower_the_floor() {
+fn a_primary_can_neither_shrink_the_set_below_its_minimum_nor_lower_the_minimum() {
     let config = ShardConfig { min_in_sync: MinInSync::new(Copies::Majority), ..pair() };
     let mut register = Register::default();
     register.create(config.clone()).unwrap();
@@ -55,6 +55,13 @@ fn a_primary_can_neither_shrink_the_set_below_its_floor_nor_lower_the_floor() {
     assert_eq!(refusal(|new| new.replicas[1].in_sync = false), too_few);
     assert_eq!(refusal(|new| new.min_in_sync = MinInSync::ONE), Conflict::MinInSyncChanged);
     assert_eq!(refusal(|new| new.min_in_sync.is_waived = true), Conflict::MinInSyncChanged);
+
+    let demoted = Conflict::KindChanged {
+        instance: B,
+        from: ReplicaKind::Full,
+        to: ReplicaKind::ReadReplica,
+    };
+    assert_eq!(refusal(|new| new.replicas[1].kind = ReplicaKind::ReadReplica), demoted);
 }
 
 #[test]

@@ -12,7 +12,7 @@ fn lose_host(cluster: &mut Hosts) {
 
 #[test]
 #[ignore = "slow"]
-fn writes_wait_for_a_lost_replica_until_it_is_recovered_or_the_floor_is_lowered() {
+fn writes_wait_for_a_lost_replica_until_it_is_recovered_or_min_in_sync_is_lowered() {
     let mut cluster = Hosts::cluster(2, 2, "min_in_sync = 2\nfts_probe_timeout = \"10s\"");
     cluster.expect_refusal("stop -a --host sdw2", "lower `min_in_sync`");
     cluster.ask("restart -a --content 0").ok();

@@ -25,7 +25,7 @@ fn commits_within(shard: &mut ShardSim, primary: usize, limit: Duration) -> bool
 }
 
 /// Returns a shard in which node 2 is down, and lacks a commit.
-fn at_the_floor(seed: u64) -> ShardSim {
+fn at_min_in_sync(seed: u64) -> ShardSim {
     let mut shard = three_replicas(seed);
     shard.kill(2);
     assert!(
@@ -38,7 +38,7 @@ fn at_the_floor(seed: u64) -> ShardSim {
 #[test]
 fn the_last_mirror_stays_in_sync_and_can_take_over_with_every_commit() {
     for seed in 0..10 {
-        let mut shard = at_the_floor(seed);
+        let mut shard = at_min_in_sync(seed);
         shard.kill(1);
         assert!(!commits_within(&mut shard, 0, Duration::from_secs(5)));
         assert!(shard.is_in_sync(1));
@@ -55,7 +55,7 @@ fn the_last_mirror_stays_in_sync_and_can_take_over_with_every_commit() {
 #[test]
 fn a_restarted_primary_goes_on_without_a_silent_mirror_and_waits_for_another_one() {
     for seed in 0..10 {
-        let mut shard = at_the_floor(seed);
+        let mut shard = at_min_in_sync(seed);
         shard.kill(1);
         shard.kill(0);
         shard.restart(0);
@@ -107,7 +107,7 @@ fn a_hung_primary_steps_down_only_if_a_mirror_does_better() {
     };
     assert!(steps_down(three_replicas(1), &[0]));
     assert!(!steps_down(three_replicas(1), &[0, 1, 2]));
-    assert!(steps_down(at_the_floor(1), &[0]));
+    assert!(steps_down(at_min_in_sync(1), &[0]));
 }
 
 #[test]
@@ -135,9 +135,9 @@ fn a_restarted_primary_whose_disk_fails_steps_down_before_it_has_heard_its_mirro
 /// If it followed while it is in sync, its first report would replace its durable floor, and it
 /// could be promoted before it has the commits back.
 #[test]
-fn a_rolled_back_replica_that_the_floor_holds_leaves_before_it_follows_a_promoted_mirror() {
+fn a_rolled_back_replica_that_min_in_sync_holds_leaves_before_it_follows_a_promoted_mirror() {
     for seed in 0..5 {
-        let mut shard = at_the_floor(seed);
+        let mut shard = at_min_in_sync(seed);
         shard.snapshot_disk(0);
         append_records(&mut shard, 0, 5);
         shard.run_for(Duration::from_secs(3));

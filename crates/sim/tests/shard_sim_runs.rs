@@ -73,7 +73,7 @@ fn an_accepted_loss_removes_only_what_was_announced() {
 /// After an accepted loss, one mirror is rolled back to before the loss and rejoins, which puts the
 /// floor back in force. The other holds lost commits, so it cannot stand in if the first one dies.
 #[test]
-fn a_replica_that_needs_a_rebuild_is_not_expected_to_fill_the_floor() {
+fn a_replica_that_needs_a_rebuild_is_not_expected_to_count_towards_min_in_sync() {
     for seed in [528, 1565] {
         let outcome = Runner::new(Suite::Shard).run_seed(seed);
         let has_both = outcome.stats.losses > 0 && outcome.stats.rollbacks > 0;
@@ -100,7 +100,7 @@ fn committing_without_a_replica_before_its_removal_is_recorded_is_detected() {
 }
 
 #[test]
-fn committing_below_the_floor_of_the_in_sync_set_is_detected() {
+fn committing_below_min_in_sync_is_detected() {
     assert_detected(Suite::Group, Rule::S2MinInSync, 10);
 }
 

@@ -120,7 +120,7 @@ async fn a_forced_primary_commits_alone_only_until_another_replica_is_in_sync() 
 }
 
 #[tokio::test]
-async fn forcing_waives_a_floor_that_a_majority_cannot_reach() {
+async fn forcing_waives_a_minimum_that_a_majority_cannot_reach() {
     let group = Group::new(3);
     let config = |at| config(&group, 3, at).with_min_in_sync(3);
     let [first, _second, third] = found::<Counters>(config).await;
@@ -130,7 +130,7 @@ async fn forcing_waives_a_floor_that_a_majority_cannot_reach() {
 }
 
 #[tokio::test]
-async fn an_emptied_replica_is_replaced_although_the_floor_keeps_it_in_sync() {
+async fn an_emptied_replica_is_replaced_although_min_in_sync_keeps_it_in_sync() {
     let group = Group::new(3);
     let config = |at| config(&group, 3, at).with_min_in_sync(3);
     let [first, _second, third] = found::<Counters>(config).await;
@@ -212,7 +212,7 @@ async fn wait_until_idle(primary: &Node<Hanging>) {
 }
 
 #[tokio::test]
-async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_the_floor() {
+async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_min_in_sync() {
     let group = Group::new(3);
     let config = |at| config(&group, 3, at).with_max_apply_lag_bytes(64 << 10);
     let [first, second, third] = found::<Hanging>(config).await;

@@ -104,7 +104,7 @@ pub const MODEL_PLANS: [ModelPlan; 11] = [
 ];
 
 const AT_MIN_IN_SYNC: ModelPlan = ModelPlan {
-    name: "three replicas: two crashes and a failover at the floor",
+    name: "three replicas: two crashes and a failover at min_in_sync",
     start: StartState::AtMinInSync,
     bounds: Bounds { versions: 7, crashes: 2, failovers: 1, ..NO_FAULTS },
     steps: 600_000,

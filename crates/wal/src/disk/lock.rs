@@ -175,7 +175,7 @@ mod tests {
     }
 
     /// A child process holds a duplicate of the lock's descriptor until `exec`, and with it the
-    /// lock. If unlocking fails, the lock ends with the last duplicate.
+    /// lock.
     #[test]
     fn child_processes_being_spawned_do_not_hold_the_lock() {
         let dir = tempfile::tempdir().unwrap();
