@@ -6,9 +6,9 @@
 pub use outrigger_net::TcpOptions;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
-    ApplyContext, ChangeFeed, Error, ErrorKind, MemberKind, MemberStatus, Node, NodeConfig,
-    NodeRole, NodeStatus, OnDisk, OnDiskStateMachine, PrimaryGuard, ReplicatedState, StateMachine,
-    WriteError,
+    ApplyContext, ChangeFeed, Divergence, Error, ErrorKind, Failure, MemberKind, MemberStatus,
+    Node, NodeConfig, NodeRole, NodeStatus, OnDisk, OnDiskStateMachine, PrimaryGuard,
+    ReplicatedState, Staleness, StateMachine, Waiting, WaitingFor, WriteError,
 };
 pub use outrigger_replica::{AtLimit, InvalidToken, ReadLevel, ReadToken, SyncLevel};
 pub use outrigger_wal::{ClusterId, Compress};

@@ -449,5 +449,5 @@ pub(crate) fn run_node(options: &NodeOptions) -> Result<Verdict, Error> {
     if let Ok(address) = address.parse() {
         announce(address)?;
     }
-    Err(Error::from(build_runtime()?.block_on(node.failed())))
+    Err(Error::from(build_runtime()?.block_on(node.failed()).to_string()))
 }

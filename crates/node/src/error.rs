@@ -29,6 +29,13 @@ impl Display for Error {
 
 impl std::error::Error for Error {}
 
+/// With serde an error is its message.
+impl serde::Serialize for Error {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
 /// The class of an [`Error`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
@@ -57,6 +64,8 @@ pub enum ErrorKind {
     NotPrimary,
     /// The node has not caught up with its group since it started, so it serves no reads yet.
     CatchingUp,
+    /// The node is cut off or lags, so its change feed cannot tell whether there are new commands.
+    Stale,
     /// The commands that a change feed needs next are no longer on this node.
     NotRetained,
     /// The time is over. What has begun may still finish.

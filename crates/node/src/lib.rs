@@ -12,7 +12,11 @@ mod error;
 mod group;
 mod host;
 mod identity;
+// Public only for the simulator.
+#[doc(hidden)]
+pub mod node_core;
 mod ownership;
+mod primary_silence;
 mod process;
 mod rebuild;
 mod release;
@@ -31,20 +35,19 @@ pub use error::{Error, ErrorKind};
 pub use group::Restore;
 #[cfg(feature = "admin")]
 pub use group::admin::{GroupState, NodeReport};
-pub use group::{
-    ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, NodeRole, NodeStatus, PrimaryGuard,
-    WriteError,
-};
+pub use group::{ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, PrimaryGuard, WriteError};
 pub use host::{HANG_LIMIT, LockedReplica, ProbeAge, ReplicaHost, ReplicaParts, Unhealthy};
 #[cfg(feature = "tls")]
 pub use identity::dev_ca::{CertificateAuthority, Subject};
 pub use identity::{Certificates, ProcessKind, check_exposure};
 #[cfg(feature = "tls")]
 pub use identity::{EXPIRY_WARNING, Expiry, credentials};
+pub use node_core::{Divergence, Failure, NodeRole, NodeStatus, Staleness, Waiting, WaitingFor};
 pub use ownership::{
     OWNER_MARKER, Removal, check_available, directory_entries, directory_owner, is_without_data,
     remove_owned, write_owner_marker,
 };
+pub use primary_silence::PrimarySilence;
 pub use process::{build_runtime, replica_error, spawn_thread};
 pub use rebuild::{
     OnProgress, OpenStore, RebuildOptions, RebuildProgress, claim_directory, rebuild,
@@ -57,5 +60,5 @@ pub use state_machine::{
     ApplyContext, Comparison, MachineStore, OnDisk, OnDiskStateMachine, OnDiskStore, Pairs,
     ReplicatedState, Replies, StateMachine, copy_through_snapshot, write_locally,
 };
-pub use voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterConnection, VoterEvent};
+pub use voter_client::{VoterClient, VoterConnection, VoterEvent};
 pub use voter_host::{VoterHost, vote_slots};

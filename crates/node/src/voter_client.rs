@@ -1,4 +1,5 @@
-//! The voters as the configuration store of this process's replica (S8).
+//! The voters as the configuration store of a coordinator's replica (S8), and the connection to a
+//! voter, which the nodes of a group use too.
 //!
 //! One task steps the quorum client of the Paxos register in `outrigger_replica::voters`.
 //! Each voter in another process is asked over a connection of its own, at the first address that
@@ -16,15 +17,13 @@ use outrigger_replica::voters::{
     VoterId, VoterList, VoterReply, VoterRequest,
 };
 use outrigger_replica::{
-    ConfigSink, ConfigStore, Denial, DurableReport, Identity, Initiator, Rules, Status,
+    ConfigSink, ConfigStore, Denial, DurableReport, Identity, Initiator, Rules,
 };
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-
-use crate::voter_host::VoterHost;
 
 /// Time limit of one answer from a voter, including the connection.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -39,40 +38,6 @@ pub enum VoterEvent {
     Deposed(String),
     /// No configuration contains this process's replica; the text says what to do.
     NotAReplica(String),
-    /// This process's replica lacks commits that the voters know of, so it does not take over.
-    RolledBack(String),
-}
-
-/// Measures how long a replica has not heard its primary.
-#[derive(Debug, Default)]
-pub struct PrimarySilence {
-    /// Whether a primary has streamed to the replica since the process started.
-    had_primary: bool,
-}
-
-impl PrimarySilence {
-    /// Returns the silence in milliseconds; `None` if the replica `own` has no other primary.
-    pub fn measure(&mut self, status: &Status, own: InstanceId) -> Option<u32> {
-        let micros = match status.primary_heard_at {
-            Some(heard) => {
-                self.had_primary = true;
-                status.taken_at.0.saturating_sub(heard.0)
-            }
-            // The connection has closed, as it does when the process of the primary exits.
-            None if self.had_primary => u64::MAX,
-            None => status.taken_at.0,
-        };
-        let has_other = status.config.as_ref().is_some_and(|config| config.primary != own);
-        has_other.then(|| u32::try_from(micros / 1_000).unwrap_or(u32::MAX))
-    }
-}
-
-/// The voter of this process.
-pub struct OwnVoter {
-    /// Its id among the voters.
-    pub id: VoterId,
-    /// `None` once the vote is closed.
-    pub host: Arc<Mutex<Option<VoterHost>>>,
 }
 
 /// The voters, as the configuration store of one process.
@@ -83,8 +48,8 @@ pub struct VoterClient {
 
 enum TaskCommand {
     Attach(ConfigSink),
-    /// The voters exist. These are asked first, also at the addresses where they were seen.
-    Begin(VoterList, Option<OwnVoter>, BTreeMap<VoterId, String>),
+    /// The voters exist. These are asked first.
+    Begin(VoterList),
     /// A voter answers at an address that the recorded list does not have.
     Found(VoterId, String),
     /// The replica has closed or failed.
@@ -127,7 +92,6 @@ impl VoterClient {
             on_event,
             identity,
             connections: BTreeMap::new(),
-            own_voter: None,
             places: BTreeMap::new(),
             configured: Vec::new(),
             next_search: Instant::now(),
@@ -144,15 +108,9 @@ impl VoterClient {
         drop(self.commands.send(command));
     }
 
-    /// Begins to ask the voters. `own` is the one of this process, if it has one.
-    /// `places` are other addresses at which voters were seen.
-    pub fn begin(
-        &self,
-        voters: VoterList,
-        own: Option<OwnVoter>,
-        places: BTreeMap<VoterId, String>,
-    ) {
-        self.send(TaskCommand::Begin(voters, own, places));
+    /// Begins to ask the voters.
+    pub fn begin(&self, voters: VoterList) {
+        self.send(TaskCommand::Begin(voters));
     }
 
     /// Changes the list of voters, if this process's replica is the primary.
@@ -232,9 +190,7 @@ struct VoterTask {
     config_sink: Option<ConfigSink>,
     on_event: Box<dyn Fn(VoterEvent) + Send>,
     identity: Identity,
-    /// The connections to voters in other processes.
     connections: BTreeMap<VoterId, Arc<VoterConnection>>,
-    own_voter: Option<OwnVoter>,
     /// The addresses of the voters with which this process was started.
     configured: Vec<String>,
     next_search: Instant,
@@ -282,9 +238,7 @@ impl VoterTask {
                 self.config_sink = Some(sink);
                 None
             }
-            TaskCommand::Begin(voters, own_voter, places) => {
-                self.own_voter = own_voter;
-                self.places = places;
+            TaskCommand::Begin(voters) => {
                 self.configured =
                     voters.iter().flat_map(|(_, addresses)| addresses.to_vec()).collect();
                 self.has_begun = true;
@@ -347,37 +301,9 @@ impl VoterTask {
 
     fn on_event(&self, event: Event) {
         match event {
-            Event::NotAReplica { text } => {
-                (self.on_event)(VoterEvent::NotAReplica(text));
-            }
-            Event::Misdirected { voter, text } => {
-                tracing::error!(%voter, %text, "a voter refused a request that was not meant for \
-                                                it; check the addresses of the hosts")
-            }
-            Event::NoMajority { answered, voters, .. } => {
-                tracing::warn!(answered, voters, "too few voters answer; waiting for a majority");
-            }
-            Event::OutdatedVoters { text } => tracing::warn!(
-                %text,
-                "no primary can start until more voters answer"
-            ),
+            Event::NotAReplica { text } => (self.on_event)(VoterEvent::NotAReplica(text)),
             Event::Deposed { text, .. } => (self.on_event)(VoterEvent::Deposed(text)),
-            Event::TakeoverStarted { from } => {
-                tracing::warn!(%from, "a majority does not hear the primary; taking over");
-            }
-            Event::TakeoverFailed { text } => {
-                tracing::warn!(%text, "could not take over; trying again");
-            }
-            Event::RolledBack { text } => {
-                tracing::error!("this replica does not serve: {text}");
-                (self.on_event)(VoterEvent::RolledBack(text));
-            }
-            // This is repeated until the change is decided.
-            Event::Undecided => tracing::debug!("the voters have not decided a change yet"),
-            Event::Recorded { version, epoch } => {
-                tracing::info!(version = version.0, %epoch, "the voters have recorded a change");
-            }
-            event => tracing::info!(?event, "the voters have answered a proposal"),
+            event => log_voters_event(&event),
         }
     }
 
@@ -428,36 +354,44 @@ impl VoterTask {
     }
 
     fn ask_voter(&mut self, request: VoterRequest) {
-        let voter = request.voter;
+        let connection = self.connection(request.voter);
         let commands = self.commands.clone();
-        let respond = move |reply: Option<VoterReply>| {
-            // If the task is gone, nobody waits for the reply.
-            drop(commands.send(TaskCommand::VoterResponse(reply.ok_or(voter))));
-        };
-
-        let host = match &self.own_voter {
-            Some(own) if own.id == voter => Arc::clone(&own.host),
-            _ => {
-                let connection = self.connection(voter);
-                tokio::spawn(async move { respond(connection.ask_in_time(&request).await) });
-                return;
-            }
-        };
-
-        if let Some(mut vote) = host.try_lock()
-            && let Some(vote) = vote.as_mut()
-            && let Some(reply) = vote.try_handle(&request)
-        {
-            respond(Some(reply));
-            return;
-        }
-
         tokio::spawn(async move {
-            // The voter syncs its file before it replies. If that fails, it logs the error itself
-            // and counts as unreachable.
-            let vote = move || host.lock().as_mut()?.handle(&request).ok();
-            respond(tokio::task::spawn_blocking(vote).await.ok().flatten());
+            let reply = connection.ask_in_time(&request).await;
+            // If the task is gone, nobody waits for the reply.
+            drop(commands.send(TaskCommand::VoterResponse(reply.ok_or(request.voter))));
         });
+    }
+}
+
+/// Writes an event of a quorum client to the log.
+pub(crate) fn log_voters_event(event: &Event) {
+    match event {
+        Event::NotAReplica { .. } => tracing::debug!("this node votes, and holds no data"),
+        Event::Deposed { .. } => tracing::info!("another node has become the primary"),
+        Event::Misdirected { voter, text } => {
+            tracing::error!(%voter, %text, "a voter refused a request that was not meant for it; \
+                                            check the addresses of the hosts")
+        }
+        Event::NoMajority { answered, voters, .. } => {
+            tracing::warn!(answered, voters, "too few voters answer; waiting for a majority");
+        }
+        Event::OutdatedVoters { text } => {
+            tracing::warn!(%text, "no primary can start until more voters answer");
+        }
+        Event::TakeoverStarted { from } => {
+            tracing::warn!(%from, "a majority does not hear the primary; taking over");
+        }
+        Event::TakeoverFailed { text } => {
+            tracing::warn!(%text, "could not take over; trying again");
+        }
+        Event::RolledBack { text } => tracing::error!("this replica does not serve: {text}"),
+        // This is repeated until the change is decided.
+        Event::Undecided => tracing::debug!("the voters have not decided a change yet"),
+        Event::Recorded { version, epoch } => {
+            tracing::info!(version = version.0, %epoch, "the voters have recorded a change");
+        }
+        event => tracing::info!(?event, "the voters have answered a proposal"),
     }
 }
 
@@ -482,7 +416,11 @@ impl VoterConnection {
         }
     }
 
-    async fn ask_in_time(&self, request: &VoterRequest) -> Option<VoterReply> {
+    pub(crate) fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    pub(crate) async fn ask_in_time(&self, request: &VoterRequest) -> Option<VoterReply> {
         match timeout(VOTE_TIMEOUT, self.ask(request)).await {
             Ok(reply) => reply,
             Err(_) => {

@@ -6,15 +6,12 @@ use std::time::Instant;
 use outrigger_replica::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
 use outrigger_replica::{ConfigError, FileSlots};
 use outrigger_wal::Micros;
-use tokio::sync::watch;
 
 /// A vote and its file.
 #[derive(Debug)]
 pub struct VoterHost {
     voter: Voter,
     started: Instant,
-    /// The error after which the voter no longer answers.
-    failure: watch::Sender<Option<ConfigError>>,
 }
 
 /// Returns the storage of the vote in `dir`.
@@ -29,16 +26,7 @@ fn since(started: Instant) -> Micros {
 impl VoterHost {
     /// Takes over an open file.
     pub fn new(file: VoterFile) -> Self {
-        Self {
-            voter: Voter::new(file, Micros(0)),
-            started: Instant::now(),
-            failure: watch::Sender::default(),
-        }
-    }
-
-    /// Makes the voter publish there the error after which it no longer answers.
-    pub(crate) fn report_failure_to(&mut self, failure: watch::Sender<Option<ConfigError>>) {
-        self.failure = failure;
+        Self { voter: Voter::new(file, Micros(0)), started: Instant::now() }
     }
 
     /// Returns the vote as it is on disk.
@@ -53,26 +41,29 @@ impl VoterHost {
 
     /// Adopts what other voters have accepted and promised. Returns whether any of it was new.
     pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, ConfigError> {
-        self.voter.catch_up(others).inspect_err(|error| self.on_error(error))
+        self.save(|voter| voter.catch_up(others))
     }
 
     /// Handles one request. What the reply promises or accepts is durable when this returns.
     pub fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, ConfigError> {
-        let reply = self.voter.handle(since(self.started), request, || since(self.started));
-        reply.inspect_err(|error| self.on_error(error))
+        let started = self.started;
+        self.save(|voter| voter.handle(since(started), request, || since(started)))
     }
 
-    fn on_error(&self, error: &ConfigError) {
+    fn save<T>(
+        &mut self,
+        change: impl FnOnce(&mut Voter) -> Result<T, ConfigError>,
+    ) -> Result<T, ConfigError> {
         // Requests keep coming many times a second, and all of them get the same error.
-        if self.failure.borrow().is_some() {
-            return;
+        let had_failed = self.has_failed();
+        let saved = change(&mut self.voter);
+        if !had_failed && let Err(error) = &saved {
+            tracing::error!(
+                %error,
+                "cannot save the vote, so this process no longer votes; restart it"
+            );
         }
-
-        tracing::error!(
-            %error,
-            "cannot save the vote, so this process no longer votes; restart it"
-        );
-        self.failure.send_replace(Some(error.clone()));
+        saved
     }
 
     /// Handles a request unless that may wait for the disk or fails. Nearly all requests only show

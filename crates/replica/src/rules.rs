@@ -61,6 +61,9 @@ pub enum Rule {
     /// S8: a replica becomes and stays primary only in an epoch that its own process holds at the
     /// voters. Without this rule nothing is lost, but a failover may never finish.
     S8OwnEpoch,
+    /// S8: a node whose vote cannot be saved fails. Without this rule nothing is lost, but the node
+    /// looks healthy, and the loss of one more leaves its group without a majority.
+    S8FailedVote,
     /// Log rule 5: durable marks decide which part of a log with corrupt blocks is kept. A bad
     /// checksum alone decides nothing.
     L5Judge,
@@ -105,6 +108,9 @@ impl Rule {
 
     /// Rules of a takeover. The simulators of groups and of clusters leave them out one by one.
     pub const TAKEOVER: [Self; 2] = [Self::S6Voters, Self::S8OwnEpoch];
+
+    /// Rules of a node. The simulator of groups leaves them out one by one.
+    pub const NODE: [Self; 1] = [Self::S8FailedVote];
 
     /// Rules of the coordinator. The cluster simulator leaves them out one by one.
     pub const COORDINATOR: [Self; 1] = [Self::S8Proof];

@@ -12,11 +12,12 @@ use outrigger_net::rpc::{RpcError, RpcTarget};
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::time::{Instant, sleep};
 
-use super::protocol::{MemberChange, NodeRequest, NodeResponse, ask, ask_within, outcome, target};
+use super::protocol::{NodeRequest, NodeResponse, ask, ask_within, outcome};
 pub use super::report::NodeReport;
 use super::report::{Reports, reports};
 use super::{MemberKind, NodeRole};
 use crate::error::Error;
+use crate::node_core::{MemberChange, target};
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -110,7 +111,7 @@ impl GroupState {
     /// Removes the node at `address`, as [`Node::remove_node`](super::Node::remove_node) does.
     ///
     /// # Errors
-    /// As [`GroupState::add_node`].
+    /// As [`GroupState::add_node`], or the group has no member at this address.
     pub async fn remove_node(&self, address: String, limit: Duration) -> Result<(), Error> {
         if let Some(mirror) = self.mirror_in_sync().filter(|_| self.primary() == Some(&address)) {
             self.switch_over(mirror, limit).await?;

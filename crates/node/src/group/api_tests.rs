@@ -125,7 +125,7 @@ async fn a_node_that_is_alone_serves_local_reads_only_if_it_has_caught_up_since_
         count(&second, ReadLevel::Linearizable).await.unwrap();
     }
     for node in [second, first] {
-        node.shared.local.close_vote();
+        node.shared.local.vote.close();
         node.shared.local.member().unwrap().close().unwrap();
     }
     assert_eq!(count(&third, ReadLevel::Local).await, Ok(0));
@@ -230,7 +230,7 @@ async fn a_guard_writes_in_no_other_epoch_even_if_its_node_is_the_primary_again(
         let switchover = async {
             while !member.is_serving() {
                 count(node, ReadLevel::Linearizable).await.unwrap();
-                super::switchover::take_over(&member).await;
+                node.shared.local.inbox.request(crate::node_core::Request::TakeOver).await;
             }
         };
         let (next, (), ()) = tokio::join!(node.primary(), guard.ended(), switchover);

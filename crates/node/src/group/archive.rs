@@ -143,9 +143,10 @@ impl<S: ReplicatedState> Node<S> {
     /// `None` without an archive, and on a node without the data.
     #[must_use]
     pub fn archive_status(&self) -> Option<ArchiveStatus> {
-        let member = self.shared.local.member()?;
-        let archiver = member.host.archiver();
-        archiver.filter(|_| member.holds_data()).map(|archiver| archiver.status())
+        let local = &self.shared.local;
+        let archiver = local.member()?.host.archiver()?;
+        let holds_data = local.outlook.read().holds_data;
+        holds_data.then(|| archiver.status())
     }
 
     /// Names the present state in the archive, and returns when it can be restored.

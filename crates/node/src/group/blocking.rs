@@ -5,6 +5,7 @@ use outrigger_wal::Lsn;
 
 use super::{MemberKind, MemberStatus, Node, PrimaryGuard, WriteError};
 use crate::error::Error;
+use crate::node_core::Failure;
 use crate::state_machine::ReplicatedState;
 
 /// Each of these blocks the thread, and has the errors of its async twin.
@@ -105,7 +106,7 @@ impl<S: ReplicatedState> Node<S> {
     }
 
     /// As [`Node::failed`].
-    pub fn failed_blocking(&self) -> String {
+    pub fn failed_blocking(&self) -> Failure {
         self.block_on(self.failed())
     }
 

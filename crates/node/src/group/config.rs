@@ -9,8 +9,8 @@ use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::protocol::FoundingTerms;
 use crate::error::Error;
+use crate::node_core::FoundingTerms;
 use crate::settings::{ReplicaSettings, Settings};
 use crate::state_machine::entry::MAX_HEAD_BYTES;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
@@ -95,7 +95,7 @@ pub struct NodeConfig {
     #[serde(flatten, deserialize_with = "crate::settings::deserialize")]
     pub settings: ReplicaSettings,
     /// The address at which this node serves clients. The others learn it, so that they can
-    /// redirect clients to the primary ([`NodeStatus::primary_client_address`](super::NodeStatus)).
+    /// redirect clients to the primary ([`NodeStatus::primary_client_address`](crate::NodeStatus)).
     /// Default: none.
     #[serde(default)]
     pub client_address: Option<String>,

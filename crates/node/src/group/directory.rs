@@ -13,8 +13,8 @@ use outrigger_wal::disk::{DirLock, LOCK_NAME, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
 use super::config::NodeConfig;
-use super::protocol::SHARD;
 use crate::error::Error;
+use crate::node_core::SHARD;
 use crate::process::replica_error;
 use crate::rebuild::{self, OpenStore};
 use crate::voter_host::{VoterHost, vote_slots};
@@ -205,9 +205,8 @@ mod tests {
     use outrigger_replica::voters::{PaxosRequest, VoterRequest};
     use outrigger_wal::Epoch;
 
-    use super::super::founding::first_voter;
-    use super::super::founding::tests::first;
     use super::*;
+    use crate::node_core::{first, first_voter};
 
     /// Returns a new vote, and a request that it has to save.
     fn new_vote(dir: &Path) -> (VoterHost, VoterRequest) {

@@ -1,4 +1,4 @@
-//! The tasks that begin a comparison of the states on the primary, and show its result everywhere.
+//! The tasks that begin a comparison of the states on the primary, and tell the core of its result.
 //! They end with their store.
 
 use std::sync::{Arc, Weak};
@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::member::Member;
+use crate::node_core::Input;
 use crate::state_machine::comparison::{Comparison, Round, Step};
 
 /// The pause after a round, as a multiple of its cost. A large state on disk has cheap and frequent
@@ -18,14 +19,14 @@ const PAUSE_FACTOR: u32 = 50;
 const BEGIN_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) fn watch(comparison: &Comparison, member: &Arc<Member>, tasks: &Handle) {
-    let (status, mut rounds) = (member.local.status.clone(), comparison.rounds());
-    rounds.mark_changed();
+    let inbox = member.local.inbox.clone();
+    let mut rounds = comparison.rounds();
     tasks.spawn(async move {
         while rounds.changed().await.is_ok() {
-            let new = rounds.borrow().diverged.clone();
-            status.send_if_modified(|it| std::mem::replace(&mut it.diverged, new.clone()) != new);
+            inbox.send(Input::ReplicaChanged);
         }
     });
+
     let member = Arc::downgrade(member);
     let (mut snapshots, mut rounds) = (comparison.snapshots(), comparison.rounds());
     tasks.spawn(async move {
@@ -43,7 +44,7 @@ async fn lead_round(
     rounds: &mut watch::Receiver<Round>,
 ) -> Option<Duration> {
     let replica = || Some(member.upgrade()?.replica().clone());
-    if replica()?.status().config?.replicas.len() < 2 && rounds.borrow().diverged.is_none() {
+    if replica()?.status().config?.replicas.len() < 2 && rounds.borrow().differs_at.is_none() {
         return None;
     }
     rounds.wait_for(|round| !round.is_hashing).await.ok()?;

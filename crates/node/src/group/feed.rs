@@ -8,6 +8,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -20,6 +21,10 @@ use super::{Node, blocking_task};
 use crate::state_machine::comparison::is_comparison;
 use crate::state_machine::{ReplicatedState, entry};
 use crate::{Error, ErrorKind};
+
+/// A feed waits at least this long before it says that its node is stale, so that a subscriber that
+/// keeps asking does not spin.
+const STALE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commands of a group with their LSNs, in the order of `apply`, from [`Node::subscribe`].
 ///
@@ -65,8 +70,13 @@ impl<S: ReplicatedState> ChangeFeed<S> {
     /// Waits for the next command, without a time limit.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRetained`] if this node no longer has it, [`ErrorKind::CorruptLog`] if it
-    /// cannot be read, or an error of [`Node::changed`]. Another call tries the same position.
+    /// - [`ErrorKind::Stale`] if no command arrives while the node is cut off or lags
+    ///   ([`NodeStatus::stale`](crate::NodeStatus::stale)), so that another node may have newer ones
+    /// - [`ErrorKind::NotRetained`] if this node no longer has the command
+    /// - [`ErrorKind::CorruptLog`] if it cannot be read
+    /// - an error of [`Node::changed`]
+    ///
+    /// Another call tries the same position.
     ///
     /// # Cancel safety
     /// No command is lost if the future is dropped.
@@ -118,9 +128,28 @@ async fn next_batch<S: ReplicatedState>(
     from: Position,
 ) -> Result<Batch<S::Command>, Error> {
     loop {
-        node.changed(from.seen).await?;
+        tokio::select! {
+            biased;
+            changed = node.changed(from.seen) => changed?,
+            error = staleness(&node) => return Err(error),
+        };
         if let Some(running) = node.shared.running() {
             return blocking_task(move || read_batch(&running, from)).await;
+        }
+    }
+}
+
+/// Waits until the node is not up to date, and returns the error that says so.
+async fn staleness<S: ReplicatedState>(node: &Node<S>) -> Error {
+    let mut status = node.status();
+    loop {
+        // The sender lives as long as the node.
+        status.wait_for(|status| status.stale.is_some()).await.ok();
+        tokio::time::sleep(STALE_PAUSE).await;
+
+        if let Some(reason) = status.borrow().stale {
+            return Error::new(ErrorKind::Stale, format!("this node may miss commands: {reason}"))
+                .with_advice("subscribe on another node, or try again later");
         }
     }
 }

@@ -44,7 +44,8 @@ async fn a_node_with_another_segment_size_than_its_group_neither_joins_nor_opens
     let second = open_larger(1).await.unwrap();
     let advice = "set `segment_bytes` to 4194304";
     let mut status = second.status();
-    let refused = status.wait_for(|it| it.waiting.as_ref().is_some_and(|it| it.contains(advice)));
+    let refused =
+        status.wait_for(|it| it.waiting.as_ref().is_some_and(|it| it.reason.contains(advice)));
     tokio::select! {
         refused = timeout(TIMEOUT, refused) => drop(refused.unwrap().unwrap()),
         Ok(()) = first.add_node(&group.peers[1], super::MemberKind::Replica) => panic!("the node has joined"),

@@ -12,7 +12,7 @@ use outrigger_net::rpc::{Call, Encoding, PendingResponse, RpcConnection, RpcErro
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::command_parts::split;
 use super::local_node::LocalNode;
@@ -55,7 +55,7 @@ impl Forwarder {
     ) -> NodeResponse {
         let mut status = local.status.subscribe();
         let Some(primary) = local.primary() else {
-            let waiting = status.borrow().waiting.clone();
+            let waiting = status.borrow().waiting.as_ref().map(ToString::to_string);
             return NodeResponse::NotWritten(waiting.unwrap_or("no primary is known yet".into()));
         };
         let is_replaced = || local.primary().as_ref() != Some(&primary);
@@ -72,18 +72,31 @@ impl Forwarder {
         };
         // The connection is kept until the answer has come, even if a newer one replaces it.
         let sent = connection.and_then(|it| Ok((self.send(&it, request)?, it)));
-        let (pending, _connection) = match sent {
+        let (pending, connection) = match sent {
             Ok(sent) => sent,
             Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
         };
         let sent_at = Instant::now();
-        let time_left = || local.config.takeover.saturating_sub(sent_at.elapsed());
+        let is_unrepeatable = matches!(request, NodeRequest::Write { name: None, .. });
+        // A primary that stands still would keep the request until the deadline. One that is alive
+        // learns the outcome of a write, which is worth the wait if the write cannot be repeated.
+        let abandoned = async {
+            replaced().await;
+            let takeover = local.config.takeover;
+            let mut patience = takeover.saturating_sub(sent_at.elapsed()).max(LAST_ANSWER_TIMEOUT);
+            loop {
+                let is_alive = async { is_unrepeatable && answers(&connection, patience).await };
+                if let (false, ()) = tokio::join!(is_alive, sleep(patience)) {
+                    return;
+                }
+                patience = takeover.max(LAST_ANSWER_TIMEOUT);
+            }
+        };
+
         let answered = tokio::select! {
             biased;
             answered = timeout_at(deadline, pending.wait()) => answered,
-            // A primary that stands still would keep the write until the deadline. A primary that
-            // has only taken a new epoch answers.
-            () = async { replaced().await; sleep(time_left().max(LAST_ANSWER_TIMEOUT)).await } => {
+            () = abandoned => {
                 return NodeResponse::InDoubt("another node has become the primary".to_owned());
             }
         };
@@ -135,13 +148,17 @@ impl Forwarder {
     }
 }
 
+async fn answers(node: &RpcConnection, limit: Duration) -> bool {
+    matches!(timeout(limit, node.call(&NodeRequest::Describe)).await, Ok(Ok(_)))
+}
+
 #[cfg(test)]
 mod tests {
     use outrigger_wal::{ClusterId, InstanceId};
     use tokio::net::TcpListener;
 
-    use super::super::protocol::target;
     use super::*;
+    use crate::node_core::target;
 
     #[tokio::test]
     async fn requests_that_wait_at_the_same_time_share_one_attempt_to_connect() {

@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize, Serializer};
 use tokio::time::timeout;
 
 use super::admin::GroupState;
-use super::protocol::{NodeRequest, NodeResponse, ask, target};
+use super::protocol::{NodeRequest, NodeResponse, ask};
 use super::tests::{Counters, Group, add, founding_config, wait_for_role};
 use super::{Node, NodeRole};
+use crate::node_core::{Failure, target};
 use crate::state_machine::StateMachine;
 
 #[tokio::test]
@@ -62,11 +63,11 @@ async fn a_witness_whose_vote_waits_for_the_disk_answers_after_the_primary_has_l
     second.status().wait_for(|status| status.in_sync == 2).await.unwrap();
     third.status().wait_for(|status| status.in_sync == 2).await.unwrap();
     // A sync of the vote holds its lock, and here it never returns.
-    let vote = Arc::clone(&third.shared.local.vote);
+    let local = Arc::clone(&third.shared.local);
     let (locked, is_locked) = std::sync::mpsc::channel();
     let (_disk, hang) = std::sync::mpsc::channel::<()>();
     std::thread::spawn(move || {
-        let _guard = vote.lock();
+        let _guard = local.vote.host.lock();
         locked.send(()).unwrap();
         hang.recv().ok();
     });
@@ -92,7 +93,7 @@ async fn a_node_whose_vote_cannot_be_saved_fails_and_is_replaced() {
     assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));
 
     let reason = timeout(Duration::from_secs(60), first.failed()).await.expect("the node fails");
-    assert!(reason.contains("cannot save the vote"), "{reason}");
+    assert!(matches!(reason, Failure::Vote(_)) && reason.can_restart_help(), "{reason}");
 
     wait_for_role(&second, NodeRole::Primary).await;
     assert_eq!(second.write_once(1, 2, add("a")).await, Ok(2));

@@ -6,9 +6,10 @@ use std::time::Duration;
 use outrigger_wal::{ClusterId, InstanceId};
 
 use super::admin::GroupState;
-use super::protocol::{MemberChange, NodeRequest, ask, target};
+use super::protocol::{NodeRequest, ask};
 use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync, wait_for_role};
 use super::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError, directory, lifecycle};
+use crate::node_core::{Failure, MemberChange, target};
 use crate::state_machine::write::encode_command;
 
 /// Opens a node that does not ask for a founding.
@@ -20,7 +21,7 @@ async fn open(group: &Group, at: usize, peers: &[String]) -> Node<Counters> {
 /// Waits until the node waits for something whose description contains `words`.
 async fn wait_until_waiting(node: &Node<Counters>, words: &str) -> NodeStatus {
     let says_so =
-        |status: &NodeStatus| status.waiting.as_ref().is_some_and(|it| it.contains(words));
+        |status: &NodeStatus| status.waiting.as_ref().is_some_and(|it| it.reason.contains(words));
     let mut status = node.status();
     let settled = status.wait_for(|status| says_so(status) || status.role != NodeRole::Starting);
     let status = settled.await.unwrap().clone();
@@ -192,15 +193,15 @@ async fn a_copy_that_claims_the_address_of_its_original_does_not_disturb_the_gro
     copy_directory(&path("0"), &path("copy"));
     let first = open(0).await;
     assert_eq!(first.write(add("a")).await, Ok(2));
-    let epoch = first.shared.local.acceptor().unwrap().promised();
+    let epoch = first.shared.local.vote.acceptor().unwrap().promised();
 
     let config = NodeConfig::new(path("copy"), &peers[0], peers).with_listen(&group.peers[3]);
     let copy = Node::<Counters>::open(config).await.unwrap();
     let mut status = copy.status();
     let settled = status.wait_for(|it| it.failed.is_some() || it.role == NodeRole::Primary).await;
-    assert!(settled.unwrap().failed.as_ref().is_some_and(|reason| reason.contains("copy")));
+    assert_eq!(settled.unwrap().failed, Some(Failure::Copied));
     assert_eq!(first.write(add("a")).await, Ok(3));
-    assert_eq!(first.shared.local.acceptor().unwrap().promised(), epoch);
+    assert_eq!(first.shared.local.vote.acceptor().unwrap().promised(), epoch);
 }
 
 #[tokio::test]
@@ -267,7 +268,7 @@ async fn a_rolled_back_founder_that_knows_no_peer_stops_for_good_when_a_member_r
     wait_for_role(&founder, NodeRole::Primary).await;
     let (second, _third) = (group.open(1).await, group.open(2).await);
     let failed = tokio::time::timeout(Duration::from_secs(60), founder.failed()).await;
-    assert!(failed.unwrap().contains("was rolled back"));
+    assert!(matches!(failed.unwrap(), Failure::RolledBack { .. }));
     founder.shutdown().await.unwrap();
     wait_until_waiting(&open(&group, 0, &group.peers[..1]).await, "has lost its vote").await;
     assert_eq!(second.write_once(7, 1, add("a")).await, Ok(3));

@@ -57,7 +57,9 @@ async fn running_nodes_are_removed_down_to_one_beginning_with_the_primary() {
     for (total, removed) in (1..).zip([first, second]) {
         removed.remove_node(&removed.shared.local.config.address).await.unwrap();
         wait_for_status(&removed, |it| {
-            it.waiting.as_ref().is_some_and(|it| it.contains("no member"))
+            it.waiting.as_ref().is_some_and(|it| {
+                it.on == crate::WaitingFor::Readmission && it.reason.contains("no member")
+            })
         })
         .await;
         assert!(removed.changed(outrigger_wal::Lsn(u64::MAX)).await.is_err());

@@ -5,11 +5,11 @@ use std::time::Duration;
 pub use outrigger_replica::voters::MemberKind;
 use tokio::time::{Instant, sleep};
 
-use super::protocol::{MemberChange, NodeRequest, NodeResponse, ask_within, outcome, target};
+use super::protocol::{NO_MEMBER, NodeRequest, NodeResponse, ask_within, outcome};
 use super::report::reports;
-use super::switchover::take_over;
 use super::{Node, NodeRole, RETRY_INTERVAL, Shared, WriteError, no_replica};
 use crate::error::Error;
+use crate::node_core::{MemberChange, Request, Response, target};
 use crate::state_machine::ReplicatedState;
 
 /// How much longer a node waits for a change of the members than the primary does.
@@ -23,12 +23,12 @@ pub struct MemberStatus {
     pub address: String,
     /// Its role; `None` if it does not answer.
     pub role: Option<NodeRole>,
-    /// Whether commits wait for it, so that it can take over.
+    /// Whether it has caught up with the primary, so that it can take over.
     pub is_in_sync: bool,
     /// How much less it has applied than the member that has applied most, in bytes of log space;
     /// `None` if it holds no data or does not answer.
     pub lag_bytes: Option<u64>,
-    /// Why it has failed or cannot write, or what it waits for.
+    /// Why it has failed, cannot write or is not up to date, or what it waits for.
     pub trouble: Option<String>,
 }
 
@@ -80,7 +80,8 @@ impl<S: ReplicatedState> Node<S> {
     /// keeps its files, and can be shut down when this has returned.
     ///
     /// # Errors
-    /// As [`Node::add_node`]. The removal is refused if the other nodes could not go on.
+    /// As [`Node::add_node`]. The removal is refused if the group has no member at this
+    /// address, or if the other nodes could not go on.
     ///
     /// # Cancel safety
     /// As [`Node::add_node`].
@@ -105,7 +106,7 @@ impl<S: ReplicatedState> Node<S> {
         let node =
             target(mirror.addresses.clone(), local.group().unwrap_or_default(), mirror.instance);
         if mirror.instance == local.instance {
-            return outcome(&node, Ok(take_over(&member).await));
+            return outcome(&node, Ok(local.inbox.request(Request::TakeOver).await.into()));
         }
         let request =
             if member.is_primary() { NodeRequest::Succeed } else { NodeRequest::TakeOver };
@@ -126,8 +127,11 @@ impl<S: ReplicatedState> Node<S> {
     /// Writes need only this node's disk from then on, until enough replicas are in sync again for
     /// [`NodeConfig::min_in_sync`](super::NodeConfig::min_in_sync).
     pub async fn force_primary(&self) -> Result<String, Error> {
-        let member = self.shared.local.member().ok_or_else(no_replica)?;
-        member.force_primary().await.map_err(|denial| Error::refused(denial.text))
+        match self.shared.local.inbox.request(Request::ForcePrimary).await {
+            Response::Forced(unproved) => Ok(unproved),
+            Response::Refused(reason) => Err(Error::refused(reason)),
+            _ => Err(no_replica()),
+        }
     }
 }
 
@@ -135,9 +139,15 @@ impl<S: ReplicatedState> Shared<S> {
     /// Changes the members here if this node is the primary, or else at the primary.
     async fn change(&self, change: MemberChange) -> Result<(), WriteError> {
         let deadline = Instant::now() + self.local.config.write_timeout;
+        let was_member = match &change {
+            MemberChange::Remove { address } => self.local.members().contains(address),
+            _ => false,
+        };
+        let mut may_be_changed = false;
+
         loop {
-            let response = if let Some(member) = self.local.member().filter(|it| it.is_primary()) {
-                member.change_members(&change).await
+            let response = if self.local.member().is_some_and(|member| member.is_primary()) {
+                self.local.inbox.request(Request::Change(change.clone())).await.into()
             } else if self.local.tls().is_some() {
                 let reason = "with TLS, only the primary and an administrator's certificate can change the \
                               members";
@@ -147,8 +157,15 @@ impl<S: ReplicatedState> Shared<S> {
                 // The primary's own answer comes at its deadline.
                 self.forwarder.forward(&self.local, &request, deadline + CHANGE_MARGIN).await
             };
+
+            may_be_changed |= matches!(response, NodeResponse::InDoubt(_));
             match response {
                 NodeResponse::Changed => return Ok(()),
+                // An earlier attempt of this call has removed it.
+                NodeResponse::NoMember if was_member && may_be_changed => return Ok(()),
+                NodeResponse::NoMember => {
+                    return Err(WriteError::NotWritten { reason: NO_MEMBER.to_owned() });
+                }
                 NodeResponse::Refused(reason) => return Err(WriteError::NotWritten { reason }),
                 NodeResponse::NotWritten(reason) | NodeResponse::InDoubt(reason)
                     if Instant::now() >= deadline =>

@@ -4,6 +4,9 @@
 //! The nodes own the configuration of their shard together, by the same votes that own the
 //! coordinators' catalog ([`outrigger_replica::voters`]). No clock decides about writes.
 //!
+//! This module is the I/O of a node, and the paths of its writes and reads. [`crate::node_core`]
+//! makes its decisions.
+//!
 //! # Guarantees
 //! - A write that was answered is durable on every replica that is in sync, which by default is at
 //!   least a majority, and every later primary has it.
@@ -26,24 +29,25 @@ mod arguments;
 mod blocking;
 #[cfg(feature = "tls")]
 mod client_tls;
-mod clock;
 mod command_parts;
 mod config;
+mod control;
 mod directory;
 mod divergence;
 mod feed;
 #[cfg(test)]
 mod footprint_tests;
-mod formation;
 mod forwarding;
-mod founding;
 #[cfg(test)]
-mod founding_model;
+mod healing_tests;
+#[cfg(test)]
+mod health_tests;
 #[cfg(test)]
 mod host_tests;
 #[cfg(test)]
 mod identity_tests;
 mod import;
+mod inbox;
 mod lifecycle;
 mod local_node;
 #[cfg(test)]
@@ -61,30 +65,30 @@ mod requests;
 mod running;
 #[cfg(test)]
 mod state_tests;
-mod switchover;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod transfer_tests;
+mod vote;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::ShardConfig;
 use outrigger_replica::{ReadLevel, ReadToken, RequestPort};
-use outrigger_wal::{ClusterId, Epoch};
+use outrigger_wal::Epoch;
 use parking_lot::{Mutex, RwLock};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
 use self::forwarding::Forwarder;
+use self::inbox::Inbox;
 use self::local_node::LocalNode;
 use self::protocol::{NodeRequest, NodeResponse};
 use self::running::Running;
 use crate::ErrorKind;
 use crate::error::Error;
+use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
 use crate::process::TaskThread;
 use crate::state_machine::encoding::decode_message;
 use crate::state_machine::write::{Attempt, Execution, encode_command};
@@ -101,86 +105,11 @@ pub use crate::state_machine::write::WriteError;
 /// Pause before a write is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Role of a node in its group.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum NodeRole {
-    /// It has no role yet, is being rebuilt, or is becoming the primary.
-    #[default]
-    Starting,
-    /// It answers writes.
-    Primary,
-    /// It holds the data, and follows the primary.
-    Mirror,
-    /// It follows the primary, but neither votes nor delays commits: a new node that has not caught
-    /// up yet, or a read replica.
-    Learner,
-    /// It only votes.
-    Witness,
-}
-
-/// Status of a node.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-#[non_exhaustive]
-pub struct NodeStatus {
-    /// Its role.
-    pub role: NodeRole,
-    /// The random id of its group; `None` while the node is empty.
-    pub group: Option<ClusterId>,
-    /// What the node waits for before it can work: the founding of its group, a peer, the state of
-    /// its primary, or a replica with the commits that its own disk has lost.
-    pub waiting: Option<String>,
-    /// The address of the primary, if this node knows it.
-    pub primary: Option<String>,
-    /// The address at which the primary serves clients, if it has told one
-    /// ([`NodeConfig::client_address`]).
-    pub primary_client_address: Option<String>,
-    /// The number of the primary's epoch. It grows with each change of primary.
-    pub epoch: u64,
-    /// The number of replicas in sync, the primary included.
-    pub in_sync: usize,
-    /// How far the time of the latest command is ahead of this node's clock, if by more than 2 s.
-    /// Either the clock of a primary has jumped ahead, or this one is behind.
-    pub time_ahead: Option<Duration>,
-    /// The number of replicas on which a write has to be durable ([`NodeConfig::min_in_sync`]).
-    pub min_in_sync: usize,
-    /// Why the log cannot grow. Writes wait until the disk has space again.
-    pub disk_full: Option<String>,
-    /// Why the node's latest snapshot could not be read back. The node keeps serving, but
-    /// its log grows until a snapshot succeeds.
-    pub snapshot_refused: Option<String>,
-    /// Says where this node's state differed from the primary's at their latest comparison, which
-    /// follows a snapshot of the primary. The node keeps serving, because either may be wrong.
-    pub diverged: Option<String>,
-    /// Why this node has failed.
-    pub failed: Option<String>,
-}
-
-impl NodeStatus {
-    /// Shows this configuration. Returns whether that has changed anything.
-    fn set_config(&mut self, config: Option<&ShardConfig>) -> bool {
-        let primary = config.and_then(|config| config.replica(config.primary));
-        let primary = primary.and_then(|replica| replica.addresses.first());
-        let epoch = config.map_or(0, |config| config.epoch.number);
-        let in_sync = config.map_or(0, |config| config.in_sync_set().count());
-        let has_new_primary = self.primary.as_ref() != primary;
-        let numbers = (epoch, in_sync, config.map_or(0, ShardConfig::required_copies));
-        let has_changed =
-            has_new_primary || (self.epoch, self.in_sync, self.min_in_sync) != numbers;
-        if has_new_primary {
-            (self.primary, self.primary_client_address) = (primary.cloned(), None);
-        }
-        (self.epoch, self.in_sync, self.min_in_sync) = numbers;
-        has_changed
-    }
-}
-
 /// One node of a group, with its state machine. Clones are handles to the same node.
 ///
 /// ```no_run
 /// # use outrigger_node::{Node, NodeConfig, StateMachine};
-/// # use serde::{Deserialize, Serialize};
-/// # #[derive(Clone, Default, Serialize, Deserialize)]
+/// # /// # #[derive(Clone, Default, Serialize, Deserialize)]
 /// # struct Counter(u64);
 /// # impl StateMachine for Counter {
 /// #     type Command = u64;
@@ -221,8 +150,7 @@ struct Shared<S: ReplicatedState> {
     running: RwLock<Option<Arc<Running<S>>>>,
     /// Listens while no replica does.
     port: Mutex<Option<RequestPort>>,
-    /// Locked while the replica is created or replaced, and while the node is closed.
-    replacing: tokio::sync::Mutex<()>,
+    /// Interrupts whatever would keep the node from closing.
     closing: watch::Sender<bool>,
     forwarder: Forwarder,
     /// Runs the tasks of the node, even while the embedder's runtime is busy.
@@ -285,21 +213,20 @@ impl<S: ReplicatedState> Node<S> {
         config.check()?;
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
-        let local = LocalNode::new(config, files)?;
+        let (inbox, messages) = Inbox::new();
+        let local = Arc::new(LocalNode::new(config, files, inbox)?);
         let control = TaskThread::start("node")?;
         let shared = Arc::new(Shared {
             options,
             running: RwLock::default(),
             port: Mutex::default(),
-            replacing: tokio::sync::Mutex::default(),
             closing: watch::Sender::new(false),
             forwarder: Forwarder::new(control.handle().clone(), local.tls().cloned()),
             local,
             control,
         });
-        shared.start()?;
-        shared.control.handle().spawn(lifecycle::supervise(Arc::downgrade(&shared)));
-        shared.control.handle().spawn(lifecycle::fail_with_vote(Arc::downgrade(&shared)));
+
+        shared.start(messages)?;
         shared.control.handle().spawn(reads::catch_up(Arc::downgrade(&shared)));
         let last_handle = Arc::new(LastHandle(shared.closing.clone()));
         Ok(Self { shared, last_handle })
@@ -325,14 +252,21 @@ impl<S: ReplicatedState> Node<S> {
     /// # Cancel safety
     /// If the future is dropped, a founding that has begun goes on.
     pub async fn init(&self) -> Result<(), Error> {
-        self.shared.local.init().await
+        match self.shared.local.inbox.request(Request::Init).await {
+            Response::Refused(reason) => Err(Error::new(ErrorKind::Refused, reason)),
+            Response::InDoubt(reason) => Err(Error::new(ErrorKind::Timeout, reason)),
+            _ => Ok(()),
+        }
     }
 
     /// Writes a command, and returns the reply of the state machine. Any node accepts it: all but
     /// the primary forward it.
     ///
     /// # Errors
-    /// [`WriteError`] tells whether the command may have taken effect.
+    /// [`WriteError`] tells whether the command may have taken effect. If the primary changes
+    /// meanwhile, the write waits until the old one has learned its outcome, and is repeated if it
+    /// was lost. So it ends in doubt only if that node has exited or is cut off, or if
+    /// [`NodeConfig::write_timeout`] is over.
     ///
     /// # Durability
     /// When the reply arrives, the command is durable on every replica in sync. Concurrent writes
@@ -431,12 +365,18 @@ impl<S: ReplicatedState> Node<S> {
         self.shared.local.status.subscribe()
     }
 
-    /// Waits until this node fails, and returns the reason. The process should then end, and start
-    /// again.
-    pub async fn failed(&self) -> String {
+    /// Waits until this node fails, and returns the reason. The process should then exit, and
+    /// [`Failure::can_restart_help`] tells whether it should start again.
+    pub async fn failed(&self) -> Failure {
         let mut status = self.status();
-        let failed = status.wait_for(|status| status.failed.is_some()).await;
-        failed.ok().and_then(|status| status.failed.clone()).unwrap_or_default()
+        loop {
+            if let Some(failure) = status.borrow_and_update().failed.clone() {
+                return failure;
+            }
+
+            // The sender lives as long as this handle.
+            status.changed().await.ok();
+        }
     }
 
     /// Switches over to a mirror if this node is the primary, saves the state, and closes the node.
@@ -445,22 +385,15 @@ impl<S: ReplicatedState> Node<S> {
     /// # Errors
     /// Something could not be written. The next start then replays the log.
     pub async fn shutdown(self) -> Result<(), Error> {
-        if let Some(member) = self.shared.local.member() {
-            let leaving = async move { switchover::leave(&member).await };
-            self.shared.control.handle().spawn(leaving).await.ok();
-        }
+        let inbox = &self.shared.local.inbox;
+        inbox.request(Request::Leave).await;
         self.shared.closing.send_replace(true);
-        let _replacing = self.shared.replacing.lock().await;
-        let shared = Arc::clone(&self.shared);
-        blocking_task(move || {
-            shared.local.close_vote();
-            drop(shared.port.lock().take());
-            let running = shared.running.write().take();
-            let closed = running.map_or(Ok(()), |running| running.member.close());
-            shared.local.unlock();
-            closed
-        })
-        .await
+
+        match inbox.request(Request::Close).await {
+            Response::Failed(error) => Err(error),
+            Response::InDoubt(reason) => Err(Error::new(ErrorKind::Closed, reason)),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -1,27 +1,20 @@
 //! Requests between the nodes of a group.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
-use outrigger_net::{Role, Tls, derive_encoding};
+use outrigger_net::{Tls, derive_encoding};
 use outrigger_replica::ReadToken;
-use outrigger_replica::voters::{MemberKind, RegisterValue, VoterId};
-use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
+use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::command_parts::CommandPart;
 use super::report::NodeReport;
 use crate::error::Error;
+use crate::node_core::{Description, MemberChange, Request, Response};
 use crate::state_machine::WriteName;
-
-/// The only shard of a group.
-pub(super) const SHARD: ShardId = ShardId(0);
-/// Time that a node has to describe itself.
-pub(super) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum NodeRequest {
@@ -52,6 +45,22 @@ pub(super) enum NodeRequest {
     },
 }
 
+impl NodeRequest {
+    /// Returns the request that a core makes of another node; `None` if only its own node can.
+    pub(super) fn of_core(request: Request) -> Option<Self> {
+        Some(match request {
+            Request::Describe => Self::Describe,
+            Request::DescribeAt { address } => Self::DescribeAt { address },
+            Request::Init => Self::Init,
+            Request::Change(change) => Self::Change(change),
+            // A core asks for this only as the primary.
+            Request::TakeOver => Self::Succeed,
+            Request::ForcePrimary => Self::ForcePrimary,
+            Request::Leave | Request::Close => return None,
+        })
+    }
+}
+
 derive_encoding!(NodeRequest, NodeResponse);
 
 impl Call for NodeRequest {
@@ -78,19 +87,6 @@ impl Call for NodeRequest {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum MemberChange {
-    /// Add the new node at this address.
-    Add { address: String, kind: MemberKind },
-    /// Accept the node at this address, which is a member that lost its files, has moved, or has
-    /// caught up and needs its vote.
-    Rejoin { address: String },
-    /// Take this replica out of the in-sync set, because its state is corrupt.
-    Release { instance: u128 },
-    /// Remove the node at this address.
-    Remove { address: String },
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum NodeResponse {
     Description(Description),
     /// The encoded reply of the state machine.
@@ -112,6 +108,42 @@ pub(super) enum NodeResponse {
     /// The node is the primary. The text says what could not be proved.
     Forced(String),
     Report(NodeReport),
+    /// The node that is to be removed is no member.
+    NoMember,
+}
+
+/// Why the removal of a node that is no member fails.
+pub(super) const NO_MEMBER: &str = "the group has no member at this address";
+
+impl NodeResponse {
+    /// Returns the response as a core takes it; `None` if it answers no request of a core.
+    pub(super) fn into_core(self) -> Option<Response> {
+        Some(match self {
+            Self::Description(node) => Response::Description(Box::new(node)),
+            Self::Changed => Response::Done,
+            Self::Forced(unproved) => Response::Forced(unproved),
+            Self::Refused(reason) => Response::Refused(reason),
+            Self::NoMember => Response::NoMember,
+            Self::NotWritten(reason) => Response::Unavailable(reason),
+            Self::InDoubt(reason) => Response::InDoubt(reason),
+            _ => return None,
+        })
+    }
+}
+
+impl From<Response> for NodeResponse {
+    fn from(response: Response) -> Self {
+        match response {
+            Response::Description(node) => Self::Description(*node),
+            Response::Done => Self::Changed,
+            Response::Forced(unproved) => Self::Forced(unproved),
+            Response::Refused(reason) => Self::Refused(reason),
+            Response::NoMember => Self::NoMember,
+            Response::Unavailable(reason) => Self::NotWritten(reason),
+            Response::InDoubt(reason) => Self::InDoubt(reason),
+            Response::Failed(error) => Self::InDoubt(error.to_string()),
+        }
+    }
 }
 
 /// A [`ReadToken`] without the names of its fields, because every forwarded write gets one.
@@ -127,127 +159,6 @@ impl From<ReadToken> for WireToken {
 impl From<WireToken> for ReadToken {
     fn from(WireToken(number, nonce, end): WireToken) -> Self {
         Self { epoch: Epoch { number, nonce }, end: Lsn(end) }
-    }
-}
-
-/// What a node says of itself.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Description {
-    pub(super) address: String,
-    pub(super) instance: u128,
-    /// Tells apart processes that run with copies of one directory.
-    pub(super) process: u128,
-    /// `None` if the node is empty.
-    pub(super) group: Option<u128>,
-    pub(super) terms: FoundingTerms,
-    /// Whether somebody is asking this node to found a group.
-    pub(super) wants_founding: bool,
-    /// Whether it reads the first state of a new group from an archive.
-    pub(super) is_restoring: bool,
-    /// Whether it is the primary. It may still wait for the replicas that its first commit needs.
-    pub(super) is_primary: bool,
-    /// The addresses of the new nodes that it is adding to its group.
-    pub(super) invited: Vec<String>,
-    /// `None` if the node has no vote yet.
-    pub(super) vote: Option<VoteState>,
-    /// The addresses of the primary; empty if the node knows none.
-    pub(super) primary: Vec<String>,
-    /// The address at which the node serves clients.
-    pub(super) client_address: Option<String>,
-}
-
-/// The nodes that have described themselves, by the address at which they were asked.
-pub(super) type Survey = BTreeMap<String, Description>;
-
-/// The settings in which all nodes of a new group have to agree.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct FoundingTerms {
-    pub(super) peers: Vec<String>,
-    pub(super) replicas: usize,
-    pub(super) min_in_sync: Option<u8>,
-    /// A hash of the state to restore or import, because its URL may hold a secret.
-    pub(super) restore: Option<u64>,
-    /// A node that joins later has to agree in this one, too.
-    pub(super) segment_bytes: u64,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct VoteState {
-    pub(super) id: u64,
-    /// Whether a primary has ever started.
-    pub(super) has_started: bool,
-    /// The value that the vote has accepted last.
-    pub(super) accepted: RegisterValue,
-}
-
-impl Description {
-    pub(super) fn has_started(&self) -> bool {
-        self.vote.as_ref().is_some_and(|vote| vote.has_started)
-    }
-
-    pub(super) fn group(&self) -> Option<ClusterId> {
-        self.group.map(ClusterId)
-    }
-
-    pub(super) fn voter(&self) -> Option<VoterId> {
-        self.vote.as_ref().map(|vote| VoterId(vote.id))
-    }
-
-    /// Returns the value that the node's vote has accepted last.
-    pub(super) fn accepted(&self) -> Option<RegisterValue> {
-        Some(self.vote.as_ref()?.accepted.clone())
-    }
-
-    /// Returns the addresses of the primary and the members that the node knows.
-    pub(super) fn known_addresses(&self) -> Vec<String> {
-        let value = self.accepted();
-        let members = value.iter().flat_map(|value| value.voters.iter());
-        members.flat_map(|(_, addresses)| addresses).chain(&self.primary).cloned().collect()
-    }
-
-    /// Names this node, which was reached at `address`. An empty node has no name yet.
-    pub(super) fn target(&self, address: &str) -> Option<RpcTarget> {
-        Some(target(vec![address.to_owned()], self.group()?, InstanceId(self.instance)))
-    }
-}
-
-/// Names a node of a group.
-pub(super) const fn target(
-    addresses: Vec<String>,
-    group: ClusterId,
-    instance: InstanceId,
-) -> RpcTarget {
-    RpcTarget { addresses, cluster: group, shard: SHARD, instance, role: Role::Operator }
-}
-
-/// Stands for whichever node is at this address.
-pub(super) fn anybody_at(address: &str) -> RpcTarget {
-    target(vec![address.to_owned()], ClusterId::default(), InstanceId::default())
-}
-
-/// Asks whichever node is at this address to describe itself.
-pub(super) async fn describe(tls: Option<&Tls>, address: &str) -> Option<Description> {
-    ask_to_describe(tls, &anybody_at(address), &NodeRequest::Describe, DESCRIBE_TIMEOUT).await
-}
-
-pub(super) async fn describe_all(tls: Option<&Tls>, addresses: BTreeSet<String>) -> Survey {
-    let ask = |address: String| {
-        let tls = tls.cloned();
-        async move { describe(tls.as_ref(), &address).await.map(|node| (address, node)) }
-    };
-    let asked: JoinSet<_> = addresses.into_iter().map(ask).collect();
-    asked.join_all().await.into_iter().flatten().collect()
-}
-
-pub(super) async fn ask_to_describe(
-    tls: Option<&Tls>,
-    target: &RpcTarget,
-    request: &NodeRequest,
-    limit: Duration,
-) -> Option<Description> {
-    match timeout(limit, ask(tls, target, request)).await {
-        Ok(Ok(NodeResponse::Description(description))) => Some(description),
-        _ => None,
     }
 }
 
@@ -275,6 +186,7 @@ pub(super) fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) ->
     let (what, cause) = match answer {
         Ok(NodeResponse::Changed) => return Ok(()),
         Ok(NodeResponse::Refused(cause) | NodeResponse::NotWritten(cause)) => ("refused", cause),
+        Ok(NodeResponse::NoMember) => return Err(Error::refused(NO_MEMBER)),
         Ok(NodeResponse::InDoubt(cause)) | Err(cause) => ("the outcome is unknown", cause),
         Ok(_) => ("the outcome is unknown", "it sent an unexpected answer".to_owned()),
     };

@@ -75,14 +75,14 @@ impl<S: ReplicatedState> Shared<S> {
         if self.local.status.borrow().role == NodeRole::Witness {
             return Err(Error::new(ErrorKind::NotPrimary, "this node votes, but holds no data"));
         }
-        if self.local.member().is_some_and(|member| member.is_removed()) {
+        if self.local.outlook.read().is_removed {
             return Err(Error::new(ErrorKind::Closed, "this node was removed from its group"));
         }
         Ok(())
     }
 
     pub(super) fn check_open(&self) -> Result<(), Error> {
-        let failed = self.local.status.borrow().failed.clone();
+        let failed = self.local.status.borrow().failed.as_ref().map(ToString::to_string);
         let reason = failed.or_else(|| self.is_closing().then(|| "it was shut down".to_owned()));
         reason.map_or(Ok(()), |reason| {
             Err(Error::new(ErrorKind::Closed, format_args!("this node has stopped: {reason}")))
@@ -130,7 +130,8 @@ impl<S: ReplicatedState> Shared<S> {
         deadline: Instant,
     ) -> Result<Arc<Running<S>>, Error> {
         let time_left = || deadline.saturating_duration_since(Instant::now());
-        let running = self.running().ok_or_else(super::no_replica)?;
+        let is_open = self.local.outlook.read().is_open;
+        let running = self.running().filter(|_| is_open).ok_or_else(super::no_replica)?;
         let replica = running.member.replica();
         let is_linearizable = level == ReadLevel::Linearizable;
         if is_linearizable || !running.has_caught_up() {

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use super::admin::GroupState;
 use super::identity_tests::copy_directory;
 use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync};
-use super::{Node, NodeRole, NodeStatus, Restore};
+use super::{Failure, Node, NodeRole, NodeStatus, Restore};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
 use crate::state_machine::{
     Comparison, MachineStore, OnDisk, OnDiskStore, ReplicatedState, Replies,
@@ -37,7 +37,9 @@ async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
         let first = group.open(0).await;
         let mut status = first.status();
         let settled = status.wait_for(|it| it.failed.is_some() || it.in_sync == 2).await;
-        let reason = settled.unwrap().failed.clone().unwrap_or_default();
+        let failure = settled.unwrap().failed.clone().expect("the node fails");
+        assert!(matches!(failure, Failure::HasOnlyCopy { .. }) && !failure.can_restart_help());
+        let reason = failure.to_string();
         assert!(reason.contains("holds commits that the primary"), "{reason}");
         let state = GroupState::read(&group.peers, None).await.unwrap();
         assert_eq!(state.nodes[&group.peers[0]].as_ref().unwrap().trouble, Some(reason));
@@ -63,7 +65,7 @@ async fn a_rolled_back_mirror_does_not_serve_and_says_why_until_its_primary_retu
     assert_eq!(first.write(add("a")).await, Ok(2));
     let commit = first.shared.local.member().unwrap().replica().status().commit;
     eventually_async("the witness knows of the commit", async || {
-        third.shared.local.acceptor().unwrap().commit().lsn >= commit
+        third.shared.local.vote.acceptor().unwrap().commit().lsn >= commit
     })
     .await;
     // In this order the mirror stays in sync, because the primary has no majority to remove it.
@@ -75,7 +77,8 @@ async fn a_rolled_back_mirror_does_not_serve_and_says_why_until_its_primary_retu
 
     let (second, _third) = tokio::join!(group.open(1), group.open(2));
     let mut status = second.status();
-    let has_reason = |it: &NodeStatus| it.waiting.as_ref().is_some_and(|it| it.contains("rolled"));
+    let has_reason =
+        |it: &NodeStatus| it.waiting.as_ref().is_some_and(|it| it.reason.contains("rolled"));
     let settled = status.wait_for(|it| it.role == NodeRole::Primary || has_reason(it)).await;
     assert_ne!(settled.unwrap().role, NodeRole::Primary);
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_net::{ReplicaKind, Tls};
-use outrigger_replica::{Fitness, ReadLevel};
+use outrigger_net::{ReplicaInfo, ReplicaKind, Tls};
+use outrigger_replica::{Fitness, ReadLevel, StreamState};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::NodeRole;
 use super::local_node::LocalNode;
-use super::protocol::{NodeRequest, NodeResponse, anybody_at, ask_within};
+use super::protocol::{NodeRequest, NodeResponse, ask_within};
+use crate::node_core::{NodeRole, NodeStatus, anybody_at};
 use crate::release::Release;
 
 /// Time that a node has for its report.
@@ -33,7 +33,7 @@ pub struct NodeReport {
     pub applied: u64,
     /// The addresses of all nodes of the group; for an empty node, those of its peers.
     pub members: Vec<String>,
-    /// The addresses of the nodes that hold the data, and whether each is in sync.
+    /// The addresses of the nodes that hold the data, and whether each has caught up.
     pub replicas: BTreeMap<String, bool>,
     /// The addresses of the members that vote.
     pub voters: Vec<String>,
@@ -45,7 +45,7 @@ pub struct NodeReport {
     pub is_forced: bool,
     /// Whether it is the primary, even if it cannot commit yet.
     pub is_primary: bool,
-    /// Why it has failed or cannot write or archive, or that its state differs from the primary's.
+    /// Why it has failed or cannot write or archive, or that its state is stale or has diverged.
     pub trouble: Option<String>,
     /// What it waits for before it can work.
     pub waiting: Option<String>,
@@ -97,7 +97,16 @@ impl NodeReport {
         let replicas = config.iter().flat_map(|config| &config.replicas);
         let read_replicas = replicas.clone().filter(|it| it.kind == ReplicaKind::ReadReplica);
         let voters = value.iter().flat_map(|value| value.voters.iter());
-        let replicas = replicas.filter_map(|it| Some((it.addresses.first()?.clone(), it.in_sync)));
+
+        // Only the primary has streams, and so only it knows whether a member lags.
+        let streams = local.member().map(|member| member.replica().streams()).unwrap_or_default();
+        let is_caught_up = |replica: &ReplicaInfo| {
+            let stream = streams.iter().find(|stream| stream.replica == replica.instance);
+            replica.in_sync && stream.is_none_or(|stream| stream.state == StreamState::InSync)
+        };
+        let replicas =
+            replicas.filter_map(|it| Some((it.addresses.first()?.clone(), is_caught_up(it))));
+
         // The status of the node follows that of its replica a moment later.
         let is_serving = replica.as_ref().is_some_and(|it| it.serving_epoch.is_some());
         let members = local.members();
@@ -115,16 +124,28 @@ impl NodeReport {
             min_in_sync: config.as_ref().map_or(0, |config| config.promised_copies()),
             is_forced: config.as_ref().is_some_and(|config| config.min_in_sync.is_waived),
             is_primary: local.member().is_some_and(|member| member.is_primary()),
-            trouble: node
-                .failed
-                .or(node.disk_full)
-                .or(node.diverged)
-                .or_else(|| super::archive::trouble(local)),
-            waiting: node.waiting,
-            snapshot_refused: node.snapshot_refused,
+            trouble: trouble(&node).or_else(|| super::archive::trouble(local)),
+            waiting: node.waiting.map(|waiting| waiting.reason),
+            snapshot_refused: node.snapshot_refused.map(|error| error.to_string()),
             version: Release::own().version,
         }
     }
+}
+
+/// Returns the worst condition of a node.
+fn trouble(node: &NodeStatus) -> Option<String> {
+    if let Some(failure) = &node.failed {
+        return Some(failure.to_string());
+    }
+    if let Some(error) = &node.disk_full {
+        return Some(error.to_string());
+    }
+    if let Some(divergence) = node.diverged {
+        return Some(divergence.to_string());
+    }
+
+    // What a node waits for explains better why it is stale.
+    node.stale.filter(|_| node.waiting.is_none()).map(|staleness| staleness.to_string())
 }
 
 pub(super) type Reports = BTreeMap<String, Result<NodeReport, String>>;

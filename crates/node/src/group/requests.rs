@@ -7,18 +7,17 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use outrigger_net::rpc::{ClientHandle, Reply, Services};
 use outrigger_net::{ConnectionId, PeerIdentity};
-use outrigger_replica::voters::{VoterReply, VoterRequest};
+use outrigger_replica::voters::VoterRequest;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::command_parts::PartialCommands;
 use super::local_node::LocalNode;
-use super::protocol::{NodeRequest, NodeResponse, describe};
+use super::protocol::{NodeRequest, NodeResponse};
 use super::reads::read_index;
 use super::report::NodeReport;
-use super::switchover::take_over;
-use crate::ErrorKind;
+use crate::node_core::{Input, Request};
 use crate::state_machine::WriteName;
 
 /// The part of a node that knows its state machine.
@@ -71,49 +70,35 @@ impl NodeRequests {
         self.tasks.spawn(async move { reply.send(&response.await) });
     }
 
-    /// Answers a request on the network thread, unless it needs the disk or reveals a new
-    /// connection of the primary.
-    fn try_vote(&self, request: &VoterRequest, caller: ConnectionId) -> Option<VoterReply> {
-        let mut vote = self.local.vote.try_lock()?;
-        let host = vote.as_mut()?;
-        let is_primary = request.from == host.acceptor().accepted().config.primary;
-        if is_primary && *self.primary_connection.lock() != Some(caller) {
-            return None;
-        }
-        self.local.on_accepted(&host.acceptor().accepted().config);
-        host.try_handle(request)
+    fn pass_to_core(&self, reply: Reply<NodeRequest>, request: Request) {
+        let inbox = self.local.inbox.clone();
+        self.respond_later(reply, async move { inbox.request(request).await.into() });
     }
 
     /// Answers a candidate. Only other threads wait for the vote, because it waits for the disk.
     fn vote(&self, request: VoterRequest, reply: Reply<VoterRequest>) {
         *self.local.asked_at.lock() = Instant::now();
-        if let Some(vote) = self.try_vote(&request, reply.caller().id()) {
+
+        // A new connection of the primary has to be watched, which the network thread cannot do.
+        let is_watched = *self.primary_connection.lock() == Some(reply.caller().id());
+        let may_answer = |is_from_primary: bool| is_watched || !is_from_primary;
+        if let Some(vote) = self.local.vote.try_handle(&request, may_answer) {
             return reply.send(&Ok(vote));
         }
-        let (local, caller) = (Arc::clone(&self.local), reply.caller().clone());
+
+        let local = Arc::clone(&self.local);
         let connection = Arc::clone(&self.primary_connection);
         self.tasks.spawn(async move {
             let voting = Arc::clone(&local);
-            let voted = tokio::task::spawn_blocking(move || voting.answer_vote(&request)).await;
-            let Ok(Some((vote, is_primary))) = voted else {
+            let voted = tokio::task::spawn_blocking(move || voting.vote.handle(&request)).await;
+            let Ok(Some(vote)) = voted else {
                 return reply.send(&Err("this node has no vote yet".into()));
             };
-            reply.send(&Ok(vote));
-            if is_primary && connection.lock().replace(caller.id()) != Some(caller.id()) {
-                // The connection may outlive the node, and must not keep its directory locked.
-                let vote = Arc::clone(&local.vote);
-                let changed = local.member().map(|member| Arc::clone(&member.changed));
-                drop(local);
-                caller.closed().await;
-                changed.iter().for_each(|changed| changed.notify_one());
-                tokio::task::spawn_blocking(move || {
-                    // Another connection may have taken its place meanwhile.
-                    if let Some(host) = vote.lock().as_mut()
-                        && *connection.lock() == Some(caller.id())
-                    {
-                        host.primary_disconnected();
-                    }
-                });
+
+            let caller = reply.caller().clone();
+            reply.send(&Ok(vote.reply));
+            if vote.is_for_primary && connection.lock().replace(caller.id()) != Some(caller.id()) {
+                watch_primary_connection(local, connection, caller).await;
             }
         });
     }
@@ -126,30 +111,15 @@ impl NodeRequests {
         let not_primary = || NodeResponse::NotWritten("it has no open replica".to_owned());
         let local = Arc::clone(&self.local);
         match request {
-            NodeRequest::Describe => reply.send(&NodeResponse::Description(local.describe())),
-            NodeRequest::DescribeAt { address } => self.respond_later(reply, async move {
-                let silent = || NodeResponse::Refused(format!("{address} does not answer"));
-                describe(local.tls(), &address).await.map_or_else(silent, NodeResponse::Description)
-            }),
+            NodeRequest::Describe => self.pass_to_core(reply, Request::Describe),
+            NodeRequest::DescribeAt { address } => {
+                self.pass_to_core(reply, Request::DescribeAt { address });
+            }
             NodeRequest::Report => self.respond_later(reply, async move {
                 NodeResponse::Report(NodeReport::checked(&local).await)
             }),
-            NodeRequest::ForcePrimary => {
-                let Some(member) = local.member() else { return reply.send(&not_primary()) };
-                self.respond_later(reply, async move {
-                    let forced = member.force_primary().await.map_err(|denial| denial.text);
-                    forced.map_or_else(NodeResponse::Refused, NodeResponse::Forced)
-                });
-            }
-            NodeRequest::Init => self.respond_later(reply, async move {
-                match local.init().await {
-                    Ok(()) => NodeResponse::Changed,
-                    Err(error) if error.kind() == ErrorKind::Refused => {
-                        NodeResponse::Refused(error.to_string())
-                    }
-                    Err(error) => NodeResponse::InDoubt(error.to_string()),
-                }
-            }),
+            NodeRequest::ForcePrimary => self.pass_to_core(reply, Request::ForcePrimary),
+            NodeRequest::Init => self.pass_to_core(reply, Request::Init),
             NodeRequest::Write { name, command } => {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {
                     return reply.send(&not_primary());
@@ -167,21 +137,37 @@ impl NodeRequests {
                 let (replica, limit) = (member.replica().clone(), local.config.write_timeout);
                 self.respond_later(reply, async move { read_index(&replica, limit).await });
             }
-            NodeRequest::Change(change) => {
-                let Some(member) = local.member() else { return reply.send(&not_primary()) };
-                self.respond_later(reply, async move { member.change_members(&change).await });
-            }
+            NodeRequest::Change(change) => self.pass_to_core(reply, Request::Change(change)),
             NodeRequest::Succeed if !is_from_primary(&local, reply.caller()) => {
                 reply.send(&NodeResponse::Refused(
                     "only the primary chooses its successor".to_owned(),
                 ));
             }
             NodeRequest::TakeOver | NodeRequest::Succeed => {
-                let Some(member) = local.member() else { return reply.send(&not_primary()) };
-                self.respond_later(reply, async move { take_over(&member).await });
+                self.pass_to_core(reply, Request::TakeOver);
             }
         }
     }
+}
+
+/// Tells the vote and the core when the primary's connection closes, which reveals a killed process
+/// at once.
+async fn watch_primary_connection(
+    local: Arc<LocalNode>,
+    latest: Arc<Mutex<Option<ConnectionId>>>,
+    caller: ClientHandle,
+) {
+    caller.closed().await;
+    local.inbox.send(Input::ReplicaChanged);
+
+    tokio::task::spawn_blocking(move || {
+        // Another connection may have taken its place meanwhile.
+        if let Some(host) = local.vote.host.lock().as_mut()
+            && *latest.lock() == Some(caller.id())
+        {
+            host.primary_disconnected();
+        }
+    });
 }
 
 fn is_from_primary(local: &LocalNode, caller: &ClientHandle) -> bool {

@@ -10,15 +10,15 @@ use outrigger_wal::Epoch;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::clock::watch_clock;
 use super::local_node::LocalNode;
 use super::member::Member;
 use super::protocol::NodeResponse;
 use super::requests::{NodeRequests, NodeService};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::host::LockedReplica;
+use crate::node_core::Divergence;
 use crate::state_machine::encoding::encode_message;
-use crate::state_machine::write::{Attempt, Execution, MAX_MESSAGE_BYTES, Wait, write};
+use crate::state_machine::write::{Attempt, Execution, IfDeposed, MAX_MESSAGE_BYTES, Wait, write};
 use crate::state_machine::{ReplicatedState, WriteName};
 
 pub(super) struct Running<S: ReplicatedState> {
@@ -41,16 +41,21 @@ impl<S: ReplicatedState> Running<S> {
         let _within = tasks.enter();
         let locked = LockedReplica::lock(&local.config.data_dir, local.config.settings)?;
         let dir = locked.store_dir();
-        let store = Arc::new(S::open_store(&dir, options).map_err(|error| Error::at(dir, error))?);
+        let store = Arc::new(S::open_store(&dir, options).map_err(|error| Error::at(&dir, error))?);
+        if let Some(at) = S::comparison(&store).outvoted_at() {
+            let divergence = Divergence::FromMajority { at };
+            return Err(Error::at(dir, Error::new(ErrorKind::CorruptState, divergence)));
+        }
+
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
         locked.check_store(&*store);
         before_listening();
-        let member = Member::open(local, locked, Arc::clone(&store) as _, Arc::clone(&requests))?;
+        let member = Member::open::<S>(local, locked, &store, &requests)?;
+
         let commit_seconds = super::metrics::commit_seconds(member.replica());
         super::divergence::watch(S::comparison(&store), &member, tasks);
         let running =
             Arc::new(Self { member, store, caught_up: AtomicBool::new(false), commit_seconds });
-        tasks.spawn(watch_clock(Arc::downgrade(&running)));
         let service = Arc::downgrade(&running);
         requests.set_service(service);
         Ok(running)
@@ -73,7 +78,11 @@ impl<S: ReplicatedState> Running<S> {
         deadline: Instant,
         execution: Execution,
     ) -> Attempt<S::Reply> {
-        let wait = Wait { level: self.member.local.config.sync_level, deadline, execution };
+        // A write with a name can be repeated at once, which is sooner than its outcome is known.
+        let if_deposed = if name.is_some() { IfDeposed::GiveUp } else { IfDeposed::LearnOutcome };
+        let level = self.member.local.config.sync_level;
+        let wait = Wait { level, deadline, execution, if_deposed };
+
         let began = Instant::now();
         let attempt =
             write::<S>(self.member.replica(), &self.store, epoch, name, command, wait).await;

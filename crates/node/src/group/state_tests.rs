@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::admin::GroupState;
 use super::tests::{Counters, Group, add, founding_config, wait_for_status};
 use super::{Node, NodeConfig, NodeRole, Restore};
-use crate::ErrorKind;
 use crate::state_machine::file_snapshot_tests::{Sum, SumOptions};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
 use crate::state_machine::{OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine};
+use crate::{Divergence, ErrorKind};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-fn config(group: &Group, at: usize) -> NodeConfig {
+pub(super) fn config(group: &Group, at: usize) -> NodeConfig {
     let dir = group.dir.path().join(at.to_string());
     let config = founding_config(dir, &group.peers[at], &group.peers);
     config.with_replicas(group.peers.len()).with_write_timeout(LIMIT)
@@ -33,7 +33,7 @@ fn without_failover(group: &Group, at: usize) -> NodeConfig {
 }
 
 /// Opens three nodes, and waits until all have the state.
-async fn open_all<S: ReplicatedState>(
+pub(super) async fn open_all<S: ReplicatedState>(
     open: impl Fn(usize) -> (NodeConfig, S::Options),
 ) -> Vec<Node<S>> {
     let mut nodes = Vec::new();
@@ -57,7 +57,8 @@ async fn compare<S: ReplicatedState>(group: &Group, nodes: &[Node<S>]) -> Vec<bo
     for (node, running) in nodes.iter().zip(&running) {
         let mut rounds = S::comparison(&running.store).rounds();
         let judged = rounds.wait_for(|it| it.at > now && it.hash.and(it.expected).is_some());
-        let found = tokio::time::timeout(LIMIT, judged).await.unwrap().unwrap().diverged.clone();
+        let differs_at = tokio::time::timeout(LIMIT, judged).await.unwrap().unwrap().differs_at;
+        let found = differs_at.map(|at| Divergence::FromPrimary { at });
         wait_for_status(node, |it| it.diverged == found).await;
     }
     let state = GroupState::read(&group.peers, None).await.unwrap();
@@ -95,11 +96,12 @@ async fn replicas_report_different_states_but_not_different_orders_of_a_hash_map
 #[tokio::test]
 async fn a_state_on_disk_that_has_diverged_is_reported_even_after_a_restart() {
     let group = Group::new(3);
-    let options = |at| SumOptions { surplus: u64::from(at == 2), ..SumOptions::default() };
+    // No two states are equal, so no majority decides.
+    let options = |at| SumOptions { surplus: at as u64, ..SumOptions::default() };
     let open = |at| (without_failover(&group, at), options(at));
     let mut nodes = open_all::<OnDisk<Sum>>(open).await;
     nodes[0].write_once(1, 1, 5).await.unwrap();
-    assert_eq!(compare(&group, &nodes).await, [false, false, true]);
+    assert_eq!(compare(&group, &nodes).await, [false, true, true]);
     nodes.remove(2).shutdown().await.unwrap();
     let third = Node::<OnDisk<Sum>>::open(config(&group, 2)).await.unwrap();
     wait_for_status(&third, |it| it.diverged.is_some()).await;
@@ -128,11 +130,11 @@ async fn the_files_of_a_state_pass_through_an_archive_to_every_node_of_a_new_gro
 #[tokio::test]
 async fn a_replica_with_an_older_state_is_rebuilt_from_files_too() {
     let group = Group::new(3);
-    let options = |at| SumOptions { surplus: u64::from(at == 2), ..SumOptions::default() };
+    let options = |at| SumOptions { surplus: at as u64, ..SumOptions::default() };
     let open = |at| (without_failover(&group, at), options(at));
     let nodes = open_all::<OnDisk<Sum>>(open).await;
     nodes[0].write_once(1, 1, 5).await.unwrap();
-    assert_eq!(compare(&group, &nodes).await, [false, false, true]);
+    assert_eq!(compare(&group, &nodes).await, [false, true, true]);
     nodes[2].shared.local.member().unwrap().replica().mark_store_corrupt("a test".to_owned());
     wait_for_status(&nodes[2], |it| it.diverged.is_none() && it.role == NodeRole::Mirror).await;
     assert_eq!(nodes[2].read(ReadLevel::Linearizable, Sum::total).await, Ok(5));
@@ -214,8 +216,10 @@ async fn a_corrupt_snapshot_is_fetched_again_once_a_primary_serves_and_is_never_
     let (path, corrupt) = corrupt_snapshot(&config(&group, 0).data_dir);
     let open = async |at| Node::<Counters>::open(config(&group, at)).await.unwrap();
     let first = open(0).await;
-    wait_for_status(&first, |it| it.waiting.as_ref().is_some_and(|it| it.contains("corrupt")))
-        .await;
+    wait_for_status(&first, |it| {
+        it.waiting.as_ref().is_some_and(|it| it.reason.contains("corrupt"))
+    })
+    .await;
     assert_eq!(std::fs::read(&path).unwrap(), corrupt);
 
     let _others = tokio::join!(open(1), open(2));

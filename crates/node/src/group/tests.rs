@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::admin::GroupState;
 use super::identity_tests::copy_directory;
-use super::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
+use super::{Failure, MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 use crate::state_machine::{ReplicatedState, StateMachine};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -159,7 +159,9 @@ async fn a_panic_in_a_command_fails_the_node_and_names_the_lsn() {
     let node = group.open(0).await;
     assert_eq!(node.write(add("a")).await, Ok(1));
     assert!(node.write(("a".to_owned(), u64::MAX)).await.is_err());
-    let cause = node.failed().await;
+    let failure = node.failed().await;
+    assert!(matches!(failure, Failure::Command { .. }) && !failure.can_restart_help());
+    let cause = failure.to_string();
     assert!(cause.contains("at LSN 0/") && cause.contains("overflow"), "{cause}");
 }
 
@@ -422,7 +424,7 @@ async fn a_node_with_copied_files_does_not_serve_beside_the_original() {
     let second = group.open(1).await;
     assert_eq!(second.write(add("a")).await, Ok(2));
     let copy = group.open(0).await;
-    assert!(copy.failed().await.contains("copy"));
+    assert_eq!(copy.failed().await, Failure::Copied);
     assert_eq!(second.write(add("a")).await, Ok(3));
 }
 

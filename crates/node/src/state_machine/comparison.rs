@@ -26,6 +26,8 @@ use tokio::sync::watch;
 const TAG: u8 = 0xFF;
 /// Keeps a divergence over a restart. It lies in the store's directory, which a rebuild replaces.
 pub(super) const DIVERGED_FILE: &str = "outrigger-diverged";
+/// The word before the LSN in that file, if a majority has another state.
+const OUTVOTED: &str = "outvoted ";
 
 /// Hashes a state that later commands do not change. It may stop once its argument returns `false`.
 pub(super) type HashJob = Box<dyn FnOnce(&dyn Fn() -> bool) -> Result<u64, StoreError> + Send>;
@@ -60,8 +62,10 @@ pub(crate) struct Round {
     /// How long the hashing took.
     pub(crate) cost: Duration,
     pub(crate) expected: Option<u64>,
-    /// What the last complete round has found.
-    pub(crate) diverged: Option<String>,
+    /// Where the last complete round has found a difference from the primary's state.
+    pub(crate) differs_at: Option<Lsn>,
+    /// Whether a majority has another state there. No later round changes that.
+    is_outvoted: bool,
 }
 
 /// The part that one store takes in comparisons.
@@ -83,8 +87,12 @@ impl Comparison {
     pub(super) fn open(dir: &Path) -> Self {
         let file = dir.join(DIVERGED_FILE);
         // The file exists only after a divergence, which the next comparison would find again.
-        let diverged = std::fs::read_to_string(&file).ok();
-        let round = watch::Sender::new(Round { diverged, ..Round::default() });
+        let text = std::fs::read_to_string(&file).ok();
+        let is_outvoted = text.as_ref().is_some_and(|text| text.starts_with(OUTVOTED));
+        let lsn = |text: String| text.trim_start_matches(OUTVOTED).trim().parse().unwrap_or(0);
+        let differs_at = text.map(lsn).map(Lsn);
+
+        let round = watch::Sender::new(Round { differs_at, is_outvoted, ..Round::default() });
         let shared = Shared { file, round, updating: Mutex::default(), is_open: true.into() };
         Self { shared: shared.into(), snapshots: watch::Sender::new(()), thread: Mutex::default() }
     }
@@ -99,6 +107,30 @@ impl Comparison {
 
     pub(crate) fn rounds(&self) -> watch::Receiver<Round> {
         self.shared.round.subscribe()
+    }
+
+    /// Returns where the state was found to differ from a majority's. It must not be used again.
+    pub(crate) fn outvoted_at(&self) -> Option<Lsn> {
+        let round = self.shared.round.borrow();
+        round.differs_at.filter(|_| round.is_outvoted)
+    }
+
+    /// Records that a majority had another state at this LSN.
+    pub(crate) fn mark_outvoted(&self, at: Lsn) {
+        self.shared.update(|round| {
+            round.differs_at = Some(at);
+            round.is_outvoted = true;
+            self.shared.record(&format!("{OUTVOTED}{}\n", at.0));
+        });
+    }
+
+    /// Records that a majority had this state at this LSN, whatever the primary had.
+    pub(crate) fn uphold(&self, at: Lsn) {
+        self.shared.update(|round| {
+            if round.at == at {
+                round.expected = round.hash;
+            }
+        });
     }
 
     /// Takes the step in `record`. `capture` must see all commands before it, and no others.
@@ -177,7 +209,9 @@ impl Shared {
         let _updating = self.updating.lock();
         let mut round = self.round.borrow().clone();
         change(&mut round);
-        if let (Some(own), Some(expected)) = (round.hash, round.expected) {
+        if !round.is_outvoted
+            && let (Some(own), Some(expected)) = (round.hash, round.expected)
+        {
             if own == expected {
                 if let Err(error) = remove_all(&self.file) {
                     tracing::warn!(
@@ -186,26 +220,22 @@ impl Shared {
                          it again until the next comparison"
                     );
                 }
-                round.diverged = None;
+                round.differs_at = None;
             } else {
-                let reason = format!(
-                    "its state at LSN {} differs from the primary's, so `apply` is not \
-                     deterministic, the releases differ, or one of the two states was changed from \
-                     outside",
-                    round.at
-                );
-                tracing::error!(%reason, "this replica has diverged");
-                if let Err(error) = write_private(&self.file, &reason) {
-                    tracing::warn!(
-                        %error,
-                        "the divergence cannot be recorded, so a restart hides it until the next \
-                         comparison"
-                    );
-                }
-                round.diverged = Some(reason);
+                self.record(&format!("{}\n", round.at.0));
+                round.differs_at = Some(round.at);
             }
         }
 
         self.round.send_replace(round);
+    }
+
+    fn record(&self, divergence: &str) {
+        if let Err(error) = write_private(&self.file, divergence) {
+            tracing::warn!(
+                %error,
+                "the divergence cannot be recorded, so a restart hides it until the next comparison"
+            );
+        }
     }
 }

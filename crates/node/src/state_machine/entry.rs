@@ -79,5 +79,5 @@ pub(super) fn catch_panic<T>(record: &Record, apply: impl FnOnce() -> T) -> Resu
 }
 
 fn failure(record: &Record, cause: &str) -> StoreError {
-    StoreError::Other { cause: format!("cannot apply the record at LSN {}: {cause}", record.lsn) }
+    StoreError::Command { lsn: record.lsn, cause: cause.to_owned() }
 }

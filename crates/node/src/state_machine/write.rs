@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use outrigger_replica::{ReadToken, Replica, ReplicaError, SyncLevel};
+use outrigger_replica::{ReadLevel, ReadToken, Replica, ReplicaError, SyncLevel};
 use outrigger_wal::Epoch;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
@@ -96,11 +96,20 @@ pub(crate) enum Execution {
     Inline,
 }
 
+/// What a writer does if its epoch ends before the write is known to be committed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfDeposed {
+    GiveUp,
+    /// It waits until the next primary's log shows whether the write has survived.
+    LearnOutcome,
+}
+
 /// How a writer waits for its reply.
 pub(crate) struct Wait {
     pub(crate) level: SyncLevel,
     pub(crate) deadline: Instant,
     pub(crate) execution: Execution,
+    pub(crate) if_deposed: IfDeposed,
 }
 
 /// Writes an encoded command, if this replica is the primary of `epoch`.
@@ -110,7 +119,7 @@ pub(crate) async fn write<S: ReplicatedState>(
     epoch: Epoch,
     name: Option<WriteName>,
     command: &[u8],
-    Wait { level, deadline, execution }: Wait,
+    Wait { level, deadline, execution, if_deposed }: Wait,
 ) -> Attempt<S::Reply> {
     let stamp = Stamp::new(epoch.number, SystemTime::now());
     let (ticket, record) = match S::replies(store).prepare::<S::Command>(name, stamp, command) {
@@ -133,9 +142,23 @@ pub(crate) async fn write<S: ReplicatedState>(
         }
     };
 
+    let token = ReadToken { epoch, end: pending.end() };
+
     // A primary that is cut off from the others waits until it can reach them again.
     match timeout_at(deadline, applied).await {
         Ok(Ok(())) => {}
+        Ok(Err(ReplicaError::NotPrimary)) if if_deposed == IfDeposed::LearnOutcome => {
+            // This replica applies a write that has survived as a mirror, and so gets its reply.
+            // The wait is boxed, because it would otherwise enlarge the future of every write.
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            match Box::pin(replica.readable(ReadLevel::Token(token), time_left)).await {
+                Ok(_) if level == SyncLevel::Durable => {}
+                Err(ReplicaError::LostWrite { .. }) => {
+                    return Attempt::NotWritten("it was lost in a failover".to_owned());
+                }
+                _ => return Attempt::InDoubt("the primary has stepped down".to_owned()),
+            }
+        }
         Ok(Err(ReplicaError::NotPrimary)) => {
             return Attempt::InDoubt("the primary has stepped down".to_owned());
         }
@@ -144,9 +167,7 @@ pub(crate) async fn write<S: ReplicatedState>(
     }
 
     match ticket.take() {
-        Some(WriteReply::Reply(reply)) => {
-            Attempt::Replied(reply, ReadToken { epoch, end: pending.end() })
-        }
+        Some(WriteReply::Reply(reply)) => Attempt::Replied(reply, token),
         Some(WriteReply::Forgotten) => {
             Attempt::ReplyLost("its name is too old to be checked".to_owned())
         }
@@ -168,7 +189,12 @@ pub async fn write_locally<S: ReplicatedState>(
 ) -> Result<S::Reply, WriteError> {
     let command = encode_command(command, MAX_MESSAGE_BYTES)?;
     let epoch = replica.status().serving_epoch.unwrap_or(Epoch::NONE);
-    let wait = Wait { level: SyncLevel::Durable, deadline, execution: Execution::Background };
+    let wait = Wait {
+        level: SyncLevel::Durable,
+        deadline,
+        execution: Execution::Background,
+        if_deposed: IfDeposed::GiveUp,
+    };
     match write::<S>(replica, store, epoch, name, &command, wait).await {
         Attempt::Replied(reply, _) => Ok(reply),
         Attempt::Overloaded => Err(WriteError::Overloaded),

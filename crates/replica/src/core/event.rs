@@ -307,6 +307,12 @@ pub enum Event {
 pub enum FailureCause {
     /// The store needs log that was recycled or lost.
     MissingLog,
+    /// The store needs log that fails its checksums.
+    CorruptLog,
+    /// The store has found that its own data is corrupt.
+    CorruptStore,
+    /// The store cannot apply the command at this LSN, however often it tries.
+    Command { lsn: Lsn },
     /// Any other cause; the event's text describes it.
     Other,
 }

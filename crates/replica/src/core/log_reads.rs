@@ -188,6 +188,9 @@ impl ReplicaCore {
                 out.push(Action::Event(Event::CorruptLog { at, text: error.to_string() }));
                 self.cannot_continue(link, error, RebuildRisk::None, out);
             }
+            ReadPurpose::Apply(_) if error.is_corruption() => {
+                self.fail(FailureCause::CorruptLog, error.to_string(), out);
+            }
             ReadPurpose::Apply(_) => self.fail(FailureCause::Other, error.to_string(), out),
         }
     }

@@ -43,8 +43,8 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, SavedRange};
 
 use crate::control::{ControlFile, Identity};
 use crate::core::{
-    BackupGrant, BackupRefused, CoreOptions, Counters, Event, Fitness, HostFault, Input, PauseAt,
-    RetainReason, Role, StreamStatus,
+    BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause, Fitness, HostFault,
+    Input, PauseAt, RetainReason, Role, StreamStatus,
 };
 use crate::store::{StateStore, StoreError};
 
@@ -181,6 +181,8 @@ pub struct Status {
     pub checkpoint_refused: Option<String>,
     /// The cause, if the replica has failed.
     pub failed: Option<String>,
+    /// The same as a value, for programs. It may be set a moment before `failed`.
+    pub failure_cause: Option<FailureCause>,
 }
 
 /// Why a mirror cannot follow a primary with the data that it has.

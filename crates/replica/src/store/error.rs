@@ -115,6 +115,14 @@ pub enum StoreError {
         /// Message of the underlying error.
         cause: String,
     },
+    /// A command cannot be decoded, or applying it has panicked. It will do so again after a restart.
+    #[error("cannot apply the record at LSN {lsn}: {cause}")]
+    Command {
+        /// Start of the command's record.
+        lsn: Lsn,
+        /// What went wrong.
+        cause: String,
+    },
     /// An error of an embedder's own store.
     #[error("{cause}")]
     Other {

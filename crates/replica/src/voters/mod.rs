@@ -11,7 +11,8 @@
 //! - An *activation*: an operator makes another replica the primary.
 //! - A *takeover*: a replica activates itself, because the primary is silent or has stepped down.
 //!
-//! `crates/node/src/voter_client.rs` connects the [`QuorumClient`] to the voters.
+//! `crates/node/src/voter_client.rs` connects the [`QuorumClient`] of a coordinator to the voters,
+//! and `crates/node/src/node_core/` steps that of a node.
 
 mod acceptor;
 mod event;

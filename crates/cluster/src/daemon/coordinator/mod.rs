@@ -255,7 +255,7 @@ fn open(
         Box::new(move |event| forward_voter_event(event, &voter_events)),
     );
     let voters = VoterList::new(config.voters.iter().cloned());
-    voter_client.begin(voters, None, BTreeMap::new());
+    voter_client.begin(voters);
     let config_store = Arc::clone(&voter_client) as Arc<dyn ConfigStore>;
 
     let Identity { cluster, instance, log, segment_bytes, .. } = identity;
@@ -333,6 +333,5 @@ fn forward_voter_event(event: VoterEvent, events: &UnboundedSender<LoopEvent>) {
              `outrigger state -e`"
         ),
         VoterEvent::NotAReplica(text) => send(LoopEvent::NotACatalogReplica(text)),
-        VoterEvent::RolledBack(_) => {}
     }
 }

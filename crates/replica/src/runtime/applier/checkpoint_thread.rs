@@ -134,7 +134,8 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
                 }
             }
             Err(error) => {
-                shared.fail(format!("the store cannot write a checkpoint: {error}"));
+                let text = format!("the store cannot write a checkpoint: {error}");
+                shared.fail(super::failure_cause(&error), text);
                 return;
             }
         }

@@ -27,6 +27,7 @@ use self::checkpoint_thread::Checkpointer;
 pub use self::replay::Replay;
 use super::ReplicaError;
 use super::driver::{Blocks, Shared};
+use crate::core::FailureCause;
 use crate::panic;
 use crate::store::{StateStore, StoreError};
 
@@ -147,7 +148,11 @@ impl Applier {
             if let Err(error) = &result
                 && let Some(shared) = shared_cell.get().and_then(Weak::upgrade)
             {
-                shared.fail(format!("the store failed: {error}"));
+                let cause = match error {
+                    ReplicaError::Store(error) => failure_cause(error),
+                    _ => FailureCause::Other,
+                };
+                shared.fail(cause, format!("the store failed: {error}"));
             }
 
             // ORDER: the store is released before the directory that contains it.
@@ -318,5 +323,13 @@ impl Worker {
             shared.on_checkpoint(checkpointed);
         }
         Ok(())
+    }
+}
+
+const fn failure_cause(error: &StoreError) -> FailureCause {
+    match error {
+        StoreError::Corrupt { .. } => FailureCause::CorruptStore,
+        StoreError::Command { lsn, .. } => FailureCause::Command { lsn: *lsn },
+        _ => FailureCause::Other,
     }
 }

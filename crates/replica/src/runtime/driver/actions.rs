@@ -138,8 +138,9 @@ impl Shared {
                 tracing::warn!(%shard, ?event, "this primary has stepped down; any uncommitted \
                                                 writes are in doubt");
             }
-            Event::Failed { text, .. } => {
+            Event::Failed { cause, text } => {
                 self.end_epoch();
+                self.status.lock().failure_cause.get_or_insert(*cause);
                 state.status_update.failed = Some(text.clone());
                 self.applied.fail(Error::Closed);
                 self.epoch_changes.fail(Error::Closed);

@@ -34,7 +34,7 @@ use super::corruption::CorruptionState;
 use super::metrics::{ReplicaMetrics, SyncTimer};
 use super::{Join, ReplicaError, Status};
 use crate::control::Identity;
-use crate::core::{Action, Input, ReplicaCore};
+use crate::core::{Action, FailureCause, Input, ReplicaCore};
 
 /// Events that one step processes at most, so that a flood of them does not delay the writers that
 /// wait for a commit.
@@ -420,6 +420,7 @@ impl Shared {
                 needs_base_backup: status.needs_base_backup.take(),
                 checkpoint_refused: status.checkpoint_refused.take(),
                 failed: status.failed.take().or(update.failed),
+                failure_cause: status.failure_cause,
                 ..fresh
             };
         }
@@ -587,7 +588,8 @@ impl Shared {
     }
 
     /// Marks the replica as failed, because the store failed.
-    pub(super) fn fail(self: &Arc<Self>, text: String) {
+    pub(super) fn fail(self: &Arc<Self>, cause: FailureCause, text: String) {
+        self.status.lock().failure_cause.get_or_insert(cause);
         self.push(Input::StoreFailed(text.clone()));
         // A core that is already closed ignores the event.
         if self.with_state(|state| state.is_closed) {
@@ -650,6 +652,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         needs_base_backup: None,
         checkpoint_refused: None,
         failed: None,
+        failure_cause: None,
     }
 }
 

@@ -6,19 +6,19 @@
 //! word, because the silence of the original proves nothing. Nodes of other groups have no say in
 //! any of this.
 //!
-//! These are decisions without I/O, which `member` carries out.
+//! These are decisions without I/O, which `joining` carries out.
 
 use outrigger_replica::voters::{RegisterValue, VoterId, VoterList};
 use outrigger_wal::InstanceId;
 
-use super::protocol::{Description, Survey};
+use super::description::{Description, Survey};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum FormationStep {
     /// Ask again later.
     Wait(String),
     /// This node is a copy, and must take no part.
-    Refuse(&'static str),
+    Refuse,
     /// The primary was rolled back. Ask it to look at this node, from which it learns that.
     Contradict(String),
     /// Begin to ask these voters.
@@ -44,14 +44,11 @@ pub(super) struct Findings<'a> {
     pub(super) previous_address: Option<&'a str>,
 }
 
-const COPIED: &str = "another node runs with a copy of these files, and two of them would lose data; \
-                      remove the directory of the copy, and start it again with an empty one";
-
 pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
     let Findings { me, others, at_own_address, previous_address } = *findings;
     let is_twin = |node: &Description| node.instance == me.instance && node.process != me.process;
     if others.values().chain(at_own_address).any(is_twin) {
-        return FormationStep::Refuse(COPIED);
+        return FormationStep::Refuse;
     }
     let group = || others.values().filter(|node| node.group == me.group).chain([me]);
     let (Some(vote), Some(value)) = (&me.vote, newest_value(group())) else {
@@ -108,11 +105,8 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
             format!("this node waits for the others in its group: {}", explain())
         });
     }
-    let has_new_replica = value.config.replicas.iter().any(|replica| {
-        replica.addresses.contains(&me.address) && replica.instance.0 != me.instance
-    });
-    let lacks_vote = as_voter.is_none() && replica.is_some_and(|it| !it.kind.is_learner());
-    let membership = if !is_here || has_new_replica || lacks_vote {
+    let membership = if !is_recorded(&value, &me.address, InstanceId(me.instance), VoterId(vote.id))
+    {
         Membership::Missing
     } else if missing.len() * 2 < value.voters.len() {
         Membership::Confirmed
@@ -120,6 +114,25 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
         Membership::Presumed
     };
     FormationStep::Begin { voters: value.voters, membership }
+}
+
+/// Returns whether a value has all of a node at its address. A primary records the vote and the
+/// replica one after the other, and may fail in between.
+pub(super) fn is_recorded(
+    value: &RegisterValue,
+    address: &String,
+    instance: InstanceId,
+    voter: VoterId,
+) -> bool {
+    let replica = value.config.replica(instance);
+    let has_its_vote = match value.voters.addresses(voter) {
+        Some(addresses) => addresses.contains(address),
+        // A learner that has caught up needs a vote, and has to ask for it.
+        None => replica.is_some_and(|replica| replica.kind.is_learner()),
+    };
+
+    let mut replicas = value.config.replicas.iter();
+    has_its_vote && replicas.all(|it| it.addresses.contains(address) == (it.instance == instance))
 }
 
 /// Returns whether `other` proves that the only voter of `value` was rolled back to the time before
@@ -192,6 +205,18 @@ mod tests {
         assert_eq!(step(&me, &survey([member("a", 1, true)])), begin(Membership::Missing));
     }
 
+    /// The node used to stop asking here, and no primary could stream to it ever again.
+    #[test]
+    fn a_node_that_has_moved_is_no_member_while_only_its_vote_has_the_new_address() {
+        let mut value = first(1);
+        value.config.replicas[1].addresses = vec!["old".to_owned()];
+        let [mut a, mut b] = ["a", "b"].map(|address| member(address, 1, true));
+        for node in [&mut a, &mut b] {
+            node.vote.as_mut().unwrap().accepted = value.clone();
+        }
+        assert_eq!(step(&b, &survey([a])), begin(Membership::Missing));
+    }
+
     /// Both would act as the same replica, and each would lose what only the other one has.
     #[test]
     fn a_copy_does_not_begin_whichever_address_it_claims() {
@@ -200,7 +225,7 @@ mod tests {
         let step_with = |me: &Description, at_own_address: &[Description]| {
             next_step(&Findings { me, others: &others, at_own_address, previous_address: None })
         };
-        let refuse = FormationStep::Refuse(COPIED);
+        let refuse = FormationStep::Refuse;
         assert_eq!(step_with(&copy, std::slice::from_ref(&original)), refuse);
         assert!(matches!(step_with(&copy, &[]), FormationStep::Wait(_)), "the original is down");
 

@@ -10,7 +10,7 @@
 //! A node joins a running group only if that group's primary expects a node at its address. Being
 //! among its peers is not enough, because the address of a peer may have passed to another group.
 //!
-//! These are decisions without I/O, which `lifecycle` carries out.
+//! These are decisions without I/O, which `entry` carries out.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use outrigger_net::{ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, 
 use outrigger_replica::voters::{RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId};
 
-use super::protocol::{Description, Survey};
+use super::description::{Description, Survey};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum EntryStep {
@@ -173,17 +173,18 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
 }
 
 /// Returns the id that a founding gives to the vote of an instance.
-pub(super) fn first_voter(instance: InstanceId) -> VoterId {
-    VoterId(u64::try_from(instance.0 >> 64).unwrap_or_default())
+pub(crate) fn first_voter(instance: InstanceId) -> VoterId {
+    let folded = (instance.0 >> 64) ^ (instance.0 & u128::from(u64::MAX));
+    VoterId(u64::try_from(folded).unwrap_or_default())
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use super::super::protocol::{FoundingTerms, VoteState};
+pub(crate) mod tests {
+    use super::super::description::{FoundingTerms, VoteState};
     use super::*;
 
     /// Returns the empty node at `a`, `b` or `c`. `life` tells apart the disks that it has had.
-    pub(in crate::group) fn empty(address: &str, life: u128) -> Description {
+    pub(crate) fn empty(address: &str, life: u128) -> Description {
         let instance = (life << 8 | u128::from(address.as_bytes()[0])) << 64;
         let peers = ["a", "b", "c"].map(str::to_owned).to_vec();
         Description {
@@ -195,12 +196,12 @@ pub(super) mod tests {
         }
     }
 
-    pub(in crate::group) fn first(life: u128) -> RegisterValue {
+    pub(crate) fn first(life: u128) -> RegisterValue {
         first_value(&[&empty("a", life), &empty("b", life), &empty("c", life)], 2)
     }
 
     /// Returns a node that has accepted the founding of the group with the id `life`.
-    pub(in crate::group) fn member(address: &str, life: u128, has_started: bool) -> Description {
+    pub(crate) fn member(address: &str, life: u128, has_started: bool) -> Description {
         let node = empty(address, life);
         let id = first_voter(InstanceId(node.instance)).0;
         let accepted = first(life).clone();
@@ -208,7 +209,7 @@ pub(super) mod tests {
         Description { group: Some(life), vote, ..node }
     }
 
-    pub(in crate::group) fn survey<const N: usize>(nodes: [Description; N]) -> Survey {
+    pub(in crate::node_core) fn survey<const N: usize>(nodes: [Description; N]) -> Survey {
         nodes.into_iter().map(|node| (node.address.clone(), node)).collect()
     }
 

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use outrigger_replica::voters::RegisterValue;
 use outrigger_wal::InstanceId;
 
+use super::description::{Description, Survey, VoteState};
 use super::formation::{Findings, FormationStep, next_step};
 use super::founding::tests::empty;
 use super::founding::{EntryStep, entry_step, first_value, first_voter};
-use super::protocol::{Description, Survey, VoteState};
 
 const ADDRESSES: [&str; 3] = ["a", "b", "c"];
 

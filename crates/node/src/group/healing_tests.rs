@@ -1,0 +1,117 @@
+//! Tests of a node whose state is wrong or damaged, and which fetches that of its primary.
+
+use std::path::PathBuf;
+
+use outrigger_replica::ReadLevel;
+use outrigger_testkit::eventually_async;
+use outrigger_wal::Lsn;
+
+use super::state_tests::{config, open_all};
+use super::tests::{Counters, Group, add, wait_for_status};
+use super::{Node, NodeConfig, NodeRole};
+use crate::state_machine::file_snapshot_tests::{Sum, SumOptions};
+use crate::state_machine::{OnDisk, ReplicatedState};
+use crate::{ErrorKind, WaitingFor};
+
+fn data_dir(group: &Group, at: usize) -> PathBuf {
+    config(group, at).data_dir
+}
+
+/// Lets the node `odd` apply a command wrongly, and checks that it alone gets another state.
+async fn assert_outvoted_node_is_rebuilt(odd: usize) {
+    let group = Group::new(3);
+    let options = |at| SumOptions { surplus: u64::from(at == odd), ..SumOptions::default() };
+    let nodes = open_all::<OnDisk<Sum>>(|at| (config(&group, at), options(at))).await;
+    nodes[0].write_once(1, 1, 5).await.unwrap();
+    assert_ne!(nodes[odd].read(ReadLevel::Linearizable, Sum::total).await, Ok(5));
+
+    nodes[0].take_snapshot().await.unwrap();
+    eventually_async("the node has the state of the majority", async || {
+        nodes[odd].read(ReadLevel::Linearizable, Sum::total).await == Ok(5)
+    })
+    .await;
+
+    for (at, node) in nodes.iter().enumerate() {
+        wait_for_status(node, |it| it.in_sync == 3 && it.diverged.is_none()).await;
+        assert_eq!(data_dir(&group, at).join("set-aside/store").exists(), at == odd);
+    }
+}
+
+#[tokio::test]
+async fn a_mirror_that_differs_from_a_majority_is_rebuilt() {
+    assert_outvoted_node_is_rebuilt(2).await;
+}
+
+#[tokio::test]
+async fn a_primary_that_differs_from_a_majority_is_rebuilt_and_the_others_are_not_blamed() {
+    assert_outvoted_node_is_rebuilt(0).await;
+}
+
+#[tokio::test]
+async fn an_outvoted_state_does_not_open_again_after_a_restart() {
+    let group = Group::new(3);
+    let nodes = open_all::<Counters>(|at| (config(&group, at), ())).await;
+    Counters::comparison(&nodes[2].shared.running().unwrap().store).mark_outvoted(Lsn(1));
+    for node in nodes.into_iter().rev() {
+        node.shutdown().await.unwrap();
+    }
+
+    let third = Node::<Counters>::open(config(&group, 2)).await.unwrap();
+    let waiting = third.status().borrow().waiting.clone();
+    assert_eq!(waiting.map(|waiting| waiting.on), Some(WaitingFor::State));
+}
+
+/// Stops a group whose counter `a` is 3, damages its first node, and checks that this one refuses
+/// reads while it is alone, and heals once the others are back.
+async fn assert_heals(group: &Group, config: impl Fn(usize) -> NodeConfig, damage: impl FnOnce()) {
+    let nodes = open_all::<Counters>(|at| (config(at), ())).await;
+    for sequence in 1..=3 {
+        nodes[0].write_once(1, sequence, add("a")).await.unwrap();
+    }
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+    damage();
+
+    let impatient = config(0).with_write_timeout(std::time::Duration::from_millis(300));
+    let first = Node::<Counters>::open(impatient).await.unwrap();
+    wait_for_status(&first, |it| it.waiting.as_ref().is_some_and(|it| it.on == WaitingFor::State))
+        .await;
+    let read = first.read(ReadLevel::Local, |_| ()).await;
+    assert_eq!(read.unwrap_err().kind(), ErrorKind::CatchingUp);
+    assert!(!data_dir(group, 0).join("set-aside").exists());
+    first.shutdown().await.unwrap();
+
+    let open = async |at| Node::<Counters>::open(config(at)).await.unwrap();
+    let (first, _second, _third) = tokio::join!(open(0), open(1), open(2));
+    wait_for_status(&first, |it| it.in_sync == 3 && it.role != NodeRole::Starting).await;
+    assert_eq!(first.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(3));
+    assert!(data_dir(group, 0).join("set-aside").exists());
+}
+
+#[tokio::test]
+async fn a_missing_snapshot_is_fetched_again() {
+    // The log of an imported group does not reach back to the empty state.
+    let group = Group::new(3);
+    let path = group.dir.path().join("counters.cbor");
+    ciborium::into_writer(&Counters::default(), std::fs::File::create(&path).unwrap()).unwrap();
+
+    let snapshot = data_dir(&group, 0).join("store/snapshot");
+    let remove_snapshot = || std::fs::remove_file(snapshot).unwrap();
+    assert_heals(&group, |at| config(&group, at).with_import(&path), remove_snapshot).await;
+}
+
+#[tokio::test]
+async fn a_corrupt_log_is_fetched_again() {
+    let group = Group::new(3);
+    let dir = data_dir(&group, 0);
+    let corrupt_log = || {
+        // Without the snapshot, the node needs its whole log.
+        std::fs::remove_file(dir.join("store/snapshot")).unwrap();
+        let segment = dir.join("wal").join(outrigger_wal::disk::FileId::Segment(0).name());
+        let mut bytes = std::fs::read(&segment).unwrap();
+        bytes[8_192 + 20] ^= 1;
+        std::fs::write(&segment, bytes).unwrap();
+    };
+    assert_heals(&group, |at| config(&group, at), corrupt_log).await;
+}

@@ -1,0 +1,108 @@
+//! Tests that a node reports neither health nor doubt without cause.
+
+use std::time::Duration;
+
+use outrigger_replica::{PauseAt, ReadLevel, Replica};
+use outrigger_testkit::eventually_async;
+use outrigger_wal::Lsn;
+
+use super::admin::GroupState;
+use super::state_tests::{config, open_all};
+use super::tests::{Counters, Group, add, wait_for_status};
+use super::{Node, NodeRole, WriteError};
+use crate::{ErrorKind, Staleness};
+
+const LONG: Duration = Duration::from_secs(120);
+
+async fn start(group: &Group) -> Vec<Node<Counters>> {
+    let takeover = Duration::from_secs(1);
+    open_all::<Counters>(|at| (config(group, at).with_takeover(takeover), ())).await
+}
+
+fn replica(node: &Node<Counters>) -> Replica {
+    node.shared.running().unwrap().member.replica().clone()
+}
+
+async fn assert_reported(group: &Group, nodes: &[Node<Counters>], staleness: Staleness) {
+    let node = nodes.last().unwrap();
+    wait_for_status(node, |status| status.stale == Some(staleness)).await;
+
+    let mut feed = node.subscribe(node.changed(Lsn::ZERO).await.unwrap());
+    assert_eq!(feed.recv().await.unwrap_err().kind(), ErrorKind::Stale);
+
+    let state = GroupState::read(&group.peers, None).await.unwrap();
+    let report = state.nodes[&group.peers[2]].as_ref().unwrap();
+    assert_eq!(report.trouble, Some(staleness.to_string()));
+}
+
+#[tokio::test]
+async fn a_mirror_that_applies_nothing_says_so_in_its_status_its_feed_and_its_report() {
+    let group = Group::new(3);
+    let nodes = start(&group).await;
+    nodes[2].changed(Lsn::ZERO).await.unwrap();
+    replica(&nodes[2]).pause_apply(PauseAt::Here, LONG);
+    nodes[0].write(add("a")).await.unwrap();
+
+    assert_reported(&group, &nodes, Staleness::Lagging).await;
+    assert_eq!(nodes[1].status().borrow().stale, None);
+
+    replica(&nodes[2]).resume_apply();
+    wait_for_status(&nodes[2], |status| status.stale.is_none()).await;
+}
+
+#[tokio::test]
+async fn a_mirror_that_hears_no_primary_says_so_in_its_status_its_feed_and_its_report() {
+    let group = Group::new(3);
+    let mut nodes = start(&group).await;
+    nodes[2].changed(Lsn::ZERO).await.unwrap();
+    wait_for_status(&nodes[2], |status| status.waiting.is_none()).await;
+
+    nodes.remove(1).shutdown().await.unwrap();
+    // Without its vote the primary finds no successor.
+    nodes[0].shared.local.vote.close();
+    nodes.remove(0).shutdown().await.unwrap();
+    assert_reported(&group, &nodes, Staleness::CutOff).await;
+}
+
+#[tokio::test]
+async fn removing_a_node_that_is_no_member_fails_through_any_node() {
+    let group = Group::new(3);
+    let nodes = start(&group).await;
+    for node in &nodes {
+        let removed = node.remove_node("127.0.0.1:1").await;
+        assert!(matches!(removed, Err(WriteError::NotWritten { .. })), "{removed:?}");
+    }
+
+    let state = GroupState::read(&group.peers, None).await.unwrap();
+    let removed = state.remove_node("127.0.0.1:1".to_owned(), LONG).await;
+    assert_eq!(removed.unwrap_err().kind(), ErrorKind::Refused);
+}
+
+#[tokio::test]
+async fn a_write_whose_primary_steps_down_returns_its_outcome() {
+    let group = Group::new(3);
+    let nodes = start(&group).await;
+    assert_eq!(nodes[0].write(add("a")).await, Ok(1));
+
+    // The primary commits the writes, but cannot apply them, and so has no replies.
+    let primary = replica(&nodes[0]);
+    let epoch = primary.serving_epoch().unwrap();
+    let paused_at = primary.pause_apply(PauseAt::Here, LONG);
+    let depose = async {
+        eventually_async("a write is committed", async || primary.status().commit > paused_at)
+            .await;
+        primary.set_host_fault(Some(outrigger_replica::HostFault::DiskUnwritable));
+        wait_for_status(&nodes[1], |it| it.epoch > epoch.number).await;
+        wait_for_status(&nodes[0], |it| it.role == NodeRole::Mirror).await;
+
+        // The forwarded write has to outlast the patience with a primary that is silent.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        primary.resume_apply();
+    };
+
+    let (local, forwarded, ()) =
+        tokio::join!(nodes[0].write(add("a")), nodes[2].write(add("b")), depose);
+    assert_eq!((local, forwarded), (Ok(2), Ok(1)));
+    let totals = nodes[1].read(ReadLevel::Linearizable, |it| (it.0["a"], it.0["b"])).await;
+    assert_eq!(totals, Ok((2, 1)));
+}

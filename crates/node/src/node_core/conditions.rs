@@ -1,0 +1,116 @@
+//! The conditions that a node shows in its status while it goes on running.
+//!
+//! Programs match on them, and people read their messages, which are also their form in serde.
+
+use std::fmt::{self, Display, Formatter};
+
+use outrigger_wal::Lsn;
+use serde::{Serialize, Serializer};
+
+/// What a node waits for before it can work.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Waiting {
+    /// The class of what is missing.
+    pub on: WaitingFor,
+    /// The message, which names the nodes concerned and the next step if there is one.
+    pub reason: String,
+}
+
+/// The class of a [`Waiting`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum WaitingFor {
+    /// The node is empty, and waits for a founding or for a group that expects it.
+    Founding,
+    /// Other nodes do not answer, or cannot reach this one.
+    Peers,
+    /// No primary has recorded this node as a member yet.
+    Admission,
+    /// The node was removed from its group, and takes part only if it is added again.
+    Readmission,
+    /// The node fetches the state from a primary or an archive, or waits for a primary that has it.
+    State,
+    /// The node's disk has lost commits, so it waits for a replica that has them.
+    Commits,
+    /// The node's files cannot be opened at present.
+    Files,
+}
+
+/// Why the state of a node is not up to date. Its watchers should go to another node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum Staleness {
+    /// The node has heard no primary for several seconds. It is cut off, or the group has none.
+    CutOff,
+    /// The node has not applied what was committed several seconds ago. Its link, its disk or its
+    /// `apply` is too slow.
+    Lagging,
+}
+
+/// How the state of a node differed from that of others at their latest comparison, which follows
+/// a snapshot of the primary.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Divergence {
+    /// It differs from the primary's, and no majority of the replicas agrees on one state. The node
+    /// keeps serving, because either may be wrong.
+    FromPrimary {
+        /// Where the states were compared.
+        at: Lsn,
+    },
+    /// It differs from the state of a majority. The node fetches theirs, and neither answers reads
+    /// nor becomes primary meanwhile. It only reports this if no other replica is in sync, or if it
+    /// has just fetched their state and differs again.
+    FromMajority {
+        /// Where the states were compared.
+        at: Lsn,
+    },
+}
+
+impl Display for Waiting {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)
+    }
+}
+
+impl Display for Staleness {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::CutOff => "it has heard no primary for several seconds",
+            Self::Lagging => "it has not applied what was committed several seconds ago",
+        })
+    }
+}
+
+impl Display for Divergence {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let (at, other) = match self {
+            Self::FromPrimary { at } => (at, "the primary's"),
+            Self::FromMajority { at } => (at, "that of a majority"),
+        };
+        write!(
+            f,
+            "its state at LSN {at} differs from {other}, so `apply` is not deterministic, the \
+             releases differ, or a state was changed from outside"
+        )
+    }
+}
+
+impl Serialize for Waiting {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl Serialize for Staleness {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl Serialize for Divergence {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}

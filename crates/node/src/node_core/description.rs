@@ -1,0 +1,171 @@
+//! What a node says of itself to the others. All decisions about other nodes rest on this.
+
+use std::collections::BTreeMap;
+
+use outrigger_net::Role;
+use outrigger_net::rpc::RpcTarget;
+use outrigger_replica::voters::{RegisterValue, VoterId};
+use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
+use serde::{Deserialize, Serialize};
+
+use super::NodeCore;
+use super::requests::Pending;
+
+/// The only shard of a group.
+pub(crate) const SHARD: ShardId = ShardId(0);
+
+/// What a node says of itself.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Description {
+    pub(super) address: String,
+    pub(super) instance: u128,
+    /// Tells apart processes that run with copies of one directory.
+    pub(super) process: u128,
+    /// `None` if the node is empty.
+    pub(super) group: Option<u128>,
+    pub(super) terms: FoundingTerms,
+    /// Whether somebody is asking this node to found a group.
+    pub(super) wants_founding: bool,
+    /// Whether it reads the first state of a new group from an archive.
+    pub(super) is_restoring: bool,
+    /// Whether it is the primary. It may still wait for the replicas that its first commit needs.
+    pub(super) is_primary: bool,
+    /// The addresses of the new nodes that it is adding to its group.
+    pub(super) invited: Vec<String>,
+    /// `None` if the node has no vote yet.
+    pub(super) vote: Option<VoteState>,
+    /// The addresses of the primary; empty if the node knows none.
+    pub(super) primary: Vec<String>,
+    /// The address at which the node serves clients.
+    pub(super) client_address: Option<String>,
+    /// The LSN up to which it has applied commands.
+    #[serde(default)]
+    pub(super) applied: Lsn,
+    /// Whether its state is stale or differs from that of others, or its disk is full.
+    #[serde(default)]
+    pub(super) is_troubled: bool,
+    #[serde(default)]
+    pub(super) state_hash: Option<StateHash>,
+}
+
+/// The hash of a replica's state at the latest comparison.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StateHash {
+    pub at: Lsn,
+    pub hash: u64,
+}
+
+/// The nodes that have described themselves, by the address at which they were asked.
+pub(super) type Survey = BTreeMap<String, Description>;
+
+/// The settings in which all nodes of a new group have to agree.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct FoundingTerms {
+    pub peers: Vec<String>,
+    pub replicas: usize,
+    pub min_in_sync: Option<u8>,
+    /// A hash of the state to restore or import, because its URL may hold a secret.
+    pub restore: Option<u64>,
+    /// A node that joins later has to agree in this one, too.
+    pub segment_bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct VoteState {
+    pub(super) id: u64,
+    /// Whether a primary has ever started.
+    pub(super) has_started: bool,
+    /// The value that the vote has accepted last.
+    pub(super) accepted: RegisterValue,
+}
+
+impl Description {
+    pub(super) fn has_started(&self) -> bool {
+        self.vote.as_ref().is_some_and(|vote| vote.has_started)
+    }
+
+    pub(super) fn group(&self) -> Option<ClusterId> {
+        self.group.map(ClusterId)
+    }
+
+    pub(super) fn voter(&self) -> Option<VoterId> {
+        self.vote.as_ref().map(|vote| VoterId(vote.id))
+    }
+
+    /// Returns the value that the node's vote has accepted last.
+    pub(super) fn accepted(&self) -> Option<RegisterValue> {
+        Some(self.vote.as_ref()?.accepted.clone())
+    }
+
+    /// Returns the addresses of the primary and the members that the node knows.
+    pub(super) fn known_addresses(&self) -> Vec<String> {
+        let value = self.accepted();
+        let members = value.iter().flat_map(|value| value.voters.iter());
+        members.flat_map(|(_, addresses)| addresses).chain(&self.primary).cloned().collect()
+    }
+
+    /// Names this node, which was reached at `address`. An empty node has no name yet.
+    pub(super) fn target(&self, address: &str) -> Option<RpcTarget> {
+        Some(target(vec![address.to_owned()], self.group()?, InstanceId(self.instance)))
+    }
+}
+
+impl NodeCore {
+    pub(super) fn describe(&self) -> Description {
+        let options = &self.options;
+        let replica = self.replica();
+        let config = self.known_config();
+        let primary = config.as_ref().and_then(|config| config.replica(config.primary));
+
+        let is_asked_to_found = self.requests.values().any(|it| matches!(it, Pending::Init { .. }));
+        let invited = self.requests.values().filter_map(|request| match request {
+            Pending::Change(change) => change.invited().cloned(),
+            _ => None,
+        });
+
+        Description {
+            address: options.address.clone(),
+            instance: options.instance.0,
+            process: options.draws.process,
+            group: self.group().map(|group| group.0),
+            terms: options.terms.clone(),
+            wants_founding: options.init || is_asked_to_found,
+            is_restoring: self.is_restoring(),
+            is_primary: self.is_primary(),
+            invited: invited.collect(),
+            vote: self.vote.as_ref().map(|vote| VoteState {
+                id: vote.id().0,
+                has_started: vote.promised().number > 0,
+                accepted: vote.accepted().clone(),
+            }),
+            primary: primary.map(|primary| primary.addresses.clone()).unwrap_or_default(),
+            client_address: options.client_address.clone(),
+            applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),
+            is_troubled: self.status.stale.is_some()
+                || self.status.diverged.is_some()
+                || self.status.disk_full.is_some(),
+            state_hash: replica.and_then(|replica| replica.state_hash),
+        }
+    }
+
+    /// Returns the node of a survey that is the primary of this node's group.
+    pub(super) fn primary_in(&self, others: &Survey) -> Option<RpcTarget> {
+        let mut members = others.iter().filter(|(_, node)| node.group() == self.group());
+        let (address, primary) = members.find(|(_, node)| node.is_primary)?;
+        primary.target(address)
+    }
+}
+
+/// Names a node of a group.
+pub(crate) const fn target(
+    addresses: Vec<String>,
+    group: ClusterId,
+    instance: InstanceId,
+) -> RpcTarget {
+    RpcTarget { addresses, cluster: group, shard: SHARD, instance, role: Role::Operator }
+}
+
+/// Stands for whichever node is at this address.
+pub(crate) fn anybody_at(address: &str) -> RpcTarget {
+    target(vec![address.to_owned()], ClusterId::default(), InstanceId::default())
+}

@@ -1,0 +1,173 @@
+//! The verdict on a comparison of the replicas' states.
+//!
+//! The primary's state is no more likely to be right than any other. So after each comparison every
+//! node asks the others for their hashes, and the majority of the replicas decides. A node that is
+//! outvoted is rebuilt, even if it is the primary. Without a majority nothing is decided, and the
+//! mirrors that differ from the primary only report that.
+//!
+//! A node whose new state is outvoted too only reports that as well. It runs another release or its
+//! `apply` is at fault, so each further rebuild would just set another copy aside.
+
+use std::time::Duration;
+
+use outrigger_net::ShardConfig;
+use outrigger_wal::InstanceId;
+
+use super::NodeCore;
+use super::conditions::Divergence;
+use super::description::{StateHash, Survey};
+use super::event::{Action, FileJob};
+use super::rebuilding::Cause;
+use super::tasks::{Answers, RETRY_INTERVAL, Task};
+
+/// The longest pause before the replicas that have no hash yet are asked again.
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// What a node has found out about its latest hash.
+#[derive(Debug)]
+pub(super) struct Judgement {
+    own: StateHash,
+    verdict: Verdict,
+    pause: Duration,
+    /// Whether the store was told that a majority shares its state.
+    is_store_told: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Verdict {
+    /// Replicas that have not told their hash could still make a majority.
+    Open,
+    NoMajority,
+    Upheld,
+    Outvoted,
+}
+
+impl NodeCore {
+    pub(super) fn watch_comparison(&mut self) {
+        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        let Some(own) = replica.state_hash else { return };
+
+        match &mut session.judgement {
+            Some(judgement) if judgement.own == own => {
+                let is_wronged =
+                    judgement.verdict == Verdict::Upheld && replica.differs_at == Some(own.at);
+                if is_wronged && !judgement.is_store_told {
+                    judgement.is_store_told = true;
+                    self.actions.push(Action::Files(FileJob::UpholdState { at: own.at }));
+                }
+            }
+            judgement => {
+                let verdict = Verdict::Open;
+                let pause = RETRY_INTERVAL;
+                *judgement = Some(Judgement { own, verdict, pause, is_store_told: false });
+                self.survey(Task::Comparison);
+            }
+        }
+    }
+
+    pub(super) fn continue_comparison(&mut self, answers: Option<Answers>) {
+        let Some(mut nodes) = answers.map(Answers::into_survey) else {
+            return self.survey(Task::Comparison);
+        };
+        nodes.insert(self.options.address.clone(), self.describe());
+        nodes.retain(|_, node| node.group() == self.group());
+
+        let config = self.known_config();
+        let Some(judgement) = self.session.as_mut().and_then(|it| it.judgement.as_mut()) else {
+            return;
+        };
+        let own = judgement.own;
+        judgement.verdict = config.as_ref().map_or(Verdict::Open, |it| judge(it, own, &nodes));
+
+        // The only replica in sync has to go on, or else no primary could supply its replacement.
+        let me = self.options.instance;
+        let has_successor = config.is_some_and(|it| it.in_sync_set().any(|other| other != me));
+        match judgement.verdict {
+            Verdict::Outvoted if self.was_outvoted => {}
+            Verdict::Outvoted if has_successor => {
+                self.was_outvoted = true;
+                self.begin_rebuild(Cause::Outvoted(own.at), None);
+            }
+            Verdict::Open | Verdict::Outvoted => {
+                let pause = judgement.pause;
+                judgement.pause = (pause * 2).min(LONGEST_PAUSE);
+                self.sleep(Task::Comparison, pause);
+            }
+            Verdict::Upheld => {
+                self.was_outvoted = false;
+                self.watch_comparison();
+            }
+            Verdict::NoMajority => {}
+        }
+    }
+
+    /// Returns how the state of the open replica differs from that of others.
+    pub(super) fn divergence(&self) -> Option<Divergence> {
+        let differs_at = self.replica()?.differs_at;
+        match &self.session.as_ref()?.judgement {
+            Some(Judgement { own, verdict: Verdict::Outvoted, .. }) => {
+                Some(Divergence::FromMajority { at: own.at })
+            }
+            Some(Judgement { own, verdict: Verdict::Upheld, .. }) if differs_at == Some(own.at) => {
+                None
+            }
+            _ => differs_at.map(|at| Divergence::FromPrimary { at }),
+        }
+    }
+}
+
+/// Compares a hash with those of the replicas that are no learners.
+fn judge(config: &ShardConfig, own: StateHash, nodes: &Survey) -> Verdict {
+    let hash_of = |instance: InstanceId| {
+        nodes.values().find(|node| node.instance == instance.0).and_then(|node| node.state_hash)
+    };
+    let replicas = config.replicas.iter().filter(|replica| !replica.kind.is_learner());
+    let hashes: Vec<_> = replicas.map(|replica| hash_of(replica.instance)).collect();
+
+    // One replica alone is no evidence against a learner.
+    let majority = (hashes.len() / 2 + 1).max(2);
+    let votes_for = |hash: &StateHash| hashes.iter().flatten().filter(|it| *it == hash).count();
+    let comparable = hashes.iter().flatten().filter(|hash| hash.at == own.at);
+    let best = comparable.max_by_key(|hash| votes_for(hash));
+    let best_votes = best.map_or(0, votes_for);
+    let undecided = hashes.iter().filter(|hash| hash.is_none_or(|it| it.at < own.at)).count();
+
+    if best_votes >= majority {
+        if best == Some(&own) { Verdict::Upheld } else { Verdict::Outvoted }
+    } else if best_votes + undecided >= majority {
+        Verdict::Open
+    } else {
+        Verdict::NoMajority
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_wal::Lsn;
+
+    use super::super::founding::first_value;
+    use super::super::founding::tests::{empty, survey};
+    use super::*;
+
+    /// Judges the first of three replicas, each of which has this LSN and hash.
+    fn verdict(hashes: [Option<(u64, u64)>; 3]) -> Verdict {
+        let mut nodes = ["a", "b", "c"].map(|address| empty(address, 1));
+        for (node, hash) in nodes.iter_mut().zip(hashes) {
+            node.state_hash = hash.map(|(at, hash)| StateHash { at: Lsn(at), hash });
+        }
+
+        let config = first_value(&nodes.each_ref(), 3).config;
+        judge(&config, nodes[0].state_hash.unwrap(), &survey(nodes))
+    }
+
+    #[test]
+    fn only_a_majority_at_the_same_lsn_decides_about_a_state() {
+        assert_eq!(verdict([Some((5, 1)), Some((5, 2)), Some((5, 2))]), Verdict::Outvoted);
+        assert_eq!(verdict([Some((5, 1)), Some((5, 2)), Some((5, 1))]), Verdict::Upheld);
+        assert_eq!(verdict([Some((5, 1)), Some((5, 2)), Some((5, 3))]), Verdict::NoMajority);
+
+        assert_eq!(verdict([Some((5, 1)), Some((5, 2)), None]), Verdict::Open);
+        assert_eq!(verdict([Some((5, 1)), Some((4, 2)), Some((4, 2))]), Verdict::Open);
+        assert_eq!(verdict([Some((5, 1)), Some((6, 2)), Some((6, 2))]), Verdict::NoMajority);
+    }
+}

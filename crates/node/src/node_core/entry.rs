@@ -1,0 +1,95 @@
+//! The phase of a node without a vote. It asks its peers until `founding` names a vote to create.
+
+use outrigger_replica::voters::Acceptor;
+
+use super::conditions::{Waiting, WaitingFor};
+use super::event::{Action, FileJob};
+use super::failure::Failure;
+use super::founding::{EntryStep, entry_step, first_voter};
+use super::tasks::{Answers, Task};
+use super::{NodeCore, Phase};
+use crate::error::{Error, ErrorKind};
+
+#[derive(Default, Debug)]
+pub(super) struct Entry {
+    first_state: FirstState,
+    /// Why no founding is possible, as of the last look at the peers.
+    pub(super) obstacle: Option<String>,
+    is_peer_restoring: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+enum FirstState {
+    #[default]
+    Missing,
+    Staging,
+    Staged,
+}
+
+impl NodeCore {
+    pub(super) fn continue_entry(&mut self, answers: Option<Answers>) {
+        let Some(others) = answers.map(Answers::into_survey) else {
+            return self.survey(Task::Phase);
+        };
+        let step = entry_step(&self.describe(), &others);
+        let Phase::Founding(entry) = &mut self.phase else { return };
+
+        entry.is_peer_restoring = others.values().any(|node| node.is_restoring);
+        entry.obstacle = match &step {
+            EntryStep::Blocked(reason) => Some(reason.clone()),
+            _ => None,
+        };
+
+        let draws = self.options.draws;
+        let voter = first_voter(self.options.instance);
+        let vote = match step {
+            EntryStep::Wait(reason) | EntryStep::Blocked(reason) => {
+                return self.wait(WaitingFor::Founding, reason);
+            }
+            EntryStep::Found { .. } if entry.first_state != FirstState::Staged => {
+                entry.first_state = FirstState::Staging;
+                return self.stage_first_state();
+            }
+            EntryStep::Found { first } => Acceptor::create(draws.group, voter, first),
+            EntryStep::Accept { group, first } => Acceptor::create(group, voter, first),
+            EntryStep::Join { group, accepted } => Acceptor::join(group, draws.voter, accepted),
+        };
+
+        match vote {
+            Ok(vote) => self.actions.push(Action::Files(FileJob::CreateVote(Box::new(vote)))),
+            Err(cause) => {
+                let message = format!("a peer has described a vote that is invalid: {cause}");
+                self.fail(Failure::Unusable(Error::new(ErrorKind::InvalidData, message)));
+            }
+        }
+    }
+
+    pub(super) fn on_staged(&mut self) {
+        if let Phase::Founding(entry) = &mut self.phase {
+            entry.first_state = FirstState::Staged;
+        }
+
+        // A restore may take hours, so the peers are asked again after it.
+        self.survey(Task::Phase);
+    }
+
+    /// Returns whether this node reads the first state of its group.
+    pub(super) fn is_restoring(&self) -> bool {
+        let Phase::Founding(entry) = &self.phase else { return false };
+        entry.first_state == FirstState::Staging && self.options.terms.restore.is_some()
+    }
+
+    /// Returns whether the founding waits for a restore, here or on a peer.
+    pub(super) fn awaits_restore(&self) -> bool {
+        let Phase::Founding(entry) = &self.phase else { return false };
+        entry.is_peer_restoring || self.is_restoring()
+    }
+
+    fn stage_first_state(&mut self) {
+        if self.is_restoring() {
+            let reason = "this node restores the first state of its group".to_owned();
+            self.waiting = Some(Waiting { on: WaitingFor::State, reason });
+        }
+        self.actions.push(Action::Files(FileJob::StageFirstState));
+    }
+}

@@ -1,0 +1,237 @@
+//! The inputs and actions of a [`NodeCore`](super::NodeCore).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_net::rpc::RpcTarget;
+use outrigger_net::{RebuildRisk, ShardConfig};
+use outrigger_replica::voters::{self, Acceptor, MemberKind, ReplicaPosition, VoterRequest};
+use outrigger_replica::{FailureCause, HostFault, Role};
+use outrigger_wal::{Epoch, Lsn};
+use serde::{Deserialize, Serialize};
+
+use super::description::{Description, StateHash};
+use super::tasks::QuestionId;
+use crate::error::Error;
+
+#[derive(Debug)]
+pub enum Input {
+    /// The deadline has come.
+    Tick,
+    /// The replica shows something new, or is about to.
+    ReplicaChanged,
+    ReplicaFailed {
+        cause: FailureCause,
+        text: String,
+    },
+    /// A request of the replica to its configuration store, or the answer of a voter.
+    Voters(voters::Input),
+    /// The node's vote was created, or has saved a promise or a value.
+    VoteChanged(Box<Acceptor>),
+    /// The answer to [`Action::CatchUpVote`].
+    VoteCaughtUp,
+    /// The vote could not be saved, and answers nobody from now on.
+    VoteFailed(Error),
+    /// A request of the embedder, of an administrator or of another node.
+    Request {
+        id: RequestId,
+        request: Request,
+    },
+    /// Nobody waits for the response to this request any more.
+    Abandoned(RequestId),
+    /// The answer to [`Action::Ask`]; `None` if there was none in time.
+    Answered {
+        question: QuestionId,
+        response: Option<Response>,
+    },
+    /// The answer to [`ReplicaOrder::ConfirmPrimary`].
+    PrimaryConfirmed {
+        id: RequestId,
+        result: Result<(), String>,
+    },
+    /// The answer to [`Action::Files`].
+    FilesDone {
+        job: FileJob,
+        result: Result<(), Error>,
+    },
+}
+
+#[derive(Debug)]
+pub enum Action {
+    /// Send a request to another node. Each question gets exactly one [`Input::Answered`].
+    Ask(Question),
+    Respond {
+        id: RequestId,
+        response: Response,
+    },
+    /// Send a request to the voter at these addresses. The answer is an [`Input::Voters`].
+    AskVoter {
+        addresses: Vec<String>,
+        request: VoterRequest,
+    },
+    /// The same for the vote of this node.
+    AskOwnVoter(VoterRequest),
+    /// Close the connections to the voters, so that they need not wait for a silence.
+    DisconnectVoters,
+    /// Let the vote adopt what these votes hold.
+    CatchUpVote(Vec<Acceptor>),
+    /// Write an event of the voters' client to the log.
+    LogVoters(voters::Event),
+    Replica(ReplicaOrder),
+    /// Work on the node's files. Jobs run one at a time, in order.
+    Files(FileJob),
+}
+
+#[derive(Debug)]
+pub struct Question {
+    pub id: QuestionId,
+    pub to: RpcTarget,
+    pub request: Request,
+    pub limit: Duration,
+}
+
+/// What the open replica has to learn or do.
+#[derive(Debug)]
+pub enum ReplicaOrder {
+    Recorded(ShardConfig),
+    QuorumLost(Epoch),
+    HostFault(Option<HostFault>),
+    StoreBusy(bool),
+    /// Ask the primary for a switchover to this replica.
+    RequestSwitchover {
+        max_pause: Duration,
+    },
+    /// Try a linearizable read.
+    ConfirmPrimary {
+        id: RequestId,
+        limit: Duration,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub enum FileJob {
+    /// Import or restore the first state of a new group.
+    StageFirstState,
+    /// Create the vote, and then the files of the replica.
+    CreateVote(Box<Acceptor>),
+    OpenReplica,
+    /// Close the replica if it is open, and listen in its place. A state that was outvoted is
+    /// marked, so that it does not open again.
+    CloseReplica {
+        outvoted_at: Option<Lsn>,
+    },
+    /// Replace the files of the closed replica with the state of the primary at these addresses.
+    /// The old files are set aside unless the risk is none.
+    FetchState {
+        from: Vec<String>,
+        risk: RebuildRisk,
+    },
+    /// Forget that the state differed from the primary's at this LSN.
+    UpholdState {
+        at: Lsn,
+    },
+    /// Close the vote, the replica and the port.
+    Withdraw,
+    /// The same, and remove the vote.
+    DiscardVote,
+    /// Close everything and unlock the directory, for this request.
+    Shut(RequestId),
+}
+
+/// Names a request. The caller chooses it, and never uses it twice.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct RequestId(pub u64);
+
+impl RequestId {
+    /// The request with which a primary asks itself to record its own address or vote.
+    pub(super) const OWN: Self = Self(u64::MAX);
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Request {
+    Describe,
+    /// Describe the node that the receiver reaches at this address.
+    DescribeAt {
+        address: String,
+    },
+    /// Found a group, unless the node is a member of one.
+    Init,
+    /// Change the members of the group, if the node is the primary.
+    Change(MemberChange),
+    /// Become the primary by a switchover.
+    TakeOver,
+    /// Become the primary, although that may lose writes.
+    ForcePrimary,
+    /// Switch over to a mirror, if the node is the primary.
+    Leave,
+    /// Shut the node down.
+    Close,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MemberChange {
+    /// Add the new node at this address.
+    Add { address: String, kind: MemberKind },
+    /// Accept the node at this address, which is a member that lost its files, has moved, or has
+    /// caught up and needs its vote.
+    Rejoin { address: String },
+    /// Take this replica out of the in-sync set, because its state is corrupt.
+    Release { instance: u128 },
+    /// Remove the node at this address.
+    Remove { address: String },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Response {
+    Description(Box<Description>),
+    Done,
+    /// The node is the primary. The text says what could not be proved.
+    Forced(String),
+    /// Nothing was changed, and repeating the request does not help.
+    Refused(String),
+    /// The node that is to be removed is no member.
+    NoMember,
+    /// Nothing was changed, because the node lacks the role or the replica for it.
+    Unavailable(String),
+    /// The request may still take effect.
+    InDoubt(String),
+    /// The node has closed, but something could not be written.
+    Failed(Error),
+}
+
+/// What an open replica and its host show at one moment.
+#[derive(Clone, Debug)]
+pub struct ReplicaView {
+    pub role: Role,
+    /// The highest epoch that the replica has accepted.
+    pub epoch: Epoch,
+    pub is_serving: bool,
+    pub config: Option<Arc<ShardConfig>>,
+    pub position: ReplicaPosition,
+    pub commit: Lsn,
+    pub applied: Lsn,
+    /// How long ago it heard its primary; `None` if no primary streams to it.
+    pub primary_heard_ago: Option<Duration>,
+    pub rebuild_need: Option<RebuildNeed>,
+    pub disk_full: Option<Error>,
+    pub snapshot_refused: Option<Error>,
+    /// For how long the disk probe is overdue.
+    pub probe_delay: Duration,
+    /// How long ago another process sent this node a request.
+    pub asked_ago: Duration,
+    pub is_store_busy: bool,
+    /// How far the time of the latest command is ahead of the wall clock.
+    pub time_ahead: Duration,
+    /// The result of the latest comparison of the states, once it is computed.
+    pub state_hash: Option<StateHash>,
+    /// Where the state differed from the primary's at the last complete comparison.
+    pub differs_at: Option<Lsn>,
+}
+
+/// Why a mirror cannot follow the primary of an epoch with the data that it has.
+#[derive(Clone, Debug)]
+pub struct RebuildNeed {
+    pub epoch: Epoch,
+    pub reason: String,
+    pub risk: RebuildRisk,
+}

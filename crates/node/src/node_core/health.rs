@@ -1,0 +1,100 @@
+//! Whether a node keeps up with its group, as far as it can tell by itself.
+//!
+//! A replica knows only the commits that have reached it, so behind a slow link it would believe
+//! that it is up to date. The voters know better: the primary tells them its commit LSN, and they
+//! repeat it in every reply.
+
+use std::time::Duration;
+
+use outrigger_wal::{DurableMark, Lsn, Micros};
+
+use super::NodeOptions;
+use super::conditions::Staleness;
+use super::event::ReplicaView;
+
+/// A node is stale after this long, or after four takeover times if that is longer. An ordinary
+/// failover takes less, so it alarms nobody.
+const STALE_AFTER: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Health {
+    /// When the node last heard a primary, or served as one.
+    heard_at: Micros,
+    /// The highest commit LSN that a voter has told.
+    told: DurableMark,
+    /// A commit LSN that the node has to apply, and since when it knows that.
+    target: DurableMark,
+    target_since: Micros,
+    is_lagging: bool,
+    staleness: Option<Staleness>,
+}
+
+impl Health {
+    pub(super) const fn new(now: Micros) -> Self {
+        Self {
+            heard_at: now,
+            told: DurableMark::NONE,
+            target: DurableMark::NONE,
+            target_since: now,
+            is_lagging: false,
+            staleness: None,
+        }
+    }
+
+    pub(super) fn on_commit_told(&mut self, commit: DurableMark) {
+        self.told = self.told.max(commit);
+    }
+
+    pub(super) fn observe(&mut self, now: Micros, replica: &ReplicaView, options: &NodeOptions) {
+        let limit = STALE_AFTER.max(options.takeover.saturating_mul(4));
+        let is_witness = replica
+            .config
+            .as_ref()
+            .is_some_and(|config| config.replica(options.instance).is_none());
+
+        let heard_ago = if replica.is_serving {
+            Some(Duration::ZERO)
+        } else if is_witness {
+            Some(replica.asked_ago)
+        } else {
+            replica.primary_heard_ago
+        };
+        if let Some(heard_ago) = heard_ago {
+            let micros = u64::try_from(heard_ago.as_micros()).unwrap_or(u64::MAX);
+            self.heard_at = self.heard_at.max(Micros(now.0.saturating_sub(micros)));
+        }
+        self.measure_lag(now, replica, limit);
+
+        self.staleness = if now.since(self.heard_at) > limit {
+            Some(Staleness::CutOff)
+        } else if self.is_lagging && !is_witness {
+            Some(Staleness::Lagging)
+        } else {
+            None
+        };
+    }
+
+    pub(super) const fn staleness(&self) -> Option<Staleness> {
+        self.staleness
+    }
+
+    fn measure_lag(&mut self, now: Micros, replica: &ReplicaView, limit: Duration) {
+        // The commits of an earlier epoch may have been given up by a forced primary.
+        let epoch = replica.epoch.number;
+        let told = if self.told.epoch == epoch { self.told.lsn } else { Lsn::ZERO };
+        let commit = told.max(replica.commit);
+        if self.target.epoch != epoch {
+            self.target = DurableMark { epoch, lsn: self.target.lsn.min(commit) };
+        }
+
+        // A node that is late for one target counts as lagging until it is in time for another.
+        let is_late = now.since(self.target_since) > limit;
+        if replica.applied >= self.target.lsn {
+            self.is_lagging = is_late && replica.applied < commit;
+            self.target.lsn = commit;
+            self.target_since = now;
+        } else if is_late {
+            self.is_lagging = true;
+        }
+    }
+}

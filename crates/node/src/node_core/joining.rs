@@ -1,0 +1,200 @@
+//! The phases of a node whose replica is open: joining, member and removed.
+//!
+//! Until a majority has confirmed it, the node repeats one round. It surveys the others, asks them
+//! whom they reach at its own address, lets `formation` decide, and asks the primary to record it
+//! if that is needed.
+
+use outrigger_replica::voters::{Acceptor, VoterList};
+
+use super::conditions::WaitingFor;
+use super::description::Survey;
+use super::event::{Action, MemberChange, Request, RequestId, Response};
+use super::failure::Failure;
+use super::formation::{Findings, FormationStep, Membership, is_recorded, next_step};
+use super::tasks::{Answers, DESCRIBE_TIMEOUT, PollPause, Task};
+use super::{NodeCore, Phase};
+
+/// How far a round has come.
+#[derive(Default, Debug)]
+pub(super) enum Round {
+    #[default]
+    Surveying,
+    CheckingAddress(Survey),
+    CatchingUp {
+        others: Survey,
+        voters: VoterList,
+        membership: Membership,
+    },
+    /// The primary is asked to record this node.
+    Rejoining,
+    /// The primary is asked to look at this node, from which it learns that it was rolled back.
+    Contradicting(String),
+}
+
+impl NodeCore {
+    pub(super) fn continue_formation(&mut self, answers: Option<Answers>) {
+        let round = self.take_round();
+        let Some(answers) = answers else { return self.survey(Task::Phase) };
+
+        match round {
+            Round::Surveying => self.check_own_address(answers.into_survey()),
+            Round::CheckingAddress(others) => self.decide_formation(others, answers.into_survey()),
+            round => self.finish_round(round, answers.into_response()),
+        }
+    }
+
+    pub(super) fn on_vote_caught_up(&mut self) {
+        match self.take_round() {
+            Round::CatchingUp { others, voters, membership } => {
+                self.begin_with(&others, voters, membership);
+            }
+            round => self.set_round(round),
+        }
+    }
+
+    /// Takes the response to the request that this node has made of itself as the primary.
+    pub(super) fn on_own_response(&mut self, response: Response) {
+        let round = self.take_round();
+        self.finish_round(round, Some(response));
+    }
+
+    /// Follows the recorded value into another phase.
+    pub(super) fn watch_membership(&mut self) {
+        let (Some(value), Some(vote), Some(session)) =
+            (&self.recorded, &self.vote, &mut self.session)
+        else {
+            return;
+        };
+
+        let instance = self.options.instance;
+        let is_named =
+            value.voters.addresses(vote.id()).is_some() || value.config.replica(instance).is_some();
+        let was_named = std::mem::replace(&mut session.is_named, is_named);
+        let is_complete = is_recorded(value, &self.options.address, instance, vote.id());
+
+        match self.phase {
+            Phase::Member if was_named && !is_named => self.begin_rounds(Phase::Removed),
+            Phase::Member if !is_complete && !self.tasks.is_waiting(Task::Phase) => {
+                self.begin_rounds(Phase::Joining);
+            }
+            // The round that is under way goes on.
+            Phase::Joining if was_named && !is_named => self.phase = Phase::Removed,
+            Phase::Removed if is_named => self.phase = Phase::Joining,
+            _ => {}
+        }
+    }
+
+    pub(super) fn begin_rounds(&mut self, phase: Phase) {
+        self.enter(phase);
+        self.set_round(Round::Surveying);
+        self.survey(Task::Phase);
+    }
+
+    fn check_own_address(&mut self, others: Survey) {
+        let group = self.group();
+        let members = others.iter().filter(|(_, node)| node.group() == group);
+        let witnesses = members.filter_map(|(address, node)| node.target(address));
+
+        let request = Request::DescribeAt { address: self.options.address.clone() };
+        self.ask(Task::Phase, witnesses, &request, DESCRIBE_TIMEOUT * 2);
+        self.set_round(Round::CheckingAddress(others));
+    }
+
+    fn decide_formation(&mut self, others: Survey, at_own_address: Survey) {
+        let step = next_step(&Findings {
+            me: &self.describe(),
+            others: &others,
+            at_own_address: &Vec::from_iter(at_own_address.into_values()),
+            previous_address: self.options.previous_address.as_deref(),
+        });
+
+        match step {
+            FormationStep::Wait(reason) => self.wait(WaitingFor::Peers, reason),
+            FormationStep::Refuse => self.fail(Failure::Copied),
+            FormationStep::Contradict(reason) => self.rejoin(&others, Round::Contradicting(reason)),
+            FormationStep::Begin { voters, membership } => {
+                let newer = self.newer_votes(&others);
+                if newer.is_empty() {
+                    self.begin_with(&others, voters, membership);
+                } else {
+                    self.actions.push(Action::CatchUpVote(newer));
+                    self.set_round(Round::CatchingUp { others, voters, membership });
+                }
+            }
+        }
+    }
+
+    /// Begins to ask the voters. Each round repeats this, because more nodes may answer by now.
+    fn begin_with(&mut self, others: &Survey, voters: VoterList, membership: Membership) {
+        self.begin_voting(voters, membership, others);
+
+        // Nodes that have missed a removal may still list this one.
+        if membership == Membership::Missing || matches!(self.phase, Phase::Removed) {
+            self.rejoin(others, Round::Rejoining);
+        } else if membership == Membership::Presumed {
+            self.wait(WaitingFor::Peers, "no majority of the group answers".to_owned());
+        } else {
+            self.enter(Phase::Member);
+            self.waiting = None;
+            self.expect_changes();
+            // The recorded value is not known yet, and an older one must not start another round.
+            self.sleep(Task::Phase, PollPause::LONGEST);
+        }
+    }
+
+    /// Asks the primary to record this node, which replaces a member, has moved, or needs its vote.
+    fn rejoin(&mut self, others: &Survey, round: Round) {
+        let request =
+            Request::Change(MemberChange::Rejoin { address: self.options.address.clone() });
+        self.set_round(round);
+
+        if self.is_primary() {
+            self.on_request(RequestId::OWN, request);
+        } else {
+            let primary = self.primary_in(others);
+            self.ask(Task::Phase, primary, &request, self.options.write_timeout);
+        }
+    }
+
+    fn finish_round(&mut self, round: Round, response: Option<Response>) {
+        let on = match self.phase {
+            Phase::Removed => WaitingFor::Readmission,
+            _ => WaitingFor::Admission,
+        };
+
+        match (round, response) {
+            (Round::Contradicting(reason), _) => self.wait(WaitingFor::Peers, reason),
+            (Round::Rejoining, Some(Response::Refused(reason))) => {
+                self.wait(on, format!("the primary does not record this node: {reason}"));
+            }
+            (Round::Rejoining, _) => {
+                self.wait(on, "this node waits for a primary to record it as a member".to_owned());
+            }
+            // The replica has closed since the request was made.
+            _ => {}
+        }
+    }
+
+    fn take_round(&mut self) -> Round {
+        self.session.as_mut().map(|session| std::mem::take(&mut session.round)).unwrap_or_default()
+    }
+
+    fn set_round(&mut self, round: Round) {
+        if let Some(session) = &mut self.session {
+            session.round = round;
+        }
+    }
+
+    /// Returns the votes of the group that have accepted newer values. This vote adopts those as if
+    /// their requests had arrived late, because after a rollback it could otherwise decide with its
+    /// old list of voters.
+    fn newer_votes(&self, others: &Survey) -> Vec<Acceptor> {
+        let Some(own) = &self.vote else { return Vec::new() };
+        let newer = others.values().filter_map(|node| {
+            let vote = Acceptor::join(node.group()?, node.voter()?, node.accepted()?).ok()?;
+            let is_newer = vote.accepted().config.version > own.accepted().config.version;
+            (vote.cluster() == own.cluster() && is_newer).then_some(vote)
+        });
+        newer.collect()
+    }
+}

@@ -1,0 +1,208 @@
+//! A change of the members, which the primary carries out step by step.
+//!
+//! `outrigger_replica::voters` decides each step from the recorded value. The primary looks at the
+//! node concerned before each one, and repeats the decision until nothing is left to change.
+
+use outrigger_replica::Initiator;
+use outrigger_replica::voters::{
+    self, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member,
+    release_member, remove_member,
+};
+use outrigger_wal::{InstanceId, Micros};
+
+use super::NodeCore;
+use super::description::Description;
+use super::event::{MemberChange, RequestId, Response};
+use super::failure::Failure;
+use super::formation::is_rolled_back_founder;
+use super::requests::Pending;
+use super::tasks::{Answers, RETRY_INTERVAL, Task};
+
+#[derive(Debug)]
+pub(super) struct Change {
+    what: MemberChange,
+    deadline: Micros,
+    is_proposed: bool,
+    /// For a removal: the voters that answered when it began.
+    answering: Option<Vec<VoterId>>,
+    /// For an admission: the node, while the primary looks at the address that it had before.
+    moved: Option<NodeIdentity>,
+}
+
+impl Change {
+    /// Returns the address at which an empty node may join while this change lasts.
+    pub(super) const fn invited(&self) -> Option<&String> {
+        match &self.what {
+            MemberChange::Add { address, .. } => Some(address),
+            _ => None,
+        }
+    }
+
+    /// Returns the response of a node that can no longer continue this change.
+    pub(super) const fn interrupted(&self, reason: String) -> Response {
+        if self.is_proposed { Response::InDoubt(reason) } else { Response::Unavailable(reason) }
+    }
+}
+
+impl NodeCore {
+    pub(super) fn begin_change(&mut self, id: RequestId, what: MemberChange) {
+        let deadline = self.now.plus(self.options.write_timeout);
+        let change = Change { what, deadline, is_proposed: false, answering: None, moved: None };
+        self.requests.insert(id, Pending::Change(change));
+        self.tasks.sleep_until(Task::Request(id), self.now);
+    }
+
+    pub(super) fn wake_member_changes(&mut self) {
+        for id in self.request_ids(|request| matches!(request, Pending::Change(_))) {
+            self.tasks.wake(Task::Request(id));
+        }
+    }
+
+    pub(super) fn continue_change(&mut self, id: RequestId, answers: Option<Answers>) {
+        let value = self.recorded.clone().filter(|_| self.is_primary());
+        let Some(change) = self.change_mut(id) else { return };
+        let Some(value) = value else {
+            let response = change.interrupted("this node is not the primary".to_owned());
+            return self.respond(id, response);
+        };
+
+        let step = match change.what.clone() {
+            MemberChange::Add { address, kind } => {
+                self.admission_step(id, &value, address, Some(kind), answers)
+            }
+            MemberChange::Rejoin { address } => {
+                self.admission_step(id, &value, address, None, answers)
+            }
+            MemberChange::Release { instance } => {
+                Some(release_member(&value.config, InstanceId(instance)))
+            }
+            MemberChange::Remove { address } => self.removal_step(id, &value, &address, answers),
+        };
+        if let Some(step) = step {
+            self.take_member_step(id, &value, step);
+        }
+    }
+
+    /// Returns the next step of an admission; `None` while the primary asks for what it needs.
+    fn admission_step(
+        &mut self,
+        id: RequestId,
+        value: &RegisterValue,
+        address: String,
+        added: Option<MemberKind>,
+        answers: Option<Answers>,
+    ) -> Option<MemberStep> {
+        let Some(answers) = answers else {
+            self.describe_all(Task::Request(id), [address]);
+            return None;
+        };
+        let found = answers.into_description();
+
+        if let Some(node) = self.change_mut(id)?.moved.take() {
+            if found.is_some_and(|other| InstanceId(other.instance) == node.instance) {
+                let reason = "a node with the same files runs at another address";
+                return Some(MemberStep::Refuse(reason));
+            }
+            return Some(admit_member(value, &node, added));
+        }
+
+        let Some(node) = found else {
+            return Some(MemberStep::Wait("the node to be added does not answer the primary"));
+        };
+        if node.group.is_some() && node.group() != self.group() {
+            return Some(MemberStep::Refuse("the node belongs to another group"));
+        }
+        if node.accepted().is_some_and(|other| is_rolled_back_founder(value, &other)) {
+            let reason = "the primary was rolled back, and has stopped serving";
+            self.respond(id, Response::Refused(reason.to_owned()));
+            self.fail(Failure::RolledBack { member: address });
+            return None;
+        }
+        let Some(voter) = node.voter() else {
+            return Some(MemberStep::Wait(
+                "the node has not found this group; name a running member among its peers",
+            ));
+        };
+
+        // A node that has moved must not run at its old address, too.
+        let instance = InstanceId(node.instance);
+        let node = NodeIdentity { address: node.address, instance, voter };
+        match value.voters.addresses(voter).and_then(<[String]>::first) {
+            Some(old) if *old != node.address => {
+                self.change_mut(id)?.moved = Some(node);
+                self.describe_all(Task::Request(id), [old.clone()]);
+                None
+            }
+            _ => Some(admit_member(value, &node, added)),
+        }
+    }
+
+    /// Returns the next step of a removal; `None` while the primary asks for what it needs.
+    fn removal_step(
+        &mut self,
+        id: RequestId,
+        value: &RegisterValue,
+        address: &str,
+        answers: Option<Answers>,
+    ) -> Option<MemberStep> {
+        let own = self.vote.as_ref().map(|vote| vote.id());
+        let change = self.change_mut(id)?;
+        if let Some(answers) = answers {
+            let others = answers.into_survey();
+            let voters = others.values().filter_map(Description::voter);
+            change.answering = Some(voters.chain(own).collect());
+        }
+
+        if let Some(answering) = &change.answering {
+            return Some(remove_member(value, address, |voter| answering.contains(&voter)));
+        }
+        if value.members().contains(address) {
+            self.survey(Task::Request(id));
+        } else {
+            self.respond(id, Response::NoMember);
+        }
+        None
+    }
+
+    fn take_member_step(&mut self, id: RequestId, value: &RegisterValue, step: MemberStep) {
+        let is_proposal = matches!(step, MemberStep::Voters(_) | MemberStep::Replicas(_));
+        let reason = match step {
+            MemberStep::Done => return self.respond(id, Response::Done),
+            MemberStep::Refuse(reason) => {
+                return self.respond(id, Response::Refused(reason.to_owned()));
+            }
+            MemberStep::Wait(reason) => reason,
+            MemberStep::SwitchOver => {
+                self.begin_departure();
+                "it is the primary, and no mirror takes over"
+            }
+            MemberStep::Voters(change) => {
+                self.step_quorum(voters::Input::ChangeVoters(change));
+                "the voters have not recorded it yet"
+            }
+            MemberStep::Replicas(new) => {
+                let seen = value.config.version;
+                self.step_quorum(voters::Input::Swap { seen, new, by: Initiator::Operator });
+                "the voters have not recorded it yet"
+            }
+        };
+
+        let now = self.now;
+        let Some(change) = self.change_mut(id) else { return };
+        change.is_proposed |= is_proposal;
+        if now < change.deadline {
+            self.sleep(Task::Request(id), RETRY_INTERVAL);
+        } else if change.is_proposed {
+            self.respond(id, Response::InDoubt(reason.to_owned()));
+        } else {
+            self.respond(id, Response::Refused(reason.to_owned()));
+        }
+    }
+
+    fn change_mut(&mut self, id: RequestId) -> Option<&mut Change> {
+        match self.requests.get_mut(&id) {
+            Some(Pending::Change(change)) => Some(change),
+            _ => None,
+        }
+    }
+}

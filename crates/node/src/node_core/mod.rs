@@ -1,0 +1,349 @@
+//! The decisions of a node, as one step function without I/O, clock or random source.
+//!
+//! [`NodeCore`] owns everything that a node knows beside its replica and its vote: its phase, the
+//! client of the voters, the requests that it works on, and its status. The control task of a
+//! `Node` and the simulator are its only callers, so the simulator runs what ships.
+//!
+//! Writes and reads do not pass through it. They go to the replica, or to the primary that the
+//! [`Outlook`] names.
+//!
+//! ```text
+//! Founding -> Opening -> Joining <-> Member -> Removed -> Joining
+//!              ^   |        |          |
+//!              |   v        v          v
+//!              `-- Rebuilding <--------'          any phase -> Failed, Closed
+//! ```
+
+mod conditions;
+mod description;
+mod divergence;
+mod entry;
+mod event;
+mod failure;
+mod formation;
+mod founding;
+#[cfg(test)]
+mod founding_model;
+mod health;
+mod joining;
+mod member_change;
+mod rebuilding;
+mod requests;
+mod session;
+mod status;
+mod switchover;
+mod tasks;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
+use outrigger_replica::{Rule, Rules};
+use outrigger_wal::{ClusterId, InstanceId, Micros};
+
+use self::entry::Entry;
+use self::rebuilding::Rebuild;
+use self::requests::Pending;
+use self::session::Session;
+use self::switchover::Departure;
+use self::tasks::{Answers, PollPause, Task, Tasks};
+use crate::error::Error;
+
+pub use self::conditions::{Divergence, Staleness, Waiting, WaitingFor};
+pub use self::description::{Description, FoundingTerms, StateHash};
+pub(crate) use self::description::{SHARD, anybody_at, target};
+pub use self::event::{
+    Action, FileJob, Input, MemberChange, Question, RebuildNeed, ReplicaOrder, ReplicaView,
+    Request, RequestId, Response,
+};
+pub use self::failure::Failure;
+#[cfg(test)]
+pub(crate) use self::founding::{first_voter, tests::first};
+pub use self::status::{NodeRole, NodeStatus, Outlook};
+pub use self::tasks::QuestionId;
+
+/// What a node is told at its start.
+#[derive(Clone, Debug)]
+pub struct NodeOptions {
+    pub address: String,
+    pub previous_address: Option<String>,
+    pub client_address: Option<String>,
+    pub instance: InstanceId,
+    /// The group of the replica that the directory holds, if it holds one.
+    pub replica_group: Option<ClusterId>,
+    pub terms: FoundingTerms,
+    /// Whether the node asks for a founding without a caller.
+    pub init: bool,
+    pub takeover: Duration,
+    pub write_timeout: Duration,
+    pub disk_probe_timeout: Duration,
+    pub draws: Draws,
+    pub rules: Rules,
+}
+
+/// The random numbers that a node needs. They are drawn anew at each start.
+#[derive(Clone, Copy, Debug)]
+pub struct Draws {
+    /// Tells apart processes that run with copies of one directory, and seeds their elections.
+    pub process: u128,
+    /// The id of the group that this node may found.
+    pub group: ClusterId,
+    /// The id of the vote with which it may join a group.
+    pub voter: VoterId,
+}
+
+/// The state of one node.
+#[derive(Debug)]
+pub struct NodeCore {
+    options: NodeOptions,
+    now: Micros,
+    phase: Phase,
+    /// The durable state of the vote; `None` until the node enters a group.
+    vote: Option<Acceptor>,
+    /// The latest value that the voters have recorded, as far as this node knows.
+    recorded: Option<RegisterValue>,
+    /// Exists while the replica is open.
+    session: Option<Session>,
+    /// What the replica showed at the beginning of this step.
+    seen: Option<ReplicaView>,
+    tasks: Tasks,
+    /// The pause before the phase asks the other nodes again.
+    pause: PollPause,
+    waiting: Option<Waiting>,
+    /// No rebuild begins before this time, because the last one has failed.
+    next_rebuild: Micros,
+    /// Whether the state was outvoted, and no majority has agreed with its replacement yet.
+    was_outvoted: bool,
+    requests: BTreeMap<RequestId, Pending>,
+    departure: Option<Departure>,
+    status: NodeStatus,
+    actions: Vec<Action>,
+}
+
+#[derive(Debug)]
+enum Phase {
+    /// The node has no vote. It waits for a founding, or for a group that expects it.
+    Founding(Entry),
+    /// The node has a vote, and its replica is being opened.
+    Opening(Attempt),
+    /// The replica is open, but no majority has confirmed that this node is a member.
+    Joining,
+    Member,
+    /// The replica is closed, and is being replaced with the state of a primary.
+    Rebuilding(Rebuild),
+    /// The group no longer names this node. It can be added again.
+    Removed,
+    /// The node has failed, but does not say so before its vote is out of use. A program that exits
+    /// on the news would otherwise vote again after its restart.
+    Withdrawing(Failure),
+    Failed(Failure),
+    Closed,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Attempt {
+    /// An error is most likely one of the configuration, and fails the node.
+    First,
+    /// The replica was open before, so the node keeps trying, and goes on voting meanwhile.
+    Later,
+}
+
+impl NodeCore {
+    /// Creates the core of a node that has found this vote in its directory.
+    ///
+    /// With a vote, the caller carries out [`FileJob::OpenReplica`] without being asked, so that it
+    /// can return an error to whoever starts the node.
+    #[must_use]
+    pub fn new(options: NodeOptions, vote: Option<Acceptor>, now: Micros) -> Self {
+        let mut tasks = Tasks::default();
+        let phase = if vote.is_some() {
+            Phase::Opening(Attempt::First)
+        } else {
+            tasks.sleep_until(Task::Phase, now);
+            Phase::Founding(Entry::default())
+        };
+
+        Self {
+            options,
+            now,
+            phase,
+            vote,
+            recorded: None,
+            session: None,
+            seen: None,
+            tasks,
+            pause: PollPause::default(),
+            waiting: None,
+            next_rebuild: now,
+            was_outvoted: false,
+            requests: BTreeMap::new(),
+            departure: None,
+            status: NodeStatus::default(),
+            actions: Vec::new(),
+        }
+    }
+
+    /// Handles one input, and appends the resulting actions to `out`.
+    ///
+    /// `replica` is what the open replica shows at this moment. It has to be fresh, because a stale
+    /// position makes a complete replica look as if it had been rolled back.
+    pub fn step(
+        &mut self,
+        now: Micros,
+        replica: Option<ReplicaView>,
+        input: Input,
+        out: &mut Vec<Action>,
+    ) {
+        self.now = self.now.max(now);
+        self.seen = replica;
+        self.report_primary_silence();
+
+        self.handle(input);
+        self.watch_replica();
+        self.poll_requests();
+        while let Some((task, answers)) = self.pop_due_task() {
+            self.resume(task, answers);
+        }
+
+        self.update_status();
+        out.append(&mut self.actions);
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
+    }
+
+    /// Returns when the next [`Input::Tick`] is due.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Micros> {
+        let voters = self.session.as_ref().and_then(|session| session.quorum.deadline());
+        [self.tasks.deadline(), voters, self.next_look()].into_iter().flatten().min()
+    }
+
+    /// Returns the status as of the last step.
+    #[must_use]
+    pub const fn status(&self) -> &NodeStatus {
+        &self.status
+    }
+
+    /// Panics if the parts of the state contradict each other.
+    pub fn check_invariants(&self) {
+        let is_open = matches!(self.phase, Phase::Joining | Phase::Member | Phase::Removed);
+        assert_eq!(self.session.is_some(), is_open, "a session exists in {:?}", self.phase);
+        assert!(self.vote.is_some() || !is_open, "a replica is open without a vote");
+        assert!(is_open || self.status.role == NodeRole::Starting, "a role without a replica");
+        assert!(is_open || self.departure.is_none(), "a switchover without a replica");
+
+        if let Some(session) = &self.session {
+            session.quorum.check_invariants();
+        }
+    }
+
+    fn handle(&mut self, input: Input) {
+        match input {
+            Input::Tick => self.step_quorum(outrigger_replica::voters::Input::Tick),
+            Input::ReplicaChanged => self.expect_changes(),
+            Input::ReplicaFailed { cause, text } => self.on_replica_failed(cause, text),
+            Input::Voters(input) => self.step_quorum(input),
+            Input::VoteChanged(vote) => self.on_vote_changed(*vote),
+            Input::VoteCaughtUp => self.on_vote_caught_up(),
+            Input::VoteFailed(error) => {
+                // The group would look healthy, although it cannot survive the loss of another node.
+                if self.options.rules.enforces(Rule::S8FailedVote) {
+                    self.fail(Failure::Vote(error));
+                }
+            }
+            Input::Request { id, request } => self.on_request(id, request),
+            Input::Abandoned(id) => self.forget_request(id),
+            Input::Answered { question, response } => self.tasks.record(question, response),
+            Input::PrimaryConfirmed { id, result } => {
+                self.respond(id, result.map_or_else(Response::InDoubt, |()| Response::Done));
+            }
+            Input::FilesDone { job, result } => self.on_files_done(&job, result),
+        }
+    }
+
+    /// Continues a task whose pause is over, or whose questions are all answered.
+    fn resume(&mut self, task: Task, answers: Option<Answers>) {
+        match task {
+            Task::Phase => match self.phase {
+                Phase::Founding(_) => self.continue_entry(answers),
+                Phase::Opening(_) => self.actions.push(Action::Files(FileJob::OpenReplica)),
+                Phase::Joining | Phase::Removed => self.continue_formation(answers),
+                Phase::Rebuilding(_) => self.continue_rebuild(answers),
+                Phase::Member | Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed => {}
+            },
+            Task::ClientAddress => self.learn_client_address(answers),
+            Task::Comparison => self.continue_comparison(answers),
+            Task::Departure => self.continue_departure(answers),
+            Task::Request(id) => self.continue_request(id, answers),
+        }
+    }
+
+    fn on_files_done(&mut self, job: &FileJob, result: Result<(), Error>) {
+        match (job, &self.phase, result) {
+            (FileJob::Shut(id), _, result) => {
+                self.respond(*id, result.map_or_else(Response::Failed, |()| Response::Done));
+            }
+            (FileJob::Withdraw | FileJob::DiscardVote, Phase::Withdrawing(failure), _) => {
+                self.enter(Phase::Failed(failure.clone()));
+            }
+            (FileJob::OpenReplica, Phase::Opening(attempt), result) => {
+                self.on_opened(*attempt, result);
+            }
+            (FileJob::FetchState { .. }, Phase::Rebuilding(_), result) => self.on_fetched(&result),
+            (FileJob::CloseReplica { .. }, Phase::Rebuilding(_), Ok(())) => self.on_closed(),
+            (FileJob::StageFirstState, Phase::Founding(_), Ok(())) => self.on_staged(),
+            (FileJob::CreateVote(_), Phase::Founding(_), Ok(())) => self.open(Attempt::First),
+            (FileJob::CloseReplica { .. }, _, Err(error))
+            | (FileJob::StageFirstState | FileJob::CreateVote(_), _, Err(error)) => {
+                self.fail(Failure::of_files(error));
+            }
+            // The node has failed or closed since it began the job.
+            _ => {}
+        }
+    }
+
+    /// Changes the phase, and ends what the old one was waiting for.
+    fn enter(&mut self, phase: Phase) {
+        self.phase = phase;
+        self.tasks.cancel(Task::Phase);
+        self.pause = PollPause::default();
+    }
+
+    fn open(&mut self, attempt: Attempt) {
+        self.enter(Phase::Opening(attempt));
+        self.actions.push(Action::Files(FileJob::OpenReplica));
+    }
+
+    /// Stops the node for good. This is the only way in which a node fails.
+    ///
+    /// Its replica closes, so that another node takes over. Unless the failure discredits them, its
+    /// vote and its port stay, for the group's majority and for administrators.
+    fn fail(&mut self, failure: Failure) {
+        if matches!(self.phase, Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed) {
+            return;
+        }
+
+        let (job, phase) = match failure {
+            Failure::Copied => (FileJob::Withdraw, Phase::Withdrawing(failure)),
+            Failure::RolledBack { .. } => (FileJob::DiscardVote, Phase::Withdrawing(failure)),
+            _ => (FileJob::CloseReplica { outvoted_at: None }, Phase::Failed(failure)),
+        };
+        self.end_session();
+        self.enter(phase);
+        self.waiting = None;
+        self.actions.push(Action::Files(job));
+    }
+
+    /// Says what the phase waits for, and lets it ask again after a pause.
+    fn wait(&mut self, on: WaitingFor, reason: String) {
+        let waiting = Some(Waiting { on, reason });
+        if self.waiting != waiting {
+            self.waiting = waiting;
+            self.pause = PollPause::default();
+        }
+
+        let pause = self.pause.next();
+        self.sleep(Task::Phase, pause);
+    }
+}

@@ -1,0 +1,221 @@
+//! The one way in which a node heals: it closes its replica, and fetches the state of a primary.
+//!
+//! That serves a replica which lacks log that nobody has any more, a missing or corrupt snapshot, a
+//! corrupt log, and a state that differs from a majority's. Meanwhile the node votes and forwards
+//! writes, but it neither answers reads nor becomes primary. Its files stay as they are until a
+//! primary has supplied the replacement, and its vote is never touched.
+//!
+//! A replica with commits that the primary lacks is not rebuilt, because it may be their last copy.
+
+use std::time::Duration;
+
+use outrigger_net::RebuildRisk;
+use outrigger_replica::FailureCause;
+use outrigger_wal::Lsn;
+
+use super::conditions::{Divergence, Waiting, WaitingFor};
+use super::event::{Action, FileJob, MemberChange, Request};
+use super::failure::Failure;
+use super::tasks::{Answers, Task};
+use super::{Attempt, NodeCore, Phase};
+use crate::error::{Error, ErrorKind};
+
+/// Pause after the replica could not be opened.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a failed fetch, before the next one.
+const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Rebuild {
+    cause: Cause,
+    /// The addresses of the primary, once one is found.
+    source: Option<Vec<String>>,
+}
+
+#[derive(Debug)]
+pub(super) enum Cause {
+    /// The replica is intact, but cannot follow its primary. It opens again if the fetch fails.
+    Behind(RebuildRisk),
+    /// The files cannot be used.
+    Damaged(Error),
+    /// The state differs from a majority's at this LSN.
+    Outvoted(Lsn),
+}
+
+impl Rebuild {
+    pub(super) const fn divergence(&self) -> Option<Divergence> {
+        match self.cause {
+            Cause::Outvoted(at) => Some(Divergence::FromMajority { at }),
+            _ => None,
+        }
+    }
+}
+
+impl NodeCore {
+    pub(super) fn on_opened(&mut self, attempt: Attempt, result: Result<(), Error>) {
+        let Err(error) = result else { return self.begin_session() };
+
+        if matches!(error.kind(), ErrorKind::CorruptState | ErrorKind::CorruptLog) {
+            self.heal(error);
+        } else if attempt == Attempt::First {
+            self.fail(Failure::of_files(error));
+        } else {
+            let reason = format!("its replica cannot be opened: {error}");
+            self.waiting = Some(Waiting { on: WaitingFor::Files, reason });
+            self.sleep(Task::Phase, REOPEN_INTERVAL);
+        }
+    }
+
+    pub(super) fn on_replica_failed(&mut self, cause: FailureCause, text: String) {
+        if self.session.is_none() {
+            return;
+        }
+
+        match cause {
+            // The log no longer reaches back to the state, as when the snapshot is missing.
+            FailureCause::MissingLog | FailureCause::CorruptStore => {
+                self.heal(Error::new(ErrorKind::CorruptState, text));
+            }
+            FailureCause::CorruptLog => self.heal(Error::new(ErrorKind::CorruptLog, text)),
+            FailureCause::Command { lsn } => self.fail(Failure::Command { lsn, message: text }),
+            _ => self.fail(Failure::System(Error::new(ErrorKind::System, text))),
+        }
+    }
+
+    /// Begins a rebuild if the replica cannot follow the recorded primary.
+    pub(super) fn watch_rebuild_need(&mut self) {
+        let Some(replica) = self.replica() else { return };
+        let (Some(need), Some(config)) = (&replica.rebuild_need, &replica.config) else { return };
+        let Some(primary) = config.replica(config.primary) else { return };
+
+        // While the replica is in sync, it may be the only one that can take over.
+        let is_due = need.epoch == config.epoch && !config.is_in_sync(self.options.instance);
+        if !is_due || self.now < self.next_rebuild {
+            return;
+        }
+
+        let source = primary.addresses.clone();
+        if need.risk == RebuildRisk::LosesCommits {
+            let reason = need.reason.clone();
+            self.fail(Failure::HasOnlyCopy { primary: source.join(", "), reason });
+        } else {
+            self.begin_rebuild(Cause::Behind(need.risk), Some(source));
+        }
+    }
+
+    pub(super) fn begin_rebuild(&mut self, cause: Cause, source: Option<Vec<String>>) {
+        let outvoted_at = match cause {
+            Cause::Outvoted(at) => Some(at),
+            _ => None,
+        };
+
+        self.end_session();
+        self.enter(Phase::Rebuilding(Rebuild { cause, source }));
+        self.show_rebuild();
+        self.actions.push(Action::Files(FileJob::CloseReplica { outvoted_at }));
+    }
+
+    pub(super) fn on_closed(&mut self) {
+        let Phase::Rebuilding(rebuild) = &self.phase else { return };
+        if rebuild.source.is_some() {
+            self.fetch();
+        } else {
+            self.next_rebuild = self.now.plus(FAILURE_PAUSE);
+            self.survey(Task::Phase);
+        }
+    }
+
+    /// Looks for a primary, and asks it to release this replica.
+    pub(super) fn continue_rebuild(&mut self, answers: Option<Answers>) {
+        let Phase::Rebuilding(rebuild) = &self.phase else { return };
+        let Some(answers) = answers else { return self.survey(Task::Phase) };
+        if rebuild.source.is_some() {
+            return self.fetch();
+        }
+
+        let has_corrupt_log = matches!(&rebuild.cause, Cause::Damaged(error) if error.kind() == ErrorKind::CorruptLog);
+        match self.primary_in(&answers.into_survey()) {
+            Some(primary) => {
+                self.set_source(Some(primary.addresses.clone()));
+                // A primary supplies no replica that is in sync, and `min_in_sync` may keep it there.
+                let release = MemberChange::Release { instance: self.options.instance.0 };
+                let limit = self.options.write_timeout;
+                self.ask(Task::Phase, [primary], &Request::Change(release), limit);
+            }
+            // Only this node may be able to become the primary. Opening it then repairs its log
+            // from the replicas that have started since the last attempt.
+            None if has_corrupt_log && self.next_rebuild <= self.now => self.open(Attempt::Later),
+            None => {
+                let pause = self.pause.next();
+                self.sleep(Task::Phase, pause);
+            }
+        }
+    }
+
+    pub(super) fn on_fetched(&mut self, result: &Result<(), Error>) {
+        let Phase::Rebuilding(rebuild) = &self.phase else { return };
+        if result.is_ok() {
+            self.next_rebuild = self.now;
+            return self.open(Attempt::Later);
+        }
+
+        self.next_rebuild = self.now.plus(FAILURE_PAUSE);
+        if matches!(rebuild.cause, Cause::Behind(_)) {
+            self.open(Attempt::Later);
+        } else {
+            self.set_source(None);
+            self.show_rebuild();
+            self.sleep(Task::Phase, FAILURE_PAUSE);
+        }
+    }
+
+    /// Replaces files that cannot be used, if another replica exists.
+    fn heal(&mut self, damage: Error) {
+        let me = self.options.instance;
+        let replicas = self.newest_value().map_or(&[][..], |value| &value.config.replicas);
+        if replicas.iter().any(|replica| replica.instance != me) {
+            self.begin_rebuild(Cause::Damaged(damage), None);
+        } else {
+            self.fail(Failure::Unusable(damage));
+        }
+    }
+
+    fn fetch(&mut self) {
+        let Phase::Rebuilding(Rebuild { cause, source: Some(source) }) = &self.phase else {
+            return;
+        };
+        let risk = match cause {
+            Cause::Behind(risk) => *risk,
+            // The log was not compared with the primary's, and the files are evidence.
+            Cause::Damaged(_) | Cause::Outvoted(_) => RebuildRisk::Unproven,
+        };
+
+        self.actions.push(Action::Files(FileJob::FetchState { from: source.clone(), risk }));
+        self.show_rebuild();
+    }
+
+    fn set_source(&mut self, source: Option<Vec<String>>) {
+        if let Phase::Rebuilding(rebuild) = &mut self.phase {
+            rebuild.source = source;
+        }
+    }
+
+    fn show_rebuild(&mut self) {
+        let Phase::Rebuilding(Rebuild { cause, source }) = &self.phase else { return };
+        let activity = match source {
+            Some(source) => format!("fetches the state from {}", source.join(", ")),
+            None => "needs the state of a primary".to_owned(),
+        };
+
+        let reason = match cause {
+            Cause::Behind(_) => format!("this node {activity}"),
+            Cause::Damaged(error) => {
+                format!("this node {activity}, because its own is corrupt ({})", error.cause())
+            }
+            Cause::Outvoted(at) => format!(
+                "this node {activity}, because its own differs from that of a majority at LSN {at}"
+            ),
+        };
+        self.waiting = Some(Waiting { on: WaitingFor::State, reason });
+    }
+}

@@ -1,0 +1,208 @@
+//! The requests that a node works on, from its embedder, from administrators and from other nodes.
+//!
+//! Every request gets exactly one response, unless its caller abandons it first.
+
+use outrigger_replica::voters;
+use outrigger_wal::Micros;
+
+use super::description::Survey;
+use super::event::{Action, FileJob, Request, RequestId, Response};
+use super::formation::Membership;
+use super::member_change::Change;
+use super::switchover::Succession;
+use super::tasks::{Answers, RETRY_INTERVAL, Task};
+use super::{NodeCore, Phase};
+
+#[derive(Debug)]
+pub(super) enum Pending {
+    DescribeAt { address: String },
+    Init { deadline: Micros },
+    Change(Change),
+    TakeOver(Succession),
+    ForcePrimary,
+    Leave,
+    Close,
+}
+
+impl NodeCore {
+    pub(super) fn on_request(&mut self, id: RequestId, request: Request) {
+        match request {
+            Request::Describe => {
+                let response = Response::Description(Box::new(self.describe()));
+                self.actions.push(Action::Respond { id, response });
+            }
+            Request::DescribeAt { address } => {
+                self.describe_all(Task::Request(id), [address.clone()]);
+                self.requests.insert(id, Pending::DescribeAt { address });
+            }
+            Request::Init => self.begin_init(id),
+            Request::Change(change) => self.begin_change(id, change),
+            Request::TakeOver => self.begin_succession(id),
+            Request::ForcePrimary => self.begin_force(id),
+            Request::Leave => {
+                self.requests.insert(id, Pending::Leave);
+                self.begin_departure();
+            }
+            Request::Close => {
+                self.requests.insert(id, Pending::Close);
+                self.end_session();
+                self.enter(Phase::Closed);
+                self.actions.push(Action::Files(FileJob::Shut(id)));
+            }
+        }
+
+        if self.session.is_none() {
+            self.end_replica_requests();
+        }
+    }
+
+    pub(super) fn continue_request(&mut self, id: RequestId, answers: Option<Answers>) {
+        match self.requests.get(&id) {
+            Some(Pending::DescribeAt { address }) => {
+                let response = match answers.and_then(Answers::into_description) {
+                    Some(node) => Response::Description(Box::new(node)),
+                    None => Response::Refused(format!("{address} does not answer")),
+                };
+                self.respond(id, response);
+            }
+            Some(Pending::Init { .. }) => self.poll_init(id),
+            Some(Pending::Change(_)) => self.continue_change(id, answers),
+            Some(Pending::TakeOver(_)) => self.continue_succession(id),
+            Some(Pending::ForcePrimary) => {
+                self.force(id, &answers.map(Answers::into_survey).unwrap_or_default());
+            }
+            Some(Pending::Leave | Pending::Close) | None => {}
+        }
+    }
+
+    /// Continues the requests that wait for the node to reach a state.
+    pub(super) fn poll_requests(&mut self) {
+        for id in self.request_ids(|request| matches!(request, Pending::Init { .. })) {
+            self.poll_init(id);
+        }
+        for id in self.request_ids(|request| matches!(request, Pending::TakeOver(_))) {
+            self.poll_succession(id);
+        }
+    }
+
+    pub(super) fn respond(&mut self, id: RequestId, response: Response) {
+        if !self.requests.contains_key(&id) {
+            return;
+        }
+
+        self.forget_request(id);
+        if id == RequestId::OWN {
+            self.on_own_response(response);
+        } else {
+            self.actions.push(Action::Respond { id, response });
+        }
+    }
+
+    pub(super) fn forget_request(&mut self, id: RequestId) {
+        self.requests.remove(&id);
+        self.tasks.cancel(Task::Request(id));
+    }
+
+    /// Ends the requests that need an open replica.
+    pub(super) fn end_replica_requests(&mut self) {
+        let needs_replica = |request: &Pending| {
+            matches!(request, Pending::Change(_) | Pending::TakeOver(_) | Pending::ForcePrimary)
+        };
+
+        for id in self.request_ids(needs_replica) {
+            let reason = "it has no open replica".to_owned();
+            let response = match self.requests.get(&id) {
+                Some(Pending::Change(change)) => change.interrupted(reason),
+                Some(Pending::TakeOver(succession)) if succession.is_requested => {
+                    Response::InDoubt(reason)
+                }
+                _ => Response::Unavailable(reason),
+            };
+            self.respond(id, response);
+        }
+    }
+
+    pub(super) fn on_activation(&mut self, op: u64, outcome: Result<String, String>) {
+        let id = RequestId(op);
+        if matches!(self.requests.get(&id), Some(Pending::ForcePrimary)) {
+            self.respond(id, outcome.map_or_else(Response::Refused, Response::Forced));
+        }
+    }
+
+    pub(super) fn request_ids(&self, is_wanted: impl Fn(&Pending) -> bool) -> Vec<RequestId> {
+        let wanted = self.requests.iter().filter(|(_, request)| is_wanted(request));
+        wanted.map(|(id, _)| *id).collect()
+    }
+
+    fn begin_init(&mut self, id: RequestId) {
+        let deadline = self.now.plus(self.options.write_timeout);
+        self.requests.insert(id, Pending::Init { deadline });
+
+        // What prevented a founding before the request may have been removed since.
+        if let Phase::Founding(entry) = &mut self.phase {
+            entry.obstacle = None;
+            self.tasks.wake(Task::Phase);
+        }
+    }
+
+    fn poll_init(&mut self, id: RequestId) {
+        let has_started = self.vote.as_ref().is_some_and(|vote| vote.promised().number > 0);
+        if has_started || matches!(self.phase, Phase::Member) {
+            return self.respond(id, Response::Done);
+        }
+
+        let obstacle = match &self.phase {
+            Phase::Founding(entry) => entry.obstacle.clone(),
+            Phase::Failed(failure) => Some(failure.to_string()),
+            Phase::Closed => Some("this node was shut down".to_owned()),
+            _ => None,
+        };
+        if let Some(reason) = obstacle {
+            return self.respond(id, Response::Refused(format!("no group was founded: {reason}")));
+        }
+
+        let awaits_restore = self.awaits_restore();
+        let Some(Pending::Init { deadline }) = self.requests.get_mut(&id) else { return };
+        if awaits_restore {
+            *deadline = self.now.plus(self.options.write_timeout);
+        }
+        if self.now < *deadline {
+            // The deadline moves with each poll, so the end of a restore finds time left.
+            let next_poll = self.now.plus(RETRY_INTERVAL).min(*deadline);
+            return self.tasks.sleep_until(Task::Request(id), next_poll);
+        }
+
+        let reason = self.waiting.as_ref().map_or("the nodes are still starting", |it| &it.reason);
+        self.respond(id, Response::InDoubt(format!("the founding has not finished: {reason}")));
+    }
+
+    fn begin_force(&mut self, id: RequestId) {
+        self.requests.insert(id, Pending::ForcePrimary);
+        if self.session.is_none() {
+            return;
+        }
+
+        let me = self.options.instance;
+        if self.newest_value().is_some_and(|value| value.config.replica(me).is_some()) {
+            self.survey(Task::Request(id));
+        } else {
+            let reason = "this node holds no data of its group; force one that does";
+            self.respond(id, Response::Refused(reason.to_owned()));
+        }
+    }
+
+    fn force(&mut self, id: RequestId, others: &Survey) {
+        if let Some(primary) = self.primary_in(others) {
+            let address = primary.addresses.join(", ");
+            let reason = format!("{address} is the primary; stop it first, or switch over");
+            return self.respond(id, Response::Refused(reason));
+        }
+
+        // A node that is alone has not begun, because nobody could confirm its address.
+        let has_begun = self.session.as_ref().is_some_and(|it| it.membership.is_some());
+        if !has_begun && let Some(vote) = &self.vote {
+            self.begin_voting(vote.accepted().voters.clone(), Membership::Presumed, &Survey::new());
+        }
+        self.step_quorum(voters::Input::Activate { op: id.0, force: true });
+    }
+}

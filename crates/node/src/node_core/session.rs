@@ -1,0 +1,327 @@
+//! The time for which a replica is open: the client of the voters, and the watch over the replica.
+//!
+//! A replica announces only its rare events, because announcing its progress would cost every
+//! write. So the node looks at it with each step, often after a change, and rarely when it is idle.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use outrigger_net::ShardConfig;
+use outrigger_replica::voters::{
+    self, Acceptor, QuorumClient, QuorumOptions, RegisterValue, VoterId, VoterList, VoterRequest,
+};
+use outrigger_replica::{HostFault, Role};
+use outrigger_wal::Micros;
+
+use super::description::Survey;
+use super::divergence::Judgement;
+use super::event::{Action, ReplicaOrder, ReplicaView};
+use super::formation::Membership;
+use super::health::Health;
+use super::joining::Round;
+use super::tasks::Task;
+use super::{NodeCore, Phase};
+use crate::primary_silence::PrimarySilence;
+
+/// Every mirror asks the voters for the configuration once a second, so a primary that nobody has
+/// asked for this long cannot be reached.
+const UNASKED_LIMIT: Duration = Duration::from_millis(1_300);
+/// A primary shows the voters that it is alive this many times within the takeover time. These
+/// messages are most of what an idle node does.
+const ALIVE_MESSAGES: u32 = 4;
+const SHORTEST_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
+const LONGEST_ALIVE_INTERVAL: Duration = Duration::from_millis(250);
+/// Pause between two reads of the voters while the node's own vote knows more than they have told.
+const READ_INTERVAL: Duration = Duration::from_millis(50);
+const SHORTEST_LOOK_PAUSE: Duration = Duration::from_millis(5);
+/// The longest pause between two looks while a takeover is due.
+const ORPHAN_LOOK_PAUSE: Duration = Duration::from_millis(50);
+const IDLE_LOOK_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) quorum: QuorumClient,
+    /// What the last round of the formation has found. The voters are not asked before the first.
+    pub(super) membership: Option<Membership>,
+    pub(super) round: Round,
+    /// Whether the recorded value names the vote or the replica of this node.
+    pub(super) is_named: bool,
+    /// Why the voters keep this replica from taking over, until it has a primary again.
+    pub(super) rollback: Option<String>,
+    pub(super) health: Health,
+    pub(super) judgement: Option<Judgement>,
+    /// The addresses at which voters were seen, which the recorded list may lack.
+    places: BTreeMap<VoterId, String>,
+    opened_at: Micros,
+    changed_at: Micros,
+    next_read: Micros,
+    silence: PrimarySilence,
+    /// How long the replica has not heard its primary; `None` if it has no other primary.
+    silent_for: Option<Duration>,
+    /// What the replica was told last.
+    host_fault: Option<HostFault>,
+    is_store_busy: bool,
+}
+
+impl NodeCore {
+    pub(super) fn begin_session(&mut self) {
+        let takeover = self.options.takeover;
+        let alive_interval = takeover / ALIVE_MESSAGES;
+        let options = QuorumOptions {
+            watch_interval: alive_interval.clamp(SHORTEST_ALIVE_INTERVAL, LONGEST_ALIVE_INTERVAL),
+            takeover: Some(takeover),
+            is_group: true,
+            ..QuorumOptions::default()
+        };
+
+        // Two sessions of one process must not draw the same epochs or ids of requests.
+        let seed = [self.options.draws.process, self.now.0.into()].map(u128::to_le_bytes);
+        let quorum = QuorumClient::new(
+            self.group().unwrap_or_default(),
+            self.options.instance,
+            &VoterList::default(),
+            options,
+            self.options.rules,
+            xxhash_rust::xxh3::xxh3_128(seed.as_flattened()),
+            self.now,
+        );
+
+        self.session = Some(Session {
+            quorum,
+            membership: None,
+            round: Round::default(),
+            is_named: false,
+            rollback: None,
+            health: Health::new(self.now),
+            judgement: None,
+            places: BTreeMap::new(),
+            opened_at: self.now,
+            changed_at: self.now,
+            next_read: self.now,
+            silence: PrimarySilence::default(),
+            silent_for: None,
+            host_fault: None,
+            is_store_busy: false,
+        });
+        self.begin_rounds(Phase::Joining);
+    }
+
+    /// Ends everything that needs the replica. The caller enters a phase without one.
+    pub(super) fn end_session(&mut self) {
+        if self.session.take().is_none() {
+            return;
+        }
+
+        // ORDER: the voters see at once that this node has gone, so another one takes over while
+        // the state is saved.
+        self.actions.push(Action::DisconnectVoters);
+        self.tasks.cancel(Task::Comparison);
+        self.finish_departure();
+        self.end_replica_requests();
+    }
+
+    /// Begins to ask these voters, also at the addresses where `others` has seen them.
+    pub(super) fn begin_voting(
+        &mut self,
+        list: VoterList,
+        membership: Membership,
+        others: &Survey,
+    ) {
+        let group = self.group();
+        let Some(session) = &mut self.session else { return };
+
+        let members = others.values().filter(|node| node.group() == group);
+        let places = members.filter_map(|node| Some((node.voter()?, node.address.clone())));
+        session.places = places.collect();
+        session.membership = Some(membership);
+
+        self.step_quorum(voters::Input::Voters(list));
+        self.step_quorum(voters::Input::Read);
+    }
+
+    pub(super) fn step_quorum(&mut self, input: voters::Input) {
+        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        if session.membership.is_none() {
+            return;
+        }
+        if let voters::Input::Reply(reply) = &input {
+            session.health.on_commit_told(reply.commit);
+        }
+
+        let mut actions = Vec::new();
+        session.quorum.set_position(replica.position);
+        session.quorum.step(self.now, input, &mut actions);
+        for action in actions {
+            self.perform_for_quorum(action);
+        }
+    }
+
+    pub(super) fn on_vote_changed(&mut self, vote: Acceptor) {
+        self.vote = Some(vote);
+        if let Some(session) = &mut self.session {
+            session.next_read = self.now;
+        }
+        self.expect_changes();
+    }
+
+    /// Makes the node look at its replica often for a while, because changes come in series.
+    pub(super) const fn expect_changes(&mut self) {
+        if let Some(session) = &mut self.session {
+            session.changed_at = self.now;
+        }
+    }
+
+    pub(super) fn report_primary_silence(&mut self) {
+        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        let open_for = self.now.since(session.opened_at);
+        let silence = session.silence.since_heard(replica.primary_heard_ago, open_for);
+        let me = self.options.instance;
+        let has_other = replica.config.as_ref().is_some_and(|config| config.primary != me);
+
+        let silent_for = has_other.then_some(silence);
+        let before = std::mem::replace(&mut session.silent_for, silent_for);
+        let limit = Some(self.options.takeover);
+        if (before >= limit) != (silent_for >= limit) {
+            session.changed_at = self.now;
+        }
+        self.step_quorum(voters::Input::PrimarySilence(silent_for));
+    }
+
+    /// Acts on what the replica shows.
+    pub(super) fn watch_replica(&mut self) {
+        self.report_host();
+        self.read_if_vote_is_ahead();
+        self.watch_membership();
+        self.watch_comparison();
+        self.watch_rebuild_need();
+
+        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        if replica.is_serving || replica.primary_heard_ago.is_some() {
+            session.rollback = None;
+        }
+        session.health.observe(self.now, replica, &self.options);
+    }
+
+    /// Returns when to look at the replica again: soon after a change, and when the silence of its
+    /// primary would call for a takeover.
+    pub(super) fn next_look(&self) -> Option<Micros> {
+        let session = self.session.as_ref()?;
+        let unchanged_for = self.now.since(session.changed_at);
+        let config = self.replica().and_then(|replica| replica.config.as_ref());
+        let is_candidate = config.is_some_and(|config| config.is_in_sync(self.options.instance));
+
+        let mut pause = (unchanged_for / 4).min(IDLE_LOOK_PAUSE);
+        if let Some(silent_for) = session.silent_for.filter(|_| is_candidate) {
+            pause = match self.options.takeover.checked_sub(silent_for) {
+                Some(until_takeover) => pause.min(until_takeover),
+                None => (unchanged_for / 32).min(ORPHAN_LOOK_PAUSE),
+            };
+        }
+        Some(self.now.plus(pause.max(SHORTEST_LOOK_PAUSE)))
+    }
+
+    /// Returns what the replica shows, while it is open.
+    pub(super) fn replica(&self) -> Option<&ReplicaView> {
+        self.session.as_ref().and(self.seen.as_ref())
+    }
+
+    /// Returns whether this node is the primary, even if it cannot commit yet. It has to change the
+    /// members then too, because its first commit may need a new one.
+    pub(super) fn is_primary(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.role == Role::Primary)
+    }
+
+    /// Returns the configuration that this node may change, because it has recorded its epoch.
+    #[must_use]
+    pub fn owned_config(&self) -> Option<&ShardConfig> {
+        self.session.as_ref()?.quorum.recorded()
+    }
+
+    fn perform_for_quorum(&mut self, action: voters::Action) {
+        match action {
+            voters::Action::Send(request) => self.ask_voter(request),
+            voters::Action::Recorded { config } => self.on_recorded(config),
+            voters::Action::StepDown(epoch) => {
+                self.actions.push(Action::DisconnectVoters);
+                self.actions.push(Action::Replica(ReplicaOrder::QuorumLost(epoch)));
+            }
+            voters::Action::Activated { op, text, .. } => self.on_activation(op, Ok(text)),
+            voters::Action::Denied { op, denial } => self.on_activation(op, Err(denial.text)),
+            voters::Action::Event(event) => {
+                if let (voters::Event::RolledBack { text }, Some(session)) =
+                    (&event, &mut self.session)
+                {
+                    session.rollback = Some(text.clone());
+                }
+                self.actions.push(Action::LogVoters(event));
+            }
+        }
+    }
+
+    fn ask_voter(&mut self, request: VoterRequest) {
+        let Some(session) = &self.session else { return };
+        if self.vote.as_ref().is_some_and(|vote| vote.id() == request.voter) {
+            return self.actions.push(Action::AskOwnVoter(request));
+        }
+
+        let mut addresses = session.quorum.addresses(request.voter).to_vec();
+        if let Some(seen_at) = session.places.get(&request.voter)
+            && !addresses.contains(seen_at)
+        {
+            addresses.push(seen_at.clone());
+        }
+        self.actions.push(Action::AskVoter { addresses, request });
+    }
+
+    fn on_recorded(&mut self, config: ShardConfig) {
+        let Some(Session { quorum, .. }) = &self.session else { return };
+        let voters = quorum.recorded_voters().unwrap_or(quorum.voters()).clone();
+        let value = Some(RegisterValue { config: config.clone(), voters });
+        self.actions.push(Action::Replica(ReplicaOrder::Recorded(config)));
+
+        if self.recorded != value {
+            self.recorded = value;
+            self.expect_changes();
+            self.wake_member_changes();
+        }
+    }
+
+    /// Tells the replica what only its host can see.
+    fn report_host(&mut self) {
+        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        let fault = if replica.probe_delay > self.options.disk_probe_timeout {
+            Some(HostFault::DiskUnwritable)
+        } else if replica.asked_ago > UNASKED_LIMIT {
+            Some(HostFault::Unreachable)
+        } else {
+            None
+        };
+
+        if session.host_fault != fault {
+            session.host_fault = fault;
+            self.actions.push(Action::Replica(ReplicaOrder::HostFault(fault)));
+        }
+        if session.is_store_busy != replica.is_store_busy {
+            session.is_store_busy = replica.is_store_busy;
+            self.actions.push(Action::Replica(ReplicaOrder::StoreBusy(replica.is_store_busy)));
+        }
+    }
+
+    /// Asks the voters if the node's own vote holds a newer configuration. That is probably
+    /// recorded by now, and the replica would otherwise ask only once a second.
+    fn read_if_vote_is_ahead(&mut self) {
+        let (Some(session), Some(vote), Some(recorded)) =
+            (&mut self.session, &self.vote, &self.recorded)
+        else {
+            return;
+        };
+
+        let is_ahead = recorded.config.version < vote.accepted().config.version;
+        if is_ahead && session.quorum.recorded().is_none() && session.next_read <= self.now {
+            // A value that is never recorded must not keep the node busy.
+            let pause = READ_INTERVAL.max(self.now.since(session.changed_at));
+            session.next_read = self.now.plus(pause);
+            self.step_quorum(voters::Input::Read);
+        }
+    }
+}

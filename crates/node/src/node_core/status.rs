@@ -1,0 +1,246 @@
+//! What a node shows: its status to the embedder, and its outlook to its own writes and reads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_net::ShardConfig;
+use outrigger_net::rpc::RpcTarget;
+use outrigger_replica::Role;
+use outrigger_replica::voters::{Acceptor, RegisterValue};
+use outrigger_wal::ClusterId;
+use serde::{Deserialize, Serialize};
+
+use super::conditions::{Divergence, Staleness, Waiting, WaitingFor};
+use super::description::target;
+use super::failure::Failure;
+use super::formation::Membership;
+use super::tasks::{Answers, PollPause, Task};
+use super::{NodeCore, Phase};
+use crate::error::Error;
+
+/// Differences between clocks up to this are not reported. Nothing is corrected, because a node
+/// cannot know whose clock is right.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+
+/// Status of a node.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct NodeStatus {
+    /// Its role.
+    pub role: NodeRole,
+    /// The random id of its group; `None` while the node is empty.
+    pub group: Option<ClusterId>,
+    /// What the node waits for before it can work: the founding of its group, a peer, the state of
+    /// its primary, or a replica with the commits that its own disk has lost.
+    pub waiting: Option<Waiting>,
+    /// The address of the primary, if this node knows it.
+    pub primary: Option<String>,
+    /// The address at which the primary serves clients, if it has told one
+    /// ([`NodeConfig::client_address`](crate::NodeConfig::client_address)).
+    pub primary_client_address: Option<String>,
+    /// The number of the primary's epoch. It grows with each change of primary.
+    pub epoch: u64,
+    /// The number of replicas in sync, the primary included.
+    pub in_sync: usize,
+    /// How far the time of the latest command is ahead of this node's clock, if by more than 2 s.
+    /// Either the clock of a primary has jumped ahead, or this one is behind.
+    pub time_ahead: Option<Duration>,
+    /// The number of replicas on which a write has to be durable
+    /// ([`NodeConfig::min_in_sync`](crate::NodeConfig::min_in_sync)).
+    pub min_in_sync: usize,
+    /// Why the log cannot grow. Writes wait until the disk has space again.
+    pub disk_full: Option<Error>,
+    /// Why the node's latest snapshot could not be read back. The node keeps serving, but
+    /// its log grows until a snapshot succeeds.
+    pub snapshot_refused: Option<Error>,
+    /// How this node's state differed from that of others at their latest comparison.
+    pub diverged: Option<Divergence>,
+    /// Why this node's state is not up to date, if that has lasted for 5 s, or for four times
+    /// [`NodeConfig::takeover`](crate::NodeConfig::takeover) if that is longer.
+    pub stale: Option<Staleness>,
+    /// Why this node has failed.
+    pub failed: Option<Failure>,
+}
+
+/// Role of a node in its group.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum NodeRole {
+    /// It has no role yet, is being rebuilt, or is becoming the primary.
+    #[default]
+    Starting,
+    /// It answers writes.
+    Primary,
+    /// It holds the data, and follows the primary.
+    Mirror,
+    /// It follows the primary, but neither votes nor delays commits: a new node that has not caught
+    /// up yet, or a read replica.
+    Learner,
+    /// It only votes.
+    Witness,
+}
+
+/// What the writes, reads and reports of a node need to know, so that they need not ask its core.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Outlook {
+    /// The group of the vote, or else that of the replica.
+    pub group: Option<ClusterId>,
+    /// The newest configuration that the node knows. It may not be recorded, so it only tells whom
+    /// to ask.
+    pub config: Option<Arc<ShardConfig>>,
+    pub newest_value: Option<RegisterValue>,
+    /// Whether the node is one of the group's replicas.
+    pub holds_data: bool,
+    /// Whether the core has an open replica. One that it has given up may take a moment to close.
+    pub is_open: bool,
+    pub is_removed: bool,
+}
+
+impl Outlook {
+    #[must_use]
+    pub fn primary(&self) -> Option<RpcTarget> {
+        let config = self.config.as_ref()?;
+        let primary = config.replica(config.primary)?;
+        Some(target(primary.addresses.clone(), self.group?, primary.instance))
+    }
+}
+
+impl NodeCore {
+    /// Returns the outlook as of the last step.
+    #[must_use]
+    pub fn outlook(&self) -> Outlook {
+        Outlook {
+            group: self.group(),
+            config: self.known_config(),
+            newest_value: self.newest_value().cloned(),
+            holds_data: self.holds_data(),
+            is_open: self.session.is_some(),
+            is_removed: matches!(self.phase, Phase::Removed),
+        }
+    }
+
+    pub(super) fn update_status(&mut self) {
+        // A node that starts shows no configuration from its vote, because that may be very old.
+        let is_starting = matches!(self.phase, Phase::Founding(_) | Phase::Opening(_));
+        let config = self.known_config().filter(|_| !is_starting || self.status.primary.is_some());
+        let config = config.as_deref();
+        let primary = config.and_then(|config| config.replica(config.primary)?.addresses.first());
+        let is_same_primary = self.status.primary.as_ref() == primary;
+
+        let replica = self.replica();
+        let time_ahead = replica.map(|it| it.time_ahead).filter(|lead| *lead > CLOCK_TOLERANCE);
+        let status = NodeStatus {
+            role: self.role(config),
+            group: self.vote.as_ref().map(Acceptor::cluster),
+            waiting: self.shown_waiting(),
+            primary: primary.cloned(),
+            primary_client_address: self
+                .status
+                .primary_client_address
+                .clone()
+                .filter(|_| is_same_primary),
+            epoch: config.map_or(0, |config| config.epoch.number),
+            in_sync: config.map_or(0, |config| config.in_sync_set().count()),
+            // The lead shrinks all the time, and each change of the status wakes its watchers.
+            time_ahead: time_ahead.map(|lead| Duration::from_secs(lead.as_secs())),
+            min_in_sync: config.map_or(0, ShardConfig::required_copies),
+            disk_full: replica.and_then(|replica| replica.disk_full.clone()),
+            snapshot_refused: replica.and_then(|replica| replica.snapshot_refused.clone()),
+            diverged: match &self.phase {
+                Phase::Rebuilding(rebuild) => rebuild.divergence(),
+                _ => self.divergence(),
+            },
+            stale: self.session.as_ref().and_then(|session| session.health.staleness()),
+            failed: match &self.phase {
+                Phase::Failed(failure) => Some(failure.clone()),
+                _ => self.status.failed.clone(),
+            },
+        };
+
+        if !is_same_primary {
+            self.tasks.sleep_until(Task::ClientAddress, self.now);
+        }
+        if (status.role, status.epoch) != (self.status.role, self.status.epoch) {
+            self.expect_changes();
+        }
+        self.status = status;
+    }
+
+    /// Asks a new primary at which address it serves clients.
+    pub(super) fn learn_client_address(&mut self, answers: Option<Answers>) {
+        if matches!(self.phase, Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed) {
+            return;
+        }
+        let Some(primary) = self.status.primary.clone() else { return };
+        let Some(answers) = answers else {
+            return self.describe_all(Task::ClientAddress, [primary]);
+        };
+
+        match answers.into_description().filter(|node| node.group() == self.group()) {
+            Some(node) => self.status.primary_client_address = node.client_address,
+            None => self.sleep(Task::ClientAddress, PollPause::LONGEST),
+        }
+    }
+
+    pub(super) fn group(&self) -> Option<ClusterId> {
+        self.vote.as_ref().map(Acceptor::cluster).or(self.options.replica_group)
+    }
+
+    /// Returns the newest value that this node knows. Nobody updates the vote of a learner, but it
+    /// reads what the voters have recorded.
+    pub(super) fn newest_value(&self) -> Option<&RegisterValue> {
+        let accepted = self.vote.as_ref().map(Acceptor::accepted);
+        self.recorded.iter().chain(accepted).max_by_key(|value| value.order())
+    }
+
+    /// Returns the configuration of the replica, or that of a later epoch. A replica whose disk
+    /// hangs accepts none, and a node that reaches no majority cannot tell what is recorded. Both
+    /// still have to find the primary.
+    pub(super) fn known_config(&self) -> Option<Arc<ShardConfig>> {
+        let newest = &self.newest_value()?.config;
+        let Some(replica) = self.replica() else { return Some(Arc::new(newest.clone())) };
+
+        match &replica.config {
+            Some(own) if own.epoch.number >= newest.epoch.number => Some(Arc::clone(own)),
+            Some(_) => Some(Arc::new(newest.clone())),
+            None => {
+                let is_followed = replica.role == Role::Mirror && replica.epoch == newest.epoch;
+                is_followed.then(|| Arc::new(newest.clone()))
+            }
+        }
+    }
+
+    /// Returns whether this node holds the data, as far as it knows.
+    pub(super) fn holds_data(&self) -> bool {
+        let (Some(session), Some(replica)) = (&self.session, &self.seen) else { return false };
+        let config = replica.config.as_ref();
+        let has_place = config.is_some_and(|it| it.replica(self.options.instance).is_some());
+
+        // A replica that was just accepted may serve or follow before the voters tell this node.
+        replica.is_serving
+            || replica.primary_heard_ago.is_some()
+            || (has_place && session.membership != Some(Membership::Missing))
+    }
+
+    fn role(&self, config: Option<&ShardConfig>) -> NodeRole {
+        let (Some(replica), Some(config)) = (self.replica(), config) else {
+            return NodeRole::Starting;
+        };
+
+        let is_member = matches!(self.phase, Phase::Member);
+        match (replica.role, config.kind(self.options.instance)) {
+            (Role::Primary, _) if replica.is_serving => NodeRole::Primary,
+            (Role::Mirror, Some(kind)) if kind.is_learner() => NodeRole::Learner,
+            (Role::Mirror, Some(_)) => NodeRole::Mirror,
+            (Role::Waiting | Role::Mirror, None) if is_member => NodeRole::Witness,
+            _ => NodeRole::Starting,
+        }
+    }
+
+    fn shown_waiting(&self) -> Option<Waiting> {
+        match self.session.as_ref().and_then(|session| session.rollback.clone()) {
+            Some(reason) => Some(Waiting { on: WaitingFor::Commits, reason }),
+            None => self.waiting.clone(),
+        }
+    }
+}

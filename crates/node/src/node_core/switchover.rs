@@ -1,0 +1,187 @@
+//! Switchover in a group: a planned change of the primary, in which no write fails.
+//!
+//! The mirror that takes over requests it (S9). So that mirror hears when the primary has stepped
+//! down, and asks the voters for the next epoch at once. A primary that wants to leave chooses a
+//! mirror, and asks it to do so.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use outrigger_net::ReplicaInfo;
+use outrigger_net::rpc::RpcTarget;
+use outrigger_replica::Role;
+use outrigger_replica::voters::{self, RegisterValue};
+use outrigger_wal::Micros;
+
+use super::NodeCore;
+use super::description::{Description, Survey, target};
+use super::event::{Action, ReplicaOrder, Request, RequestId, Response};
+use super::requests::Pending;
+use super::tasks::{Answers, RETRY_INTERVAL, Task};
+
+/// Longest pause of writes. The primary continues if the mirror has not caught up by then.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// Time limit of a whole switchover.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// Mirrors whose lags differ by less are equally good, because they answer at different moments.
+const LAG_STEP_BYTES: u64 = 256 << 10;
+
+/// A switchover to this node.
+#[derive(Debug)]
+pub(super) struct Succession {
+    began: Micros,
+    pub(super) is_requested: bool,
+    is_confirming: bool,
+}
+
+/// A switchover away from this node.
+#[derive(Debug)]
+pub(super) enum Departure {
+    /// The mirrors are asked how far they have come.
+    Choosing,
+    /// One of them is asked to take over. These are next.
+    Asking(VecDeque<RpcTarget>),
+    /// Writes that a node still forwards here would be in doubt when this one closes. So it waits
+    /// until all know its successor, or until this time.
+    Announcing(Micros),
+}
+
+impl NodeCore {
+    pub(super) fn begin_succession(&mut self, id: RequestId) {
+        let is_requested = self.is_primary();
+        let succession = Succession { began: self.now, is_requested, is_confirming: false };
+        self.requests.insert(id, Pending::TakeOver(succession));
+        self.tasks.sleep_until(Task::Request(id), self.now);
+    }
+
+    /// Repeats the request for a switchover, because messages may be lost.
+    pub(super) fn continue_succession(&mut self, id: RequestId) {
+        let holds_data = self.holds_data();
+        let is_eligible = self.replica().is_some_and(|replica| {
+            let config = replica.config.as_ref();
+            replica.role == Role::Mirror
+                && config.is_some_and(|config| config.is_in_sync(self.options.instance))
+        });
+        let Some(Pending::TakeOver(succession)) = self.requests.get_mut(&id) else { return };
+        let elapsed = self.now.since(succession.began);
+
+        // The primary may abandon the switchover after `MAX_PAUSE`. No request may arrive then,
+        // because it would begin another pause.
+        if holds_data && elapsed < MAX_PAUSE * 3 / 4 {
+            if is_eligible {
+                succession.is_requested = true;
+                let order = ReplicaOrder::RequestSwitchover { max_pause: MAX_PAUSE };
+                self.actions.push(Action::Replica(order));
+            }
+            // A mirror learns a configuration a moment after its primary, which refuses an old one.
+            self.step_quorum(voters::Input::Read);
+            self.sleep(Task::Request(id), RETRY_INTERVAL);
+        } else if !succession.is_requested {
+            self.respond(id, Response::Refused("it is no mirror that is in sync".to_owned()));
+        } else if elapsed < TIMEOUT {
+            self.sleep(Task::Request(id), TIMEOUT - elapsed);
+        } else {
+            let reason = "it has not caught up in time, or no majority answers";
+            self.respond(id, Response::InDoubt(reason.to_owned()));
+        }
+    }
+
+    pub(super) fn poll_succession(&mut self, id: RequestId) {
+        let is_serving = self.replica().is_some_and(|replica| replica.is_serving);
+        let Some(Pending::TakeOver(succession)) = self.requests.get_mut(&id) else { return };
+
+        // A primary that is cut off may have been replaced without knowing it.
+        if is_serving && !succession.is_confirming {
+            succession.is_confirming = true;
+            succession.is_requested = true;
+            self.actions.push(Action::Replica(ReplicaOrder::ConfirmPrimary { id, limit: TIMEOUT }));
+        }
+    }
+
+    /// Makes a mirror the primary, if this node is the primary and about to close or be removed.
+    pub(super) fn begin_departure(&mut self) {
+        if self.departure.is_some() {
+            return;
+        }
+        if !self.replica().is_some_and(|replica| replica.is_serving) {
+            return self.finish_departure();
+        }
+
+        let addresses = self.mirrors().into_iter().filter_map(|it| it.addresses.into_iter().next());
+        self.describe_all(Task::Departure, addresses);
+        self.departure = Some(Departure::Choosing);
+    }
+
+    pub(super) fn continue_departure(&mut self, answers: Option<Answers>) {
+        match (self.departure.take(), answers) {
+            (Some(Departure::Choosing), Some(answers)) => {
+                let successors = self.successors(&answers.into_survey());
+                self.ask_successor(successors);
+            }
+            (Some(Departure::Asking(others)), Some(answers)) => match answers.into_response() {
+                Some(Response::Done) => self.announce_successor(self.now.plus(MAX_PAUSE)),
+                _ => self.ask_successor(others),
+            },
+            (Some(Departure::Announcing(until)), Some(answers)) => {
+                let forwards_here = |node: &Description| {
+                    node.group() == self.group() && node.primary.contains(&self.options.address)
+                };
+                if self.now < until && answers.into_survey().values().any(forwards_here) {
+                    self.departure = Some(Departure::Announcing(until));
+                    self.sleep(Task::Departure, RETRY_INTERVAL);
+                } else {
+                    self.finish_departure();
+                }
+            }
+            (Some(Departure::Announcing(until)), None) => self.announce_successor(until),
+            _ => self.finish_departure(),
+        }
+    }
+
+    pub(super) fn finish_departure(&mut self) {
+        self.departure = None;
+        self.tasks.cancel(Task::Departure);
+        for id in self.request_ids(|request| matches!(request, Pending::Leave)) {
+            self.respond(id, Response::Done);
+        }
+    }
+
+    /// Asks the first of these mirrors to take over. If none does, one that is in sync takes over
+    /// when this node has closed.
+    fn ask_successor(&mut self, mut successors: VecDeque<RpcTarget>) {
+        let Some(successor) = successors.pop_front() else { return self.finish_departure() };
+        self.ask(Task::Departure, [successor], &Request::TakeOver, TIMEOUT);
+        self.departure = Some(Departure::Asking(successors));
+    }
+
+    fn announce_successor(&mut self, until: Micros) {
+        let members = self.newest_value().map(RegisterValue::members).unwrap_or_default();
+        self.describe_all(Task::Departure, members);
+        self.departure = Some(Departure::Announcing(until));
+    }
+
+    /// Returns the mirrors that may take over, the best one first: those that answer, are in no
+    /// trouble, and have applied most.
+    fn successors(&self, nodes: &Survey) -> VecDeque<RpcTarget> {
+        let most = nodes.values().map(|node| node.applied).max().unwrap_or_default();
+        let rank = |mirror: &ReplicaInfo| match nodes
+            .values()
+            .find(|node| node.instance == mirror.instance.0)
+        {
+            Some(node) => (false, node.is_troubled, most.since(node.applied) / LAG_STEP_BYTES),
+            None => (true, true, u64::MAX),
+        };
+        let mut mirrors = self.mirrors();
+        mirrors.sort_by_key(rank);
+
+        let group = self.group().unwrap_or_default();
+        mirrors.into_iter().map(|it| target(it.addresses, group, it.instance)).collect()
+    }
+
+    /// Returns the other replicas that are in sync.
+    fn mirrors(&self) -> Vec<ReplicaInfo> {
+        let config = self.replica().and_then(|replica| replica.config.as_ref());
+        let replicas = config.into_iter().flat_map(|config| &config.replicas);
+        replicas.filter(|it| it.in_sync && it.instance != self.options.instance).cloned().collect()
+    }
+}
