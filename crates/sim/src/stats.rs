@@ -97,10 +97,16 @@ counters! {
     deposed_configs [Shard] "messages of a deposed coordinator";
 
     takeovers [Group] "takeovers without an operator";
+    foundings [Group] "groups founded";
     added_nodes [Group] "nodes added";
     replaced_nodes [Group] "nodes replaced";
     moved_nodes [Group] "nodes moved";
     removed_nodes [Group] "nodes removed";
+    failed_jobs [Group] "errors of the work on a node's files";
+    failed_votes [Group] "nodes failed by their votes";
+    outvoted_nodes [Group] "nodes whose states were outvoted";
+    healed_nodes [Group] "damaged nodes that have healed";
+    lost_groups [] "groups that lost the files of every replica in sync";
 
     failovers [] "failovers";
     rebuilds [] "rebuilds";

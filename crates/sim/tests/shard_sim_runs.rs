@@ -125,6 +125,13 @@ fn a_takeover_that_never_finishes_is_detected() {
     assert_detected(Suite::Group, Rule::S8OwnEpoch, 200);
 }
 
+/// A node used to stay green after its vote had failed, and the next failure left no majority.
+#[test]
+#[ignore = "slow"]
+fn a_node_that_outlives_its_vote_is_detected() {
+    assert_detected(Suite::Group, Rule::S8FailedVote, 100);
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_rolled_back_node_that_becomes_primary_is_detected() {

@@ -4,8 +4,6 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{HostFault, Input};
-
 use super::GroupSim;
 use crate::disk::Latency;
 
@@ -37,7 +35,7 @@ impl GroupSim {
                 "reaches no majority"
             }
             1 => {
-                self.deliver(primary, Input::HostFault(Some(HostFault::Unreachable)));
+                self.control.nodes[primary].is_deaf = true;
                 "cannot be reached"
             }
             _ => {

@@ -1,17 +1,19 @@
-//! Changes of a group's members. The administrator begins one at a time, and every node that serves
-//! as primary continues it with the production decisions.
+//! The administrator of a group, who founds it and then changes its members, one at a time.
+//!
+//! The administrator only starts nodes and makes requests. A node that replaces a member or has
+//! moved asks the primary by itself.
 
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_replica::voters::{
-    Acceptor, Input, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member,
-    remove_member,
-};
-use outrigger_replica::{Initiator, Role};
+use outrigger_node::node_core::{self, Request};
+use outrigger_replica::Role;
+use outrigger_replica::voters::{MemberKind, MemberStep, NodeIdentity, admit_member};
 
+use super::process::GroupNode;
+use super::questions::Caller;
 use super::{GroupSim, first_address};
-use crate::world::{CLUSTER, NodeState, instance};
+use crate::world::{NodeState, instance};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum MemberChange {
@@ -34,17 +36,20 @@ pub(super) enum MemberChange {
 }
 
 impl GroupSim {
-    pub(super) fn change_members(&mut self) {
-        self.after(Duration::from_millis(50), Self::change_members);
-        if self.control.change.is_none() && self.happens(self.control.change_per_mille) {
+    pub(super) fn administer(&mut self) {
+        self.after(Duration::from_millis(50), Self::administer);
+        if !self.is_founded() {
+            let node = self.random_node();
+            return self.ask_as_administrator(node, Request::Init);
+        }
+
+        if self.control.change.is_none() && self.happens(self.control.plan.change_per_mille) {
             let change = self.begin_member_change();
             self.trace(|| format!("the members change: {change:?}"));
             self.control.change = change;
         }
-        for node in 0..self.control.nodes.len() {
-            if self.core(node).is_some_and(|core| core.role() == Role::Primary) {
-                self.continue_member_change(node);
-            }
+        if let Some(change) = self.control.change {
+            self.continue_member_change(change);
         }
     }
 
@@ -53,10 +58,10 @@ impl GroupSim {
         let node = *self.faults.pick(&present)?;
         let has_spare = self.control.nodes.len() < self.nodes.len();
         let voters = self.newest_value(self.present_nodes())?.voters.len();
-        let is_redundant = self.shards[0].config.in_sync_set().any(|other| other != instance(node));
+        let is_redundant = self.is_redundant(node);
         match self.faults.below(4) {
             0 if has_spare => {
-                let node = self.start_empty_node(first_address(self.control.nodes.len()))?;
+                let node = self.start_empty_node(first_address(self.control.nodes.len()));
                 let other = [MemberKind::Witness, MemberKind::ReadReplica][self.faults.index(2)];
                 let kind =
                     if self.faults.chance_per_mille(500) { MemberKind::Replica } else { other };
@@ -64,7 +69,7 @@ impl GroupSim {
             }
             1 if has_spare && is_redundant => {
                 self.lose_node(node);
-                let node = self.start_empty_node(self.control.nodes[node].address.clone())?;
+                let node = self.start_empty_node(self.control.nodes[node].address.clone());
                 Some(MemberChange::Replace { node })
             }
             2 if voters > 3 && is_redundant => {
@@ -75,7 +80,9 @@ impl GroupSim {
             }
             3 => {
                 self.kill(node);
-                self.control.nodes[node].address = format!("moved-{}:1", self.now.0);
+                let moved = &mut self.control.nodes[node];
+                let address = format!("moved-{}:1", self.now.0);
+                moved.previous_address = Some(std::mem::replace(&mut moved.address, address));
                 Some(MemberChange::Move { node })
             }
             _ => None,
@@ -87,72 +94,85 @@ impl GroupSim {
         self.nodes[node].state = NodeState::Absent;
     }
 
-    /// Starts a node whose vote begins with the value of any other node, however old that is.
-    fn start_empty_node(&mut self, address: String) -> Option<usize> {
+    fn start_empty_node(&mut self, address: String) -> usize {
         let node = self.control.nodes.len();
-        let present = self.present_nodes().collect::<Vec<_>>();
-        let accepted =
-            self.control.nodes[*self.faults.pick(&present)?].acceptor().accepted().clone();
-        let acceptor = Acceptor::join(CLUSTER, VoterId(node as u64), accepted).ok()?;
-        self.add_node(address, acceptor);
+        self.control.nodes.push(GroupNode::empty(address));
         self.nodes[node].state = NodeState::Down;
         self.schedule_restart(node);
-        Some(node)
+        node
     }
 
-    fn continue_member_change(&mut self, primary: usize) -> Option<()> {
-        let change = self.control.change?;
-        let quorum = self.control.nodes[primary].quorum.as_ref()?;
-        let config = quorum.recorded()?.clone();
-        let voters = quorum.recorded_voters()?.clone();
-        let value = RegisterValue { config, voters };
-        let nodes = &self.control.nodes;
-        let dead = &self.dead;
-        let stats = &mut self.stats;
-        let admit = |node: usize, added| {
-            // A primary admits only a node that answers. A dead voter more could cost the majority.
-            if dead.contains(&node) {
-                return MemberStep::Wait("the node does not answer");
-            }
-            let address = nodes[node].address.clone();
-            let voter = nodes[node].acceptor().id();
-            let identity = NodeIdentity { address, instance: instance(node), voter };
-            let is_learner = value.config.kind(identity.instance) == Some(ReplicaKind::Learner);
-            match admit_member(&value, &identity, added) {
-                MemberStep::Done if is_learner => MemberStep::Wait("it asks until it has a vote"),
-                step => step,
-            }
-        };
-        let (step, count) = match change {
-            MemberChange::Add { node, kind } => (admit(node, Some(kind)), &mut stats.added_nodes),
-            MemberChange::Replace { node } => (admit(node, None), &mut stats.replaced_nodes),
-            MemberChange::Move { node } => (admit(node, None), &mut stats.moved_nodes),
-            MemberChange::Remove { node } => {
-                let answers =
-                    |voter: VoterId| !dead.iter().any(|at| nodes[*at].acceptor().id() == voter);
-                (remove_member(&value, &nodes[node].address, answers), &mut stats.removed_nodes)
-            }
-        };
-        match step {
-            // A deposed primary may never have known the node that is to be removed.
-            MemberStep::Done if value.config == self.shards[0].config => {
-                *count += 1;
-                self.control.change = None;
-                if let MemberChange::Remove { node } = change {
-                    self.lose_node(node);
-                }
-            }
-            MemberStep::SwitchOver => {
-                self.request_random_switchover(value.config.epoch.number);
-            }
-            MemberStep::Voters(change) => self.step_quorum(primary, Input::ChangeVoters(change)),
-            MemberStep::Replicas(new) => {
-                let seen = value.config.version;
-                let by = Initiator::Operator;
-                self.step_quorum(primary, Input::Swap { seen, new, by });
-            }
-            MemberStep::Done | MemberStep::Wait(_) | MemberStep::Refuse(_) => {}
+    fn continue_member_change(&mut self, change: MemberChange) {
+        if self.is_recorded(change) == Some(true) {
+            return self.finish_member_change(change);
         }
-        Some(())
+
+        let address = |node: usize| self.control.nodes[node].address.clone();
+        let request = match change {
+            MemberChange::Add { node, kind } => {
+                node_core::MemberChange::Add { address: address(node), kind }
+            }
+            MemberChange::Remove { node } => {
+                node_core::MemberChange::Remove { address: address(node) }
+            }
+            MemberChange::Replace { .. } | MemberChange::Move { .. } => return,
+        };
+
+        // A primary that has been deposed without knowing it gets the request too.
+        for node in 0..self.control.nodes.len() {
+            if self.core(node).is_some_and(|core| core.role() == Role::Primary) {
+                self.ask_as_administrator(node, Request::Change(request.clone()));
+            }
+        }
+    }
+
+    fn finish_member_change(&mut self, change: MemberChange) {
+        self.control.change = None;
+        match change {
+            MemberChange::Add { .. } => self.stats.added_nodes += 1,
+            MemberChange::Replace { .. } => self.stats.replaced_nodes += 1,
+            MemberChange::Move { .. } => self.stats.moved_nodes += 1,
+            MemberChange::Remove { node } => {
+                self.stats.removed_nodes += 1;
+                self.lose_node(node);
+            }
+        }
+    }
+
+    /// Makes a request of a node, unless that still works on the last one.
+    fn ask_as_administrator(&mut self, node: usize, request: Request) {
+        let Some(process) = &self.control.nodes[node].process else { return };
+        let is_busy = process.callers.values().any(|caller| *caller == Caller::Administrator);
+        if !is_busy && !self.is_paused(node) {
+            self.request(node, request, Caller::Administrator);
+        }
+    }
+
+    /// Returns whether a change is complete; `None` if no primary can tell.
+    fn is_recorded(&self, change: MemberChange) -> Option<bool> {
+        let config = &self.shards[0].config;
+        let value = self.node_core(self.primary(0)?)?.outlook().newest_value?;
+        // A request that is still under way could undo the next change.
+        let mut callers = self.control.nodes.iter().flat_map(|node| &node.process);
+        let is_asked = callers.any(|it| it.callers.values().any(|it| *it == Caller::Administrator));
+        if value.config != *config || value.voters.is_changing() || is_asked {
+            return None;
+        }
+
+        let (node, added) = match change {
+            MemberChange::Add { node, kind } => (node, Some(kind)),
+            MemberChange::Replace { node } | MemberChange::Move { node } => (node, None),
+            MemberChange::Remove { node } => {
+                return Some(!value.members().contains(&self.control.nodes[node].address));
+            }
+        };
+        let identity = NodeIdentity {
+            address: self.control.nodes[node].address.clone(),
+            instance: instance(node),
+            voter: self.control.nodes[node].acceptor()?.id(),
+        };
+
+        let is_learning = config.kind(identity.instance) == Some(ReplicaKind::Learner);
+        Some(admit_member(&value, &identity, added) == MemberStep::Done && !is_learning)
     }
 }

@@ -1,31 +1,39 @@
 //! The control plane of a group: the nodes of one shard vote on their configuration, and there is
 //! no coordinator.
 //!
-//! Each node has the production voter and quorum client, driven as `Node` drives them. A run starts
-//! with a formed group, so the formation itself is not simulated.
+//! Each node is the production `NodeCore` with the production voter. A run starts with empty nodes,
+//! so they found their group under faults too. Only I/O is simulated: the questions between nodes,
+//! and the work on their files.
 
+mod damage;
+mod files;
 mod lasting_faults;
 mod members;
+mod process;
+mod questions;
 mod rollback;
 
 use std::time::Duration;
 
-use outrigger_net::{Copies, MinInSync, ReplicaKind, ShardConfig};
-use outrigger_replica::voters::{
-    Acceptor, Action, Event, Input, QuorumClient, QuorumOptions, RegisterValue, Voter, VoterFile,
-    VoterId, VoterList, VoterRequest,
-};
-use outrigger_replica::{MemorySlots, ReplicaCore};
+use outrigger_net::{Copies, ReplicaKind, ShardConfig};
+use outrigger_node::NodeRole;
+use outrigger_node::node_core::{Input, NodeCore, RebuildNeed, Request};
+use outrigger_replica::voters::{self, RegisterValue, Voter, VoterId};
+use outrigger_replica::{ConfigError, Event, ReplicaCore, Role};
+use outrigger_wal::Lsn;
 
+use self::damage::Damage;
 use self::members::MemberChange;
+use self::process::{GroupNode, THREAD_HOP};
+use self::questions::Caller;
 use crate::rng::Rng;
 use crate::world::{
-    Availability, CLUSTER, ControlPlane, Exit, Faults, NodeState, Outcome, Plan, RecordedConfig,
-    SHARD, Voters, World, config_order, first_config, instance, quorum_input,
+    Availability, ControlPlane, Exit, Faults, NodeState, Outcome, Plan, SHARD, Voters, World,
+    config_order, instance, quorum_input,
 };
 
-/// The interval at which a node measures the silence of its primary.
-const WATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// The time in which nodes have to found their group once the faults have ended.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of nodes that can be added to a group in one run.
 const SPARE_NODES: usize = 3;
 
@@ -34,18 +42,32 @@ const SPARE_NODES: usize = 3;
 pub(crate) struct GroupPlan {
     /// The replicas, clients and faults.
     pub(crate) world: Plan,
+    pub(crate) nodes: NodesPlan,
+}
+
+/// The parameters of the nodes. Probabilities are in a thousand.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NodesPlan {
     /// The number of nodes at the beginning. [`Plan::replicas`] of them hold the data.
-    pub(crate) nodes: usize,
+    founders: usize,
+    min_in_sync: Option<u8>,
     /// The silence of a primary after which a mirror takes over.
-    pub(crate) takeover_millis: u32,
-    /// The probability that the members change, in a thousand, for each 50 ms.
-    pub(crate) change_per_mille: u32,
+    takeover: Duration,
+    /// That the members change, for each 50 ms.
+    change_per_mille: u32,
+    /// That a question or a job on the files fails, for each one.
+    io_error_per_mille: u32,
+    /// That the next save of a vote fails, for each tick.
+    vote_error_per_mille: u32,
+    /// That the state or the log of a node is damaged, for each tick.
+    damage_per_mille: u32,
     /// Whether a node is restored from a disk snapshot at the end of the run.
-    pub(crate) has_rollback: bool,
+    has_rollback: bool,
 }
 
 impl GroupPlan {
-    /// Returns the run of a seed. It has no faults after which a node needs a base backup.
+    /// Returns the run of a seed. Primaries keep their whole log, because a rebuilt replica streams
+    /// it from its beginning.
     #[must_use]
     pub(crate) fn swarm(seed: u64) -> Self {
         let mut world = Plan::swarm(seed);
@@ -54,20 +76,30 @@ impl GroupPlan {
         world.faults = Faults { partition, split: partition, bit_flip: 0, ..world.faults };
         world.retain_whole_log();
         world.core.startup_grace = world.core.replica_grace;
-        let nodes = [3, 3, 3, 4, 5][rng.index(5)];
-        let takeover_millis: u32 = [150, 300, 1_000][rng.index(3)];
-        world.core.step_down_after = Some(Duration::from_millis(takeover_millis.into()));
+
+        let founders = [3, 3, 3, 4, 5][rng.index(5)];
+        let takeover = Duration::from_millis([150, 300, 1_000][rng.index(3)]);
+        world.core.step_down_after = Some(takeover);
+        let mut min_in_sync = match world.min_in_sync.copies {
+            Copies::Count(count) => Some(count),
+            _ => None,
+        };
         if rng.fork("floor").chance_per_mille(600) {
-            world.replicas = nodes;
-            world.min_in_sync = MinInSync::new(Copies::Majority);
+            world.replicas = founders;
+            min_in_sync = None;
         }
-        Self {
-            world,
-            nodes,
-            takeover_millis,
+
+        let nodes = NodesPlan {
+            founders,
+            min_in_sync,
+            takeover,
             change_per_mille: [0, 30, 100, 400][rng.index(4)],
             has_rollback: rng.chance_per_mille(200),
-        }
+            io_error_per_mille: rng.rate(400, 10..150),
+            vote_error_per_mille: rng.rate(400, 5..30),
+            damage_per_mille: rng.rate(500, 10..60),
+        };
+        Self { world, nodes }
     }
 }
 
@@ -75,15 +107,22 @@ impl GroupPlan {
 /// all nodes in which the group must converge.
 #[must_use]
 pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
-    let has_rollback = plan.has_rollback;
+    let has_rollback = plan.nodes.has_rollback;
     let mut world = GroupSim::new(plan);
     world.start_all();
-    world.after(Duration::from_millis(200), GroupSim::change_members);
-    world.run_with_faults(Duration::from_millis(200));
+    world.administer();
+    if world.control.plan.damage_per_mille > 0 {
+        world.compare_states();
+    }
+
+    world.run_with_faults(Duration::from_millis(20));
+    world.finish_founding();
     let primary = world.node_of(world.newest_config().primary);
     world.survive_dead_nodes(primary, GroupSim::has_live_majority);
     world.heal();
     world.converge();
+    world.stats.lost_groups += u64::from(!Group::must_converge(&world));
+
     if world.violation.is_none() && Group::must_converge(&world) && !has_rollback {
         world.survive_lasting_fault();
     }
@@ -99,20 +138,9 @@ struct Group {
     /// The nodes that were ever part of the group.
     nodes: Vec<GroupNode>,
     change: Option<MemberChange>,
-    takeover_millis: u32,
-    change_per_mille: u32,
-}
-
-struct GroupNode {
-    address: String,
-    voter: Voter,
-    quorum: Option<QuorumClient>,
-}
-
-impl GroupNode {
-    const fn acceptor(&self) -> &Acceptor {
-        self.voter.acceptor()
-    }
+    plan: NodesPlan,
+    /// Stands for the LSN of the latest comparison of the states.
+    compared_at: Lsn,
 }
 
 fn first_address(node: usize) -> String {
@@ -122,7 +150,7 @@ fn first_address(node: usize) -> String {
 impl ControlPlane for Group {
     fn request(world: &mut GroupSim, node: usize, request: outrigger_replica::Action) {
         if let Some(input) = quorum_input(node, request) {
-            world.send_to_quorum(Duration::from_micros(50), world.process_id(node), input);
+            world.send_to_quorum(THREAD_HOP, world.process_id(node), input);
         }
     }
 
@@ -131,74 +159,83 @@ impl ControlPlane for Group {
             world.send_old_config();
         }
         if world.happens(world.plan.faults.switchover) {
-            world.request_random_switchover(world.shards[0].config.epoch.number);
+            world.switch_over();
         }
+        world.inject_damage();
     }
 
     fn unconverged_reason(world: &GroupSim) -> Option<String> {
-        world.control.change.map(|change| format!("{change:?} does not end"))
+        if let Some(change) = world.control.change {
+            return Some(format!("{change:?} does not end"));
+        }
+        world.present_nodes().find_map(|node| world.complaint(node))
     }
 
     fn may_lag(world: &GroupSim, node: usize) -> bool {
         let kind = world.shards[0].config.kind(instance(node));
         kind.is_none_or(|it| it == ReplicaKind::ReadReplica)
-            || world.nodes[node].state == NodeState::Corrupt
     }
 
     fn must_progress(world: &GroupSim, _shard: usize) -> bool {
-        world.has_live_replicas(world.newest_config())
+        // A damaged replica counts as a copy, because it has to heal, but it cannot be the primary.
+        let config = world.newest_config();
+        let can_take_over = |node: usize| {
+            let is_unreadable =
+                matches!(world.control.nodes[node].damage, Some(Damage::Unreadable(_)));
+            config.is_in_sync(instance(node)) && !is_unreadable && !world.dead.contains(&node)
+        };
+        world.has_live_replicas(config) && world.present_nodes().any(can_take_over)
     }
 
     fn can_record(world: &GroupSim, primary: usize) -> bool {
-        let recorded = world.control.nodes[primary].quorum.as_ref().and_then(|it| it.recorded());
+        let recorded = world.node_core(primary).and_then(NodeCore::owned_config);
         recorded.map(|it| it.epoch) == world.core(primary).and_then(ReplicaCore::serving_epoch)
     }
 
-    fn on_opened(world: &mut GroupSim, node: usize) {
-        let seed = world.rng.u128();
-        let rules = world.plan.rules;
-        let running = world.present_nodes().filter(|other| world.is_up(*other));
-        let Some(known) = world.newest_value(running) else { return };
-        let takeover = Some(Duration::from_millis(world.control.takeover_millis.into()));
-        let options = QuorumOptions {
-            watch_interval: Duration::from_millis(100),
-            takeover,
-            is_group: true,
-            ..Default::default()
-        };
-        let now = world.nodes[node].clock.node_now(world.now);
-        let quorum =
-            QuorumClient::new(CLUSTER, instance(node), &known.voters, options, rules, seed, now);
-        world.control.nodes[node].quorum = Some(quorum);
-        world.open_voter(node, world.control.nodes[node].acceptor().clone());
-        world.send_to_quorum(Duration::ZERO, world.process_id(node), Input::Read);
-        world.after_if_alive(Duration::ZERO, world.process_id(node), move |world| {
-            world.watch_primary(node)
-        });
+    fn heal(world: &mut GroupSim) {
+        for node in &world.control.nodes {
+            node.slots.fail_after(None);
+        }
+        world.restart_all();
+    }
+
+    fn start(world: &mut GroupSim, node: usize) {
+        world.start_node(node);
     }
 
     fn on_exit(world: &mut GroupSim, node: usize, exit: Exit) {
-        // The host of a killed primary closes its connections, so the voters notice at once.
-        for other in world.control.nodes.iter_mut().filter(|_| exit == Exit::Killed) {
-            if other.acceptor().accepted().config.primary == instance(node) {
-                other.voter.primary_disconnected();
+        world.on_replica_exit(node, exit);
+    }
+
+    fn on_resumed(world: &mut GroupSim, node: usize) {
+        world.tell(node, Input::Tick);
+    }
+
+    fn on_core_event(world: &mut GroupSim, node: usize, event: &Event) {
+        if let Event::NeedsBaseBackup { text, risk } = event
+            && let Some(core) = world.core(node).filter(|core| core.role() == Role::Mirror)
+        {
+            let need = RebuildNeed { epoch: core.epoch(), reason: text.clone(), risk: *risk };
+            if let Some(process) = &mut world.control.nodes[node].process {
+                process.rebuild_need = Some(need);
             }
         }
-        world.supervise(node, exit);
+        world.tell(node, Input::ReplicaChanged);
     }
 }
 
 impl Voters for Group {
     const HAS_OWN_VOTER: bool = true;
 
-    fn step_quorum(world: &mut GroupSim, node: usize, input: Input) {
-        world.step_quorum(node, input);
+    fn step_quorum(world: &mut GroupSim, node: usize, input: voters::Input) {
+        world.step_node(node, Input::Voters(input));
     }
 
     fn availability(world: &GroupSim, from: usize, host: usize) -> Availability {
-        if world.is_blocked(from, host) {
+        let voter = &world.control.nodes[host];
+        if world.is_blocked(from, host) || (voter.is_deaf && from != host) {
             Availability::Unreachable
-        } else if !world.is_up(host) {
+        } else if voter.process.is_none() || voter.voter.is_none() {
             Availability::Down
         } else if world.is_paused(host) {
             Availability::Busy
@@ -208,122 +245,106 @@ impl Voters for Group {
     }
 
     fn voter(&mut self, host: usize) -> Option<&mut Voter> {
-        Some(&mut self.nodes[host].voter)
+        self.nodes[host].voter.as_mut()
+    }
+
+    fn on_voted(world: &mut GroupSim, from: usize, host: usize, result: Result<(), ConfigError>) {
+        if from != host {
+            world.note_request(host);
+        }
+        world.on_vote_used(host, result);
     }
 }
 
 impl GroupSim {
-    /// Creates a formed group in which only the primary is in sync. The spare nodes are absent.
-    fn new(plan: GroupPlan) -> Self {
-        let GroupPlan { world, nodes, takeover_millis, change_per_mille, .. } = plan;
-        let mut config = first_config(world.replicas, |node| vec![first_address(node)]);
-        config.min_in_sync = world.min_in_sync;
-        config.replicas.iter_mut().skip(1).for_each(|replica| replica.in_sync = false);
-        let all_nodes = if change_per_mille > 0 { nodes + SPARE_NODES } else { nodes };
-        let group = Group { nodes: Vec::new(), change: None, takeover_millis, change_per_mille };
+    /// Creates empty nodes. The spare ones are absent.
+    fn new(GroupPlan { world, nodes: plan }: GroupPlan) -> Self {
+        let spares = if plan.change_per_mille > 0 { SPARE_NODES } else { 0 };
+        let all_nodes = plan.founders + spares;
+        let nodes = (0..plan.founders).map(|node| GroupNode::empty(first_address(node))).collect();
+        let group = Group { nodes, change: None, plan, compared_at: Lsn::ZERO };
+
         let mut world = Self::empty(world, all_nodes + 1, group);
         world.add_shard(SHARD, 0..all_nodes);
-        world.create_first_shard(config.epoch.number, config.clone());
         world.add_clients(0);
-        let voters = VoterList::new((0..nodes).map(|node| vec![first_address(node)]));
-        let first = RegisterValue { config, voters };
-        for node in 0..nodes {
-            match Acceptor::create(CLUSTER, VoterId(node as u64), first.clone()) {
-                Ok(vote) => world.add_node(first_address(node), vote),
-                Err(error) => world.record_violation(error),
-            }
+        for node in 0..all_nodes {
+            // An empty replica is the same whenever it is created, and nobody opens it before then.
+            let in_sync = false;
+            world.create_files(node, in_sync);
         }
-        world.nodes[nodes..].iter_mut().for_each(|node| node.state = NodeState::Absent);
+        for spare in &mut world.nodes[plan.founders..] {
+            spare.state = NodeState::Absent;
+        }
         world
     }
 
-    fn add_node(&mut self, address: String, vote: Acceptor) {
-        let voter = self.new_voter(vote);
-        self.control.nodes.extend(voter.map(|voter| GroupNode { address, voter, quorum: None }));
-    }
+    /// Ends the faults if they have prevented the founding, which needs every node.
+    fn finish_founding(&mut self) {
+        if self.is_founded() {
+            return;
+        }
 
-    /// Starts the voter of a node from this durable state. It remembers nothing else.
-    fn open_voter(&mut self, node: usize, vote: Acceptor) {
-        if let Some(voter) = self.new_voter(vote) {
-            self.control.nodes[node].voter = voter;
+        self.heal();
+        if !self.run_while(FOUNDING_TIMEOUT, |world| !world.is_founded()) {
+            self.record_violation("the nodes do not found their group");
         }
     }
 
-    fn new_voter(&mut self, vote: Acceptor) -> Option<Voter> {
-        let file = VoterFile::create(Box::new(MemorySlots::default()), vote, self.plan.rules);
-        let file = file.map_err(|error| self.record_violation(error)).ok()?;
-        Some(Voter::new(file, self.now))
-    }
-
-    fn watch_primary(&mut self, node: usize) {
-        let process = self.process_id(node);
-        self.after_if_alive(WATCH_INTERVAL, process, move |world| world.watch_primary(node));
-        if !self.is_paused(node) {
-            self.report_primary_silence(node);
-            self.step_quorum(node, Input::Tick);
-        }
-    }
-
-    fn step_quorum(&mut self, node: usize, input: Input) {
-        let Some(position) = self.core(node).map(Into::into) else { return };
-        let Some(quorum) = &mut self.control.nodes[node].quorum else { return };
-        let mut actions = Vec::new();
-        quorum.set_position(position);
-        quorum.step(self.nodes[node].clock.node_now(self.now), input, &mut actions);
-        quorum.check_invariants();
-        for action in actions {
-            match action {
-                Action::Send(request) => self.route_to_voter(node, &request),
-                Action::Recorded { config } => self.on_recorded(node, config),
-                Action::StepDown(epoch) => {
-                    self.deliver(node, outrigger_replica::Input::QuorumLost(epoch))
-                }
-                Action::Event(event) => {
-                    self.stats.takeovers +=
-                        u64::from(matches!(event, Event::TakeoverStarted { .. }));
-                    self.trace(|| format!("n{node} voters: {event:?}"));
-                }
-                _ => {}
+    /// Begins a switchover: at a replica, at the node that is to take over, or by a shutdown.
+    fn switch_over(&mut self) {
+        let (node, request, caller) = match self.faults.below(4) {
+            0 => (self.pick_node(Self::is_in_sync_mirror), Request::TakeOver, Caller::Bystander),
+            1 => (self.primary(0), Request::Leave, Caller::Embedder),
+            _ => {
+                self.request_random_switchover(self.shards[0].config.epoch.number);
+                return;
             }
-        }
-    }
-
-    fn route_to_voter(&mut self, node: usize, request: &VoterRequest) {
-        let nodes = &self.control.nodes;
-        let own = &self.control.nodes[node];
-        let addresses = own.quorum.as_ref().map_or(&[][..], |it| it.addresses(request.voter));
-        let host = if own.acceptor().id() == request.voter {
-            Some(node)
-        } else {
-            self.present_nodes().find(|other| addresses.contains(&nodes[*other].address))
         };
-        let unreachable = Input::Unreachable(request.voter);
-        match host {
-            Some(host) => self.send_to_voter(node, host, request),
-            None => {
-                self.send_to_quorum(Duration::from_millis(1), self.process_id(node), unreachable)
-            }
+
+        if let Some(node) = node.filter(|node| !self.is_paused(*node)) {
+            self.stats.switchovers_requested += 1;
+            self.request(node, request, caller);
         }
     }
 
-    /// Checks that all recorded configurations form one sequence, and tells the replica.
-    fn on_recorded(&mut self, node: usize, config: ShardConfig) {
-        let order = config_order(&config);
-        let coordinator_epoch = config.epoch.number;
+    /// Checks that all recorded configurations form one sequence.
+    fn check_recorded(&mut self, node: usize, config: &ShardConfig) {
+        let order = config_order(config);
         let contradicts = |known: &&ShardConfig| {
-            **known != config
+            *known != config
                 && (known.version == config.version
                     || (known.version < config.version) != (config_order(known) < order))
         };
+
         let mut history = self.shards[0].history.iter().map(|recorded| &recorded.config);
         if let Some(known) = history.find(contradicts).map(config_order) {
-            let violation = format!("n{node} records {order:?}, which contradicts {known:?}");
-            return self.record_violation(violation);
+            self.record_violation(format!(
+                "n{node} records {order:?}, which contradicts {known:?}"
+            ));
+        } else if config_order(&self.shards[0].config) < order {
+            self.record_config(0, config.epoch.number, config.clone());
         }
-        if config_order(&self.shards[0].config) < order {
-            self.record_config(0, coordinator_epoch, config.clone());
+    }
+
+    /// Returns what is wrong with a node of a group that should be whole, in its own eyes too.
+    fn complaint(&self, node: usize) -> Option<String> {
+        let Some(core) = self.node_core(node) else { return Some(format!("n{node} is down")) };
+        if self.must_heal(node) {
+            return Some(format!("n{node} does not heal"));
         }
-        self.deliver_recorded_config(node, RecordedConfig { coordinator_epoch, config });
+
+        let status = core.status();
+        let is_well = status.role != NodeRole::Starting
+            && status.waiting.is_none()
+            && status.stale.is_none()
+            && status.failed.is_none()
+            && (status.diverged.is_none() || self.has_damaged_node());
+        (!is_well).then(|| format!("n{node} shows {status:?}"))
+    }
+
+    /// Returns whether a primary has started.
+    fn is_founded(&self) -> bool {
+        self.shards[0].config.epoch.number > 0
     }
 
     /// Returns the nodes that have files.
@@ -333,7 +354,7 @@ impl GroupSim {
 
     /// Returns the newest value that one of these nodes has accepted.
     fn newest_value(&self, nodes: impl Iterator<Item = usize>) -> Option<&RegisterValue> {
-        let values = nodes.map(|node| self.control.nodes[node].acceptor().accepted());
+        let values = nodes.filter_map(|node| Some(self.control.nodes[node].acceptor()?.accepted()));
         values.max_by_key(|value| config_order(&value.config))
     }
 
@@ -346,12 +367,13 @@ impl GroupSim {
     fn has_live_majority(&self) -> bool {
         let nodes = &self.control.nodes;
         let recorded = config_order(&self.shards[0].config);
-        let values = self.present_nodes().map(|node| nodes[node].acceptor().accepted());
+        let values =
+            self.present_nodes().filter_map(|node| Some(nodes[node].acceptor()?.accepted()));
         values.filter(|value| config_order(&value.config) >= recorded).all(|value| {
             let is_live = |voter: VoterId| {
                 let live = self.present_nodes().filter(|node| !self.dead.contains(node));
                 live.map(|node| &nodes[node]).any(|node| {
-                    node.acceptor().id() == voter
+                    node.acceptor().is_some_and(|vote| vote.id() == voter)
                         && value.voters.addresses(voter).is_some_and(|at| at == [&*node.address])
                 })
             };

@@ -6,6 +6,9 @@
 
 use std::time::Duration;
 
+use outrigger_replica::MemorySlots;
+use outrigger_replica::voters::{Acceptor, VoterFile};
+
 use super::GroupSim;
 
 /// The time limit for the voters to save the commit LSN. A voter whose disk was slow a moment ago
@@ -22,14 +25,14 @@ impl GroupSim {
         };
         let Some(snapshot) = self.take_snapshot(node) else { return };
         let committed_end = |sim: &Self| sim.shards[0].checker.committed_end();
-        let vote = self.control.nodes[node].acceptor().clone();
+        let Some(vote) = self.control.nodes[node].acceptor().cloned() else { return };
         let before = committed_end(self);
         self.start_clients();
         self.run_while(Duration::from_secs(5), |sim| committed_end(sim) == before);
         self.are_clients_stopped = true;
         let is_unsaved = |sim: &Self| {
             let voters = sim.newest_value(sim.present_nodes()).map(|value| &value.voters);
-            let mut votes = sim.present_nodes().map(|at| sim.control.nodes[at].acceptor());
+            let mut votes = sim.present_nodes().filter_map(|at| sim.control.nodes[at].acceptor());
             votes.any(|vote| {
                 voters.is_some_and(|voters| voters.addresses(vote.id()).is_some())
                     && vote.commit().lsn < committed_end(sim)
@@ -44,8 +47,8 @@ impl GroupSim {
         }
         self.roll_back(snapshot);
         // A forgotten promise could break Paxos itself, which is another matter.
-        if vote.promised() == self.control.nodes[node].acceptor().promised() {
-            self.open_voter(node, vote);
+        if self.control.nodes[node].acceptor().is_some_and(|it| it.promised() == vote.promised()) {
+            self.roll_back_vote(node, vote);
         }
         for other in replicas.into_iter().filter(|other| *other != node) {
             self.dead.insert(other);
@@ -58,5 +61,14 @@ impl GroupSim {
         self.heal();
         self.start_clients();
         self.converge();
+    }
+
+    fn roll_back_vote(&mut self, node: usize, vote: Acceptor) {
+        let slots = MemorySlots::default();
+        if let Err(error) = VoterFile::create(Box::new(slots.clone()), vote, self.plan.rules) {
+            self.record_violation(error);
+        }
+        self.control.nodes[node].slots = slots;
+        self.reopen_vote(node);
     }
 }

@@ -107,6 +107,11 @@ pub(crate) trait ControlPlane: Sized + 'static {
         world.restart_all();
     }
 
+    /// Starts the process of a node that is down, for its supervisor.
+    fn start(world: &mut World<Self>, node: usize) {
+        world.start_replica(node);
+    }
+
     /// Runs when a process has opened its log, before the first step of its core.
     fn on_opened(_world: &mut World<Self>, _node: usize) {}
 

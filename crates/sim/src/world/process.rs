@@ -8,7 +8,7 @@ use outrigger_replica::{Action, Event as CoreEvent, Input, ReplicaCore, Role};
 use outrigger_wal::disk::Disk as _;
 use outrigger_wal::{Epoch, Lsn};
 
-use super::node::{DiskActivity, NodeState, OpenError, Process, ProcessId};
+use super::node::{DiskActivity, Node, NodeState, OpenError, Process, ProcessId};
 use super::trace_format::format_input;
 use super::{ControlPlane, World};
 use crate::checker::Shadow;
@@ -63,6 +63,20 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn create_files(&mut self, node: usize, in_sync: bool) {
         let created = self.nodes[node].create_files(in_sync);
         self.record_verdict(created.map_err(|error| format!("node {node}: {error}")));
+    }
+
+    /// Replaces the disk and the store of a stopped replica by empty ones.
+    pub(crate) fn empty_replica(&mut self, node: usize) {
+        let Node { identity, shard, host, .. } = self.nodes[node];
+        let Node { disk, store, shadow, .. } =
+            Node::new(identity, shard, host, self.rng.next_u64());
+        let emptied = &mut self.nodes[node];
+        emptied.disk = disk;
+        emptied.store = store;
+        emptied.shadow = shadow;
+
+        let in_sync = false;
+        self.create_files(node, in_sync);
     }
 
     /// Recovers the log of a node and starts its core, unless a crash interrupts that.

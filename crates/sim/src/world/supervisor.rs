@@ -10,7 +10,11 @@ impl<C: ControlPlane> World<C> {
         if self.nodes[node].state != NodeState::Down || self.dead.contains(&node) {
             return;
         }
+        C::start(self, node);
+    }
 
+    /// Starts a process that is nothing but a replica.
+    pub(super) fn start_replica(&mut self, node: usize) {
         match self.open_log(node) {
             Ok(()) => {}
             Err(OpenError::Disk(_)) => self.schedule_restart(node),
@@ -61,7 +65,7 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Starts all processes that are down, sooner than they may be scheduled.
-    pub(super) fn restart_all(&mut self) {
+    pub(crate) fn restart_all(&mut self) {
         for node in 0..self.nodes.len() {
             if !self.is_up(node) {
                 self.nodes[node].is_start_scheduled = false;

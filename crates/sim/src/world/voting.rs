@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use outrigger_replica::voters::{Input, PaxosRequest, Voter, VoterReply, VoterRequest};
-use outrigger_replica::{Action, DurableReport, Initiator};
+use outrigger_replica::{Action, ConfigError, DurableReport, Initiator};
 use outrigger_wal::Micros;
 
 use super::node::{ProcessId, instance};
@@ -31,6 +31,16 @@ pub(crate) trait Voters: ControlPlane {
 
     /// Adds what the process around the voter knows.
     fn complete_reply(&self, _host: usize, _reply: &mut VoterReply) {}
+
+    /// Runs when the voter of `host` has handled a request from the host `from`, or has failed to.
+    fn on_voted(
+        world: &mut World<Self>,
+        _from: usize,
+        host: usize,
+        result: Result<(), ConfigError>,
+    ) {
+        world.record_verdict(result.map_err(|error| format!("the voter of h{host}: {error}")));
+    }
 }
 
 pub(crate) enum Availability {
@@ -153,9 +163,9 @@ impl<C: Voters> World<C> {
         voter.check_invariants();
 
         let finished = disk.saving_until.max(now);
-        let mut reply = match handled {
-            Ok(reply) => reply,
-            Err(error) => return self.record_violation(format!("the voter of h{host}: {error}")),
+        C::on_voted(self, from_host, host, handled.as_ref().map(drop).map_err(Clone::clone));
+        let Ok(mut reply) = handled else {
+            return self.send_to_quorum(Duration::from_millis(1), from, unreachable);
         };
         self.control.complete_reply(host, &mut reply);
         if !matches!(request.request, PaxosRequest::Read | PaxosRequest::Watch { .. }) {

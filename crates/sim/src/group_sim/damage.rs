@@ -1,0 +1,145 @@
+//! Faults of a node's own files: a vote that cannot be saved, a snapshot or a log that does not
+//! open, and a state that differs from the others'.
+//!
+//! The last two only mark a node. What is simulated is how it finds that out, and gets another
+//! state while its group goes on.
+
+use std::time::Duration;
+
+use outrigger_node::ErrorKind;
+use outrigger_node::node_core::{Input, StateHash};
+use outrigger_wal::Lsn;
+
+use super::GroupSim;
+use super::process::GroupNode;
+use crate::world::instance;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Damage {
+    /// The replica does not open, with an error of this kind.
+    Unreadable(ErrorKind),
+    /// The replica works, but the hash of its state is unlike any other.
+    WrongState,
+}
+
+/// The time between two comparisons of the states.
+const COMPARISON_INTERVAL: Duration = Duration::from_millis(1_500);
+
+impl GroupSim {
+    pub(super) fn inject_damage(&mut self) {
+        if self.happens(self.control.plan.vote_error_per_mille) {
+            let node = self.random_node();
+            // A save writes two slots, and either write may be the one that fails.
+            let writes_left = u32::from(self.faults.chance_per_mille(500));
+            if self.control.nodes[node].voter.is_some() {
+                self.trace(|| format!("the next save of the vote of n{node} fails"));
+                self.control.nodes[node].slots.fail_after(Some(writes_left));
+            }
+        }
+
+        if self.happens(self.control.plan.damage_per_mille) {
+            let node = self.random_node();
+            let has_replica = self.shards[0].config.replica(instance(node)).is_some();
+            if has_replica && self.is_redundant(node) && !self.has_damaged_node() {
+                self.damage(node);
+            }
+        }
+    }
+
+    /// Lets all replicas hash their states, now and at intervals.
+    pub(super) fn compare_states(&mut self) {
+        self.after(COMPARISON_INTERVAL, Self::compare_states);
+        self.control.compared_at = self.control.compared_at.saturating_add(1);
+        for node in 0..self.control.nodes.len() {
+            self.tell(node, Input::ReplicaChanged);
+        }
+    }
+
+    /// Returns the hash of a node's state, and where it differs from the primary's.
+    pub(super) fn comparison_of(&self, node: usize) -> (Option<StateHash>, Option<Lsn>) {
+        let at = self.control.compared_at;
+        if at == Lsn::ZERO || self.shards[0].config.replica(instance(node)).is_none() {
+            return (None, None);
+        }
+
+        let hash_of = |node: usize| {
+            let GroupNode { damage, has_other_release, .. } = self.control.nodes[node];
+            let is_odd = has_other_release || damage == Some(Damage::WrongState);
+            if is_odd { node as u64 + 1 } else { 0 }
+        };
+        let hash = hash_of(node);
+        let differs = self.primary(0).is_some_and(|primary| hash_of(primary) != hash);
+        (Some(StateHash { at, hash }), differs.then_some(at))
+    }
+
+    pub(super) fn on_outvoted(&mut self, node: usize) {
+        let outvoted = &mut self.control.nodes[node];
+        let Some(process) = &mut outvoted.process else { return };
+        if std::mem::replace(&mut process.was_outvoted, true) {
+            self.record_violation(format!(
+                "n{node} is rebuilt again, although that has not helped"
+            ));
+        } else if outvoted.damage.is_none() && !outvoted.has_other_release {
+            self.record_violation(format!("n{node} is outvoted, although its state is right"));
+        }
+        self.stats.outvoted_nodes += 1;
+        self.control.nodes[node].damage = Some(Damage::Unreadable(ErrorKind::CorruptState));
+    }
+
+    /// Notes that errors of its disk have left a node with a log that it cannot use.
+    pub(super) fn on_unusable_log(&mut self, node: usize) {
+        if !self.nodes[node].shadow.had_disk_errors {
+            self.record_violation(format!("n{node} cannot use its log, although its disk works"));
+        }
+        self.stats.refused_logs += 1;
+        self.control.nodes[node].damage = Some(Damage::Unreadable(ErrorKind::CorruptLog));
+    }
+
+    /// Returns whether a damaged node has to heal. A wrong state is replaced only if the others are
+    /// a majority.
+    pub(super) fn must_heal(&self, node: usize) -> bool {
+        let config = &self.shards[0].config;
+        match self.control.nodes[node].damage {
+            Some(Damage::Unreadable(_)) => true,
+            Some(Damage::WrongState) => config.copies() >= 3,
+            None => false,
+        }
+    }
+
+    /// Returns whether another replica in sync is intact, so that a node may lose its files.
+    pub(super) fn is_redundant(&self, node: usize) -> bool {
+        let is_intact = |other: usize| self.control.nodes[other].damage.is_none();
+        let is_in_sync = |other: usize| {
+            self.is_in_sync(other) && self.newest_config().is_in_sync(instance(other))
+        };
+        self.present_nodes().any(|other| other != node && is_in_sync(other) && is_intact(other))
+    }
+
+    pub(super) fn has_damaged_node(&self) -> bool {
+        let mut nodes = self.present_nodes().map(|node| &self.control.nodes[node]);
+        nodes.any(|node| node.damage.is_some() || node.has_other_release)
+    }
+
+    fn damage(&mut self, node: usize) {
+        // A process that is outvoted twice in a row only reports it.
+        let process = self.control.nodes[node].process.as_ref();
+        let was_outvoted = process.is_some_and(|process| process.was_outvoted);
+        let damage = match self.faults.below(8) {
+            0 | 1 => Damage::Unreadable(ErrorKind::CorruptState),
+            2 | 3 => Damage::Unreadable(ErrorKind::CorruptLog),
+            _ if was_outvoted => return,
+            4 => {
+                self.trace(|| format!("n{node} gets another release"));
+                self.control.nodes[node].has_other_release = true;
+                return;
+            }
+            _ => Damage::WrongState,
+        };
+
+        self.trace(|| format!("n{node} is damaged: {damage:?}"));
+        self.control.nodes[node].damage = Some(damage);
+        if damage != Damage::WrongState {
+            self.kill(node);
+        }
+    }
+}

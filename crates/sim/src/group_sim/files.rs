@@ -1,0 +1,136 @@
+//! The jobs that the core of a node gives to its files. Each takes a while, and any may fail.
+
+use std::time::Duration;
+
+use outrigger_node::node_core::{FileJob, Input};
+use outrigger_node::{Error, ErrorKind};
+use outrigger_replica::voters::{Acceptor, Voter, VoterFile};
+
+use super::GroupSim;
+use super::damage::Damage;
+use crate::world::{Exit, OpenError, instance};
+
+/// How often, and after which pause, a rebuild asks a primary that refuses it.
+const FETCH_ATTEMPTS: u32 = 100;
+const FETCH_PAUSE: Duration = Duration::from_millis(100);
+
+impl GroupSim {
+    pub(super) fn queue_job(&mut self, node: usize, job: FileJob) {
+        self.trace(|| format!("n{node} node -> {job:?}"));
+        let Some(process) = &mut self.control.nodes[node].process else { return };
+        process.jobs.push_back(job);
+        if process.jobs.len() == 1 {
+            self.schedule_job(node);
+        }
+    }
+
+    fn schedule_job(&mut self, node: usize) {
+        let Some(id) = self.running(node) else { return };
+        let delay = self.rng.micros(200..20_000);
+        self.after_in_node(delay, id, move |world| world.run_job(node));
+    }
+
+    fn run_job(&mut self, node: usize) {
+        let process = self.control.nodes[node].process.as_ref();
+        let Some(job) = process.and_then(|process| process.jobs.front().cloned()) else { return };
+        let fault = if self.happens(self.control.plan.io_error_per_mille) {
+            self.stats.failed_jobs += 1;
+            Err(Error::new(ErrorKind::System, "a simulated error"))
+        } else {
+            Ok(())
+        };
+
+        let result = match job {
+            FileJob::StageFirstState | FileJob::UpholdState { .. } => fault,
+            // The error may come before or after the vote is durable.
+            FileJob::CreateVote(_) if fault.is_err() && self.faults.chance_per_mille(500) => fault,
+            FileJob::CreateVote(vote) => self.create_vote(node, *vote).and(fault),
+            FileJob::OpenReplica => fault.and_then(|()| self.open_replica(node)),
+            FileJob::CloseReplica { outvoted_at } => {
+                if outvoted_at.is_some() {
+                    self.on_outvoted(node);
+                }
+                if self.core(node).is_some() {
+                    self.exit(node, Exit::Completed);
+                }
+                fault
+            }
+            FileJob::FetchState { .. } if fault.is_err() => fault,
+            FileJob::FetchState { from, .. } => return self.fetch(node, from, FETCH_ATTEMPTS),
+            FileJob::Shut(_) => return self.kill(node),
+            FileJob::Withdraw | FileJob::DiscardVote => {
+                return self.record_violation(format!("n{node} takes itself for a copy"));
+            }
+        };
+        self.finish_job(node, result);
+    }
+
+    fn finish_job(&mut self, node: usize, result: Result<(), Error>) {
+        let Some(process) = &mut self.control.nodes[node].process else { return };
+        let Some(job) = process.jobs.pop_front() else { return };
+        if !process.jobs.is_empty() {
+            self.schedule_job(node);
+        }
+        self.step_node(node, Input::FilesDone { job, result });
+    }
+
+    fn create_vote(&mut self, node: usize, vote: Acceptor) -> Result<(), Error> {
+        let first = vote.accepted().config.clone();
+        let slots = Box::new(self.control.nodes[node].slots.clone());
+        let file = VoterFile::create(slots, vote, self.plan.rules)
+            .map_err(|error| Error::new(ErrorKind::InvalidData, error))?;
+        self.control.nodes[node].voter = Some(Voter::new(file, self.now));
+
+        if self.shards[0].history.is_empty() {
+            self.stats.foundings += 1;
+            self.record_config(0, first.epoch.number, first);
+        }
+        self.on_vote_used(node, Ok(()));
+        Ok(())
+    }
+
+    fn open_replica(&mut self, node: usize) -> Result<(), Error> {
+        if let Some(Damage::Unreadable(kind)) = self.control.nodes[node].damage {
+            return Err(Error::new(kind, "simulated damage"));
+        }
+
+        match self.open_log(node) {
+            Ok(()) => Ok(()),
+            Err(OpenError::Disk(error)) => Err(Error::new(ErrorKind::System, error)),
+            Err(OpenError::Corrupt(error)) => {
+                self.on_unusable_log(node);
+                Err(Error::new(ErrorKind::CorruptLog, error))
+            }
+            Err(OpenError::Violation(violation)) => {
+                self.record_violation(format!("node {node}: {violation}"));
+                Err(Error::new(ErrorKind::InvalidData, violation))
+            }
+        }
+    }
+
+    /// Replaces the files of a replica once the primary grants that. The primary keeps its whole
+    /// log, so an empty replica stands for its state.
+    fn fetch(&mut self, node: usize, from: Vec<String>, attempts_left: u32) {
+        let source = self.node_at(&from).filter(|source| self.reaches(node, *source));
+        let source = source.filter(|source| !self.is_paused(*source));
+        let grant = source.and_then(|source| self.core(source)?.grant_backup(instance(node)).ok());
+
+        if grant.is_some() {
+            self.trace(|| format!("n{node} is rebuilt"));
+            self.stats.rebuilds += 1;
+            self.stats.healed_nodes += u64::from(self.control.nodes[node].damage.take().is_some());
+            self.empty_replica(node);
+            return self.finish_job(node, Ok(()));
+        }
+
+        let Some(id) = self.running(node) else { return };
+        if attempts_left == 0 {
+            self.stats.refused_rebuilds += 1;
+            self.finish_job(node, Err(Error::new(ErrorKind::Unreachable, "no base backup")));
+        } else {
+            self.after_in_node(FETCH_PAUSE, id, move |world| {
+                world.fetch(node, from, attempts_left - 1);
+            });
+        }
+    }
+}

@@ -1,0 +1,445 @@
+//! The process of a simulated node: the production core, and what its control task does for it.
+//!
+//! A node outlives its replica. It has none while it is empty, is rebuilt or has failed, and votes
+//! and answers all the same. So the exit of a replica ends the node only if it was killed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use outrigger_node::node_core::{
+    Action, Draws, FileJob, FoundingTerms, Input, NodeCore, NodeOptions, QuestionId, RebuildNeed,
+    ReplicaOrder, ReplicaView, RequestId,
+};
+use outrigger_node::{Error, ErrorKind, Failure};
+use outrigger_replica::voters::{self, Acceptor, Voter, VoterFile, VoterId, VoterRequest};
+use outrigger_replica::{ConfigError, FailureCause, MemorySlots, SwitchoverRequest};
+use outrigger_wal::Micros;
+
+use super::GroupSim;
+use super::damage::Damage;
+use super::questions::Caller;
+use crate::world::{CLUSTER, Exit, NodeState, RecordedConfig, SEGMENT_BYTES, instance};
+
+/// The time that a message takes from one thread of a process to another.
+pub(super) const THREAD_HOP: Duration = Duration::from_micros(50);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct GroupNode {
+    pub(super) address: String,
+    pub(super) previous_address: Option<String>,
+    /// The files of the vote.
+    pub(super) slots: MemorySlots,
+    /// The vote as its latest process had it; `None` while the node is empty.
+    pub(super) voter: Option<Voter>,
+    pub(super) damage: Option<Damage>,
+    /// Whether the hash of its state is unlike any other, even after a rebuild.
+    pub(super) has_other_release: bool,
+    /// Whether nobody can connect to it, although it reaches the others.
+    pub(super) is_deaf: bool,
+    /// Counts its starts.
+    life: u64,
+    pub(super) process: Option<NodeProcess>,
+}
+
+pub(super) struct NodeProcess {
+    pub(super) core: NodeCore,
+    /// When the scheduled event for the deadline of the core is due.
+    tick_at: Option<Micros>,
+    /// When another process last sent a request.
+    pub(super) asked_at: Micros,
+    /// The vote as the core knows it.
+    told_vote: Option<Acceptor>,
+    pub(super) callers: BTreeMap<RequestId, Caller>,
+    pub(super) last_request: u64,
+    pub(super) open_questions: Vec<QuestionId>,
+    /// The first one is being carried out.
+    pub(super) jobs: VecDeque<FileJob>,
+    pub(super) rebuild_need: Option<RebuildNeed>,
+    pub(super) was_outvoted: bool,
+    has_failed: bool,
+}
+
+/// Names one process of a node, so that events for it do not reach its successor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct NodeId {
+    pub(super) node: usize,
+    life: u64,
+}
+
+impl GroupNode {
+    pub(super) fn empty(address: String) -> Self {
+        Self {
+            address,
+            previous_address: None,
+            slots: MemorySlots::default(),
+            voter: None,
+            damage: None,
+            has_other_release: false,
+            is_deaf: false,
+            life: 0,
+            process: None,
+        }
+    }
+
+    pub(super) fn acceptor(&self) -> Option<&Acceptor> {
+        self.voter.as_ref().map(Voter::acceptor)
+    }
+}
+
+impl GroupSim {
+    pub(super) fn start_node(&mut self, node: usize) {
+        self.trace(|| format!("n{node} starts its node"));
+        self.reopen_vote(node);
+        let options = self.node_options(node);
+        let now = self.nodes[node].clock.node_now(self.now);
+
+        let starting = &mut self.control.nodes[node];
+        let vote = starting.acceptor().cloned();
+        starting.life += 1;
+        starting.process = Some(NodeProcess {
+            core: NodeCore::new(options, vote.clone(), now),
+            tick_at: None,
+            asked_at: self.now,
+            told_vote: vote.clone(),
+            callers: BTreeMap::new(),
+            last_request: 0,
+            open_questions: Vec::new(),
+            jobs: VecDeque::new(),
+            rebuild_need: None,
+            was_outvoted: false,
+            has_failed: false,
+        });
+        self.nodes[node].state = NodeState::Up;
+
+        if vote.is_some() {
+            self.queue_job(node, FileJob::OpenReplica);
+        }
+        self.step_node(node, Input::Tick);
+    }
+
+    /// Opens the vote from its files. It remembers nothing else.
+    pub(super) fn reopen_vote(&mut self, node: usize) {
+        let slots = self.control.nodes[node].slots.clone();
+        slots.fail_after(None);
+        match VoterFile::open(Box::new(slots), self.plan.rules) {
+            Ok(file) => self.control.nodes[node].voter = Some(Voter::new(file, self.now)),
+            Err(ConfigError::VoterLost { .. }) => {}
+            Err(error) => self.record_violation(format!("the vote of n{node}: {error}")),
+        }
+    }
+
+    pub(super) fn on_replica_exit(&mut self, node: usize, exit: Exit) {
+        let Some(exited) = self.control.nodes.get_mut(node) else { return };
+        let cause = match exit {
+            Exit::Killed | Exit::PowerCut => return self.on_node_exit(node, exit),
+            Exit::Completed => None,
+            Exit::MissingLog => Some(FailureCause::MissingLog),
+            Exit::Failed(_) => Some(FailureCause::Other),
+        };
+
+        if let Some(process) = &mut exited.process {
+            process.rebuild_need = None;
+        }
+        self.nodes[node].state = NodeState::Up;
+        if exit == Exit::MissingLog {
+            self.on_unusable_log(node);
+        }
+        if let Some(cause) = cause {
+            self.tell(node, Input::ReplicaFailed { cause, text: format!("{exit:?}") });
+        }
+    }
+
+    /// Runs an event in the process of a node after a delay, or when it resumes. The event is
+    /// dropped if the process has exited by then.
+    pub(super) fn after_in_node(
+        &mut self,
+        delay: Duration,
+        id: NodeId,
+        event: impl FnOnce(&mut Self) + 'static,
+    ) {
+        self.after(delay, move |world| {
+            if world.running(id.node) != Some(id) {
+                return;
+            }
+            if world.is_paused(id.node) { world.run_in(id.node, event) } else { event(world) }
+        });
+    }
+
+    /// Queues an input for the core of a node, as another of its threads would.
+    pub(super) fn tell(&mut self, node: usize, input: Input) {
+        if let Some(id) = self.running(node) {
+            self.after_in_node(THREAD_HOP, id, move |world| world.step_node(node, input));
+        }
+    }
+
+    /// Steps the core of a node, and carries out its actions.
+    pub(super) fn step_node(&mut self, node: usize, input: Input) {
+        let replica = self.replica_view(node);
+        let now = self.nodes[node].clock.node_now(self.now);
+        if !matches!(input, Input::Tick | Input::Voters(_) | Input::Answered { .. }) {
+            self.trace(|| format!("n{node} node <- {input:?}"));
+        }
+        let Some(process) = &mut self.control.nodes[node].process else { return };
+
+        let mut actions = Vec::new();
+        let waited_for = self.plan.trace.then(|| process.core.status().waiting.clone());
+        process.core.step(now, replica, input, &mut actions);
+        process.core.check_invariants();
+
+        let waiting = self.plan.trace.then(|| process.core.status().waiting.clone());
+        if waiting != waited_for {
+            self.trace(|| format!("n{node} waits for {:?}", waiting.flatten()));
+        }
+        for action in actions {
+            self.perform_for_node(node, action);
+        }
+        self.supervise_failure(node);
+        self.schedule_tick(node);
+    }
+
+    /// Tells the core of a node what its vote has saved, or that it could not.
+    pub(super) fn on_vote_used(&mut self, node: usize, result: Result<(), ConfigError>) {
+        let GroupNode { voter: Some(voter), process: Some(process), .. } =
+            &mut self.control.nodes[node]
+        else {
+            return;
+        };
+        if let Err(error) = result {
+            return self.tell(node, Input::VoteFailed(Error::new(ErrorKind::System, error)));
+        }
+
+        let vote = voter.acceptor();
+        let is_known = process.told_vote.as_ref().is_some_and(|told| {
+            told.promised() == vote.promised() && told.accepted() == vote.accepted()
+        });
+        if !is_known {
+            let vote = vote.clone();
+            process.told_vote = Some(vote.clone());
+            self.step_node(node, Input::VoteChanged(Box::new(vote)));
+        }
+    }
+
+    /// Returns the process of a node, if it runs.
+    pub(super) fn running(&self, node: usize) -> Option<NodeId> {
+        let GroupNode { life, process, .. } = self.control.nodes.get(node)?;
+        process.as_ref().map(|_| NodeId { node, life: *life })
+    }
+
+    pub(super) fn node_core(&self, node: usize) -> Option<&NodeCore> {
+        Some(&self.control.nodes.get(node)?.process.as_ref()?.core)
+    }
+
+    fn on_node_exit(&mut self, node: usize, exit: Exit) {
+        let process = self.control.nodes[node].process.take();
+        // The host of a killed process closes its connections, so the others notice at once.
+        if let Some(process) = process.filter(|_| exit == Exit::Killed) {
+            self.disconnect_voters(node);
+            for caller in process.callers.into_values() {
+                self.respond(node, caller, None);
+            }
+        }
+        self.supervise(node, exit);
+    }
+
+    fn node_options(&mut self, node: usize) -> NodeOptions {
+        let draws =
+            Draws { process: self.rng.u128(), group: CLUSTER, voter: VoterId(self.rng.next_u64()) };
+
+        // The administrator keeps the peers up to date, which each node reads at its start.
+        let nodes = &self.control.nodes;
+        let terms = FoundingTerms {
+            peers: self.present_nodes().map(|peer| nodes[peer].address.clone()).collect(),
+            replicas: self.plan.replicas,
+            min_in_sync: self.control.plan.min_in_sync,
+            restore: None,
+            segment_bytes: SEGMENT_BYTES,
+        };
+
+        NodeOptions {
+            address: nodes[node].address.clone(),
+            previous_address: nodes[node].previous_address.clone(),
+            client_address: None,
+            instance: instance(node),
+            replica_group: None,
+            terms,
+            init: false,
+            takeover: self.control.plan.takeover,
+            write_timeout: WRITE_TIMEOUT,
+            disk_probe_timeout: Duration::from_secs(2),
+            draws,
+            rules: self.plan.rules,
+        }
+    }
+
+    fn replica_view(&self, node: usize) -> Option<ReplicaView> {
+        let core = self.core(node)?;
+        let process = self.control.nodes[node].process.as_ref()?;
+        let now = self.nodes[node].clock.node_now(self.now);
+        let (state_hash, differs_at) = self.comparison_of(node);
+
+        Some(ReplicaView {
+            role: core.role(),
+            epoch: core.epoch(),
+            is_serving: core.serving_epoch().is_some(),
+            config: core.config().cloned(),
+            position: core.into(),
+            commit: core.commit(),
+            applied: core.applied(),
+            primary_heard_ago: core.primary_heard_at().map(|at| now.since(at)),
+            rebuild_need: process.rebuild_need.clone(),
+            disk_full: None,
+            snapshot_refused: None,
+            probe_delay: Duration::ZERO,
+            asked_ago: self.now.since(process.asked_at),
+            is_store_busy: false,
+            time_ahead: Duration::ZERO,
+            state_hash,
+            differs_at,
+        })
+    }
+
+    fn perform_for_node(&mut self, node: usize, action: Action) {
+        match action {
+            Action::Ask(question) => self.send_question(node, question),
+            Action::Respond { id, response } => {
+                let process = self.control.nodes[node].process.as_mut();
+                if let Some(caller) = process.and_then(|process| process.callers.remove(&id)) {
+                    self.respond(node, caller, Some(response));
+                }
+            }
+            Action::AskVoter { addresses, request } => self.ask_voter(node, &addresses, &request),
+            Action::AskOwnVoter(request) => self.send_to_voter(node, node, &request),
+            Action::DisconnectVoters => self.disconnect_voters(node),
+            Action::CatchUpVote(others) => {
+                let Some(id) = self.running(node) else { return };
+                let delay = self.rng.micros(200..10_000);
+                self.after_in_node(delay, id, move |world| world.catch_up_vote(node, &others));
+            }
+            Action::LogVoters(event) => {
+                self.stats.takeovers +=
+                    u64::from(matches!(event, voters::Event::TakeoverStarted { .. }));
+                self.trace(|| format!("n{node} voters: {event:?}"));
+            }
+            Action::Replica(order) => {
+                if let ReplicaOrder::Recorded(config) = &order {
+                    self.check_recorded(node, config);
+                }
+                let replica = self.process_id(node);
+                self.after_if_alive(THREAD_HOP, replica, move |world| world.obey(node, order));
+            }
+            Action::Files(job) => self.queue_job(node, job),
+        }
+    }
+
+    fn obey(&mut self, node: usize, order: ReplicaOrder) {
+        use outrigger_replica::Input as ReplicaInput;
+
+        match order {
+            ReplicaOrder::Recorded(config) => {
+                let coordinator_epoch = config.epoch.number;
+                self.deliver_recorded_config(node, RecordedConfig { coordinator_epoch, config });
+            }
+            ReplicaOrder::QuorumLost(epoch) => self.deliver(node, ReplicaInput::QuorumLost(epoch)),
+            ReplicaOrder::HostFault(fault) => self.deliver(node, ReplicaInput::HostFault(fault)),
+            ReplicaOrder::StoreBusy(is_busy) => {
+                self.deliver(node, ReplicaInput::StoreBusy(is_busy))
+            }
+            ReplicaOrder::RequestSwitchover { max_pause } => {
+                let Some(core) = self.core(node) else { return };
+                let Some(config) = core.config() else { return };
+                let request = SwitchoverRequest {
+                    to: instance(node),
+                    max_pause,
+                    epoch: core.epoch(),
+                    version: config.version,
+                    coordinator_epoch: core.control().coordinator_epoch,
+                };
+                self.deliver(node, ReplicaInput::Switchover(request));
+            }
+            // The clients try linearizable reads, so the truth can stand in for one here.
+            ReplicaOrder::ConfirmPrimary { id, .. } => {
+                let is_primary = self.primary(0) == Some(node);
+                let result = if is_primary { Ok(()) } else { Err("it is deposed".to_owned()) };
+                self.tell(node, Input::PrimaryConfirmed { id, result });
+            }
+        }
+    }
+
+    fn ask_voter(&mut self, node: usize, addresses: &[String], request: &VoterRequest) {
+        match self.node_at(addresses) {
+            Some(host) => self.send_to_voter(node, host, request),
+            None => {
+                let unreachable = voters::Input::Unreachable(request.voter);
+                self.send_to_quorum(Duration::from_millis(1), self.process_id(node), unreachable);
+            }
+        }
+    }
+
+    fn catch_up_vote(&mut self, node: usize, others: &[Acceptor]) {
+        if let Some(voter) = &mut self.control.nodes[node].voter {
+            let result = voter.catch_up(others);
+            self.stats.caught_up_voters += u64::from(result == Ok(true));
+            self.on_vote_used(node, result.map(drop));
+        }
+        self.step_node(node, Input::VoteCaughtUp);
+    }
+
+    /// Closes the connections of a node to the voters, who notice that if it is their primary.
+    fn disconnect_voters(&mut self, node: usize) {
+        for other in (0..self.control.nodes.len()).filter(|other| *other != node) {
+            let is_reached = !self.is_blocked(node, other);
+            if let Some(voter) = &mut self.control.nodes[other].voter
+                && voter.acceptor().accepted().config.primary == instance(node)
+                && is_reached
+            {
+                voter.primary_disconnected();
+                self.tell(other, Input::ReplicaChanged);
+            }
+        }
+    }
+
+    /// Restarts a node that has failed, as a service manager would, if that can help.
+    fn supervise_failure(&mut self, node: usize) {
+        let Some(id) = self.running(node) else { return };
+        let GroupNode { process: Some(process), damage, .. } = &mut self.control.nodes[node] else {
+            return;
+        };
+        let Some(failure) = process.core.status().failed.clone() else { return };
+        if std::mem::replace(&mut process.has_failed, true) {
+            return;
+        }
+
+        // Only the last replica of a group has nobody from whom it could fetch a state.
+        let is_explained = matches!(failure, Failure::Unusable(_)) && damage.is_some();
+        if !failure.can_restart_help() && !is_explained {
+            return self.record_violation(format!("n{node} fails for good: {failure}"));
+        }
+
+        self.trace(|| format!("n{node} fails: {failure}"));
+        self.stats.failed_votes += u64::from(matches!(failure, Failure::Vote(_)));
+        let delay = self.rng.micros(1_000..300_000);
+        self.after_in_node(delay, id, move |world| world.kill(node));
+    }
+
+    fn schedule_tick(&mut self, node: usize) {
+        let Some(id) = self.running(node) else { return };
+        let now = self.now;
+        let clock = &self.nodes[node].clock;
+        let Some(process) = &mut self.control.nodes[node].process else { return };
+        let Some(due) = process.core.deadline().and_then(|at| clock.global_at(at, now)) else {
+            return;
+        };
+
+        // An event is needed only if it comes before the one that is scheduled already.
+        let due = due.max(now.plus(Duration::from_millis(1)));
+        if process.tick_at.is_none_or(|scheduled| due < scheduled) {
+            process.tick_at = Some(due);
+            self.after_in_node(due.since(now), id, move |world| {
+                let process = world.control.nodes[node].process.as_mut();
+                if process.and_then(|process| process.tick_at.take_if(|at| *at == due)).is_some() {
+                    world.step_node(node, Input::Tick);
+                }
+            });
+        }
+    }
+}
