@@ -14,6 +14,7 @@ pub(super) struct Inbox {
     next_request: Arc<AtomicU64>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent one")]
 pub(super) enum Message {
     Input(Input),
     Request { id: RequestId, request: Request, caller: oneshot::Sender<Response> },

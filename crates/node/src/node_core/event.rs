@@ -15,6 +15,7 @@ use super::tasks::QuestionId;
 use crate::error::Error;
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent one")]
 pub enum Input {
     /// The deadline has come.
     Tick,

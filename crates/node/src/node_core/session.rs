@@ -31,8 +31,6 @@ const UNASKED_LIMIT: Duration = Duration::from_millis(1_300);
 const ALIVE_MESSAGES: u32 = 4;
 const SHORTEST_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 const LONGEST_ALIVE_INTERVAL: Duration = Duration::from_millis(250);
-/// Pause between two reads of the voters while the node's own vote knows more than they have told.
-const READ_INTERVAL: Duration = Duration::from_millis(50);
 const SHORTEST_LOOK_PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause between two looks while a takeover is due.
 const ORPHAN_LOOK_PAUSE: Duration = Duration::from_millis(50);
@@ -318,8 +316,8 @@ impl NodeCore {
 
         let is_ahead = recorded.config.version < vote.accepted().config.version;
         if is_ahead && session.quorum.recorded().is_none() && session.next_read <= self.now {
-            // A value that is never recorded must not keep the node busy.
-            let pause = READ_INTERVAL.max(self.now.since(session.changed_at));
+            // The pause doubles, because a value that is never recorded must not keep the node busy.
+            let pause = SHORTEST_LOOK_PAUSE.max(self.now.since(session.changed_at));
             session.next_read = self.now.plus(pause);
             self.step_quorum(voters::Input::Read);
         }
