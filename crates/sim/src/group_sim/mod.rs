@@ -208,7 +208,7 @@ impl ControlPlane for Group {
     }
 
     fn on_resumed(world: &mut GroupSim, node: usize) {
-        world.tell(node, Input::Tick);
+        world.on_node_resumed(node);
     }
 
     fn on_core_event(world: &mut GroupSim, node: usize, event: &Event) {
@@ -358,9 +358,11 @@ impl GroupSim {
         values.max_by_key(|value| config_order(&value.config))
     }
 
-    /// Returns the configuration that the next primary has to start from.
+    /// Returns the configuration that the next primary has to start from. It cannot learn of one
+    /// that only dead nodes have accepted.
     fn newest_config(&self) -> &ShardConfig {
-        self.newest_value(self.present_nodes()).map_or(&self.shards[0].config, |it| &it.config)
+        let live = self.present_nodes().filter(|node| !self.dead.contains(node));
+        self.newest_value(live).map_or(&self.shards[0].config, |it| &it.config)
     }
 
     /// Returns whether the nodes that are not dead are a majority in every value that may count.

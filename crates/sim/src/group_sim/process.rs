@@ -57,7 +57,11 @@ pub(super) struct NodeProcess {
     pub(super) rebuild_need: Option<RebuildNeed>,
     pub(super) was_outvoted: bool,
     has_failed: bool,
+    /// The events that wait until it resumes. Unlike those of its replica, they outlast a rebuild.
+    deferred: Vec<Event>,
 }
+
+type Event = Box<dyn FnOnce(&mut GroupSim)>;
 
 /// Names one process of a node, so that events for it do not reach its successor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -108,6 +112,7 @@ impl GroupSim {
             rebuild_need: None,
             was_outvoted: false,
             has_failed: false,
+            deferred: Vec::new(),
         });
         self.nodes[node].state = NodeState::Up;
 
@@ -158,11 +163,25 @@ impl GroupSim {
         event: impl FnOnce(&mut Self) + 'static,
     ) {
         self.after(delay, move |world| {
-            if world.running(id.node) != Some(id) {
-                return;
+            let is_paused = world.is_paused(id.node);
+            let GroupNode { life, process, .. } = &mut world.control.nodes[id.node];
+            match process {
+                Some(process) if *life == id.life && is_paused => {
+                    process.deferred.push(Box::new(event));
+                }
+                Some(_) if *life == id.life => event(world),
+                _ => {}
             }
-            if world.is_paused(id.node) { world.run_in(id.node, event) } else { event(world) }
         });
+    }
+
+    pub(super) fn on_node_resumed(&mut self, node: usize) {
+        let Some(id) = self.running(node) else { return };
+        let Some(process) = &mut self.control.nodes[node].process else { return };
+        for event in std::mem::take(&mut process.deferred) {
+            self.after_in_node(Duration::ZERO, id, event);
+        }
+        self.tell(node, Input::Tick);
     }
 
     /// Queues an input for the core of a node, as another of its threads would.
