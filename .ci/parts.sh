@@ -237,7 +237,8 @@ finds_a_seed() {
 }
 
 # With any one rule switched off, or any one bug seeded, a simulator must find a seed that shows it.
-# Only the model check of the voters, which is among the tests, finds the loss without S8BothLists.
+# The tests cover the others: scripted runs find the loss without each rule of Rule::SCRIPTED, and
+# the model check of the voters finds it without S8OneOpen and S8BothLists.
 rules() {
   local rule rules
   rules=$(sed -n '/const ALL/,/];/s/^ *Self::\([SL][0-9][0-9A-Za-z]*\),$/\1/p' crates/replica/src/rules.rs)
@@ -245,7 +246,7 @@ rules() {
   for rule in $rules; do
     finds_a_seed --seeds 2000 --rule "$rule"
   done
-  for rule in S8Majority S8Again S8Start S8OneOpen S8OldEpoch S8OwnEpoch S8FailedVote S6Voters; do
+  for rule in S8Majority S8Again S8Start S8OldEpoch S8OwnEpoch S8GiveWay S8FailedVote S6Voters; do
     finds_a_seed --group --seeds 500 --rule "$rule"
   done
   for rule in WriteIfAbsent CompareAndSwap FloorBeforeDeletion SameGeneration SameHistory; do

@@ -183,7 +183,8 @@ impl Branch {
             end: self.end,
             hash: RunningHash(last ^ u128::from(self.end.0) << 32),
             commit: part(input.byte()),
-            durable_floor: Lsn::ZERO,
+            followed_epoch: 0,
+            is_lost: false,
         }
     }
 }
@@ -258,5 +259,5 @@ fn any_history(input: &mut Input<'_>) -> History {
         let epoch = Epoch { number: input.below(8), nonce: input.below(3).into() };
         epochs.push(EpochEntry { epoch, start: Lsn(input.below(200)), instance: InstanceId(1) });
     }
-    History { epochs, start, end, hash: RunningHash(0), commit, durable_floor: commit }
+    History { epochs, start, end, hash: RunningHash(0), commit, ..History::default() }
 }

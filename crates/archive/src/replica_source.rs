@@ -49,7 +49,10 @@ impl Source for ReplicaSource {
             let first_mirror = config.in_sync_set().find(|id| *id != config.primary);
             first_mirror.unwrap_or(config.primary)
         });
-        let is_preferred = preferred == Some(self.replica.instance());
+
+        // A member stays in the set while it is down or lost. The primary takes over from it when
+        // the archive stalls.
+        let is_preferred = preferred == Some(self.replica.instance()) && !status.is_lost;
         View {
             start: self.replica.log_start(),
             commit: status.commit,

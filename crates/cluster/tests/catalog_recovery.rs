@@ -60,8 +60,9 @@ fn config(shard: i32, version: u64, epoch: u64) -> ShardConfig {
         epoch: Epoch { number: epoch, nonce: u128::from(epoch) + 40 },
         primary,
         replicas: vec![replica(primary.0, true), replica(mirror.0, true)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     }
 }
 
@@ -201,8 +202,9 @@ pub(crate) fn inventory() -> ClusterInventory {
         epoch: Epoch { number: 5, nonce: 50 },
         primary: COORDINATOR,
         replicas: vec![replica(1, true)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     };
     let voters = QuorumState { newest, promised: 5, answered: 3, voters: 3 };
     ClusterInventory { hosts: hosts.collect(), unreachable: Vec::new(), voters }

@@ -64,8 +64,9 @@ fn a_config() -> impl Strategy<Value = ShardConfig> {
             epoch,
             primary,
             replicas,
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: loss,
+            commit: DurableMark::NONE,
         },
     )
 }

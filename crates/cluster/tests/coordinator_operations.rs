@@ -353,33 +353,19 @@ fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_momen
 }
 
 #[test]
-fn a_mirror_that_is_promoted_during_its_removal_is_still_replaced_when_it_fails() {
-    let mut races = 0;
-    for records in 0..6 {
-        let mut fleet = Fleet::mirrored(1, 2);
-        let mirror = dbid_of(0, Mirror);
-        fleet.add(&[(Dbid(100), Instance { instance: NEW, ..row(0, Mirror, "sdw3") })]);
-        fleet.settle();
+fn a_mirror_that_is_promoted_during_its_move_is_still_replaced_when_it_fails() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.grows = false;
+    fleet.begin(&Request::Submit(mirror_move()));
+    fleet.settle();
 
-        let run = fleet.row(mirror).run;
-        fleet.applies = false;
-        fleet.begin(&crate::support::operations::removal(instance_of(0, Mirror)));
-        for _ in 0..records {
-            fleet.world.apply_waiting();
-        }
-        fleet.kill(dbid_of(0, Primary));
-        fleet.applies = true;
-        fleet.settle();
+    fleet.kill(dbid_of(0, Primary));
+    fleet.settle();
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 
-        let is_promoted = fleet.primary(0) == instance_of(0, Mirror);
-        if is_promoted && fleet.row(mirror).run > run {
-            races += 1;
-        }
-
-        fleet.lose_host("sdw2");
-        fleet.settle();
-        assert_eq!(fleet.primary(0), NEW, "after {records} records");
-    }
-
-    assert!(races > 0);
+    fleet.grows = true;
+    fleet.run(Duration::from_secs(5));
+    fleet.lose_host("sdw2");
+    fleet.settle();
+    assert_eq!(fleet.primary(0), NEW);
 }

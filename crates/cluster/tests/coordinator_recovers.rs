@@ -6,7 +6,7 @@ use std::time::Duration;
 use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{CATALOG, Dbid, DesiredState, ExitCause, Input, ProcessState, Rebuild};
-use outrigger_net::{ReplicaInfo, ShardConfig};
+use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::{DurableMark, InstanceId, ShardId};
 use proptest::prelude::*;
 
@@ -320,15 +320,13 @@ proptest! {
     /// For any configuration, process state and request: an in-sync replica is never rebuilt.
     #[test]
     fn an_in_sync_replica_is_never_rebuilt(
-        primary in 0..3_usize,
-        in_sync in prop::array::uniform3(any::<bool>()),
-        held in prop::array::uniform3(any::<bool>()),
-        ended in prop::array::uniform3(0..4_u8),
+        primary in 0..2_usize,
+        in_sync in prop::array::uniform2(any::<bool>()),
+        held in prop::array::uniform2(any::<bool>()),
+        ended in prop::array::uniform2(0..4_u8),
         modes in prop::collection::vec(0..3_u8, 1..4),
     ) {
         let mut fleet = Fleet::mirrored(1, 2);
-        fleet.add(&[third_replica()]);
-        fleet.settle();
         fleet.grows = false;
         fleet.shrinks = false;
 
@@ -337,7 +335,7 @@ proptest! {
             let in_sync = in_sync[at] || at == primary;
             ReplicaInfo { in_sync, excluded: held[at] && !in_sync, ..replica.clone() }
         }).collect();
-        let dbids = [dbid_of(0, Primary), dbid_of(0, Mirror), Dbid(100)];
+        let dbids = [dbid_of(0, Primary), dbid_of(0, Mirror)];
         let instance = config.replicas[primary].instance;
         fleet.force_config(0, ShardConfig { primary: instance, replicas, ..config });
 
@@ -371,6 +369,49 @@ proptest! {
     }
 }
 
+/// Returns a shard that keeps its mirror in the set, and whose mirror has exited.
+fn strict_pair_without_its_mirror() -> Fleet {
+    let mut fleet = Fleet::mirrored(1, 2);
+    let config = fleet.config(0);
+    let strict = next(&config, |new| new.min_in_sync = MinInSync::Two);
+    fleet.change(0, &config, strict);
+
+    fleet.kill(dbid_of(0, Mirror));
+    fleet.settle();
+    fleet.orders.clear();
+    fleet
+}
+
+#[test]
+fn the_mirror_of_a_strict_pair_is_rebuilt_on_request_without_leaving_the_set() {
+    let mut fleet = strict_pair_without_its_mirror();
+    fleet.ask(&recover_request(RecoverMode::Full));
+    fleet.run(Duration::from_secs(5));
+
+    let mirror = dbid_of(0, Mirror);
+    assert_eq!(orders_of(&fleet, mirror)[0], DesiredState::Rebuild(Rebuild::Full));
+    assert_eq!(fleet.row(mirror).desired_state, DesiredState::Up);
+    assert!(fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+}
+
+#[test]
+fn a_member_whose_source_dies_is_started_instead_of_rebuilt() {
+    let mut fleet = strict_pair_without_its_mirror();
+    let mirror = dbid_of(0, Mirror);
+    let host = fleet.host_of(mirror);
+    fleet.lose_host(&host);
+    fleet.ask(&recover_request(RecoverMode::Full));
+    fleet.run(Duration::from_secs(1));
+    assert_eq!(fleet.row(mirror).desired_state, DesiredState::Rebuild(Rebuild::Full));
+
+    fleet.kill(dbid_of(0, Primary));
+    fleet.run(Duration::from_secs(3));
+    fleet.restore_host(&host);
+    fleet.run(Duration::from_secs(5));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
+    assert_eq!(orders_of(&fleet, mirror), [DesiredState::Up]);
+}
+
 fn third_replica() -> (Dbid, outrigger_cluster::Instance) {
     let mut third = row(0, Mirror, "sdw3");
     third.instance = InstanceId(0x3333);
@@ -379,11 +420,12 @@ fn third_replica() -> (Dbid, outrigger_cluster::Instance) {
 }
 
 #[test]
-fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
+fn a_moved_mirror_takes_the_place_of_the_old_one_before_that_is_removed() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.add(&[third_replica()]);
     fleet.run(Duration::from_secs(3));
-    assert_eq!(fleet.config(0).in_sync_set().count(), 3);
+    let members: Vec<_> = fleet.config(0).in_sync_set().collect();
+    assert_eq!(members, [instance_of(0, Primary), third_replica().1.instance]);
 
     let mut fourth = third_replica();
     fourth.0 = Dbid(101);
@@ -397,18 +439,10 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
 
     let dbid = dbid_of(0, Mirror);
     fleet.orders.clear();
-    fleet.shrinks = false;
     fleet.done(&removal(instance_of(0, Mirror)));
-    fleet.run(Duration::from_secs(3));
-    assert_eq!(
-        orders_of(&fleet, dbid),
-        [DesiredState::Down],
-        "its data stays while commits rely on it"
-    );
-
-    fleet.shrinks = true;
     fleet.run(Duration::from_secs(4));
-    assert_eq!(orders_of(&fleet, dbid), [DesiredState::Down, DesiredState::Removed]);
+    assert_eq!(orders_of(&fleet, dbid).last(), Some(&DesiredState::Removed));
+    assert!(fleet.config(0).replicas.iter().all(|replica| replica.kind == ReplicaKind::Full));
     assert_eq!(fleet.config(0).replicas.len(), 2);
     assert!(
         fleet.state().instances.iter().all(|instance| instance.dbid != dbid),

@@ -28,6 +28,7 @@ const HEARTBEAT: Heartbeat = Heartbeat {
     incarnation: 7,
     phase: InstancePhase::Mirror,
     progress: Some(ReplicaProgress {
+        is_lost: false,
         epoch: Epoch { number: 8, nonce: 9 },
         version: ConfigVersion(10),
         durable: Lsn(4096),
@@ -157,6 +158,7 @@ prop_compose! {
         (durable, commit, applied) in any::<(u64, u64, u64)>(),
     ) -> ReplicaProgress {
         ReplicaProgress {
+            is_lost: number % 2 == 1,
             epoch: Epoch { number, nonce },
             version: ConfigVersion(version),
             durable: Lsn(durable),

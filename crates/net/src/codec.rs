@@ -9,14 +9,14 @@ use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
 
 use crate::shard_config::{
-    AcceptedDataLoss, ConfigVersion, Copies, MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_REPLICAS,
-    MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+    AcceptedDataLoss, ConfigVersion, MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_REPLICAS, MinInSync,
+    ReplicaInfo, ReplicaKind, ShardConfig,
 };
 
 const ADDRESS: &str = "an address";
 const ADDRESSES: &str = "the number of addresses";
 const REPLICAS: &str = "the number of replicas";
-/// The size of a replica without its addresses.
+/// The smallest size of a replica.
 const REPLICA_BYTES: usize = 36;
 
 /// The reason why bytes cannot be decoded, or a value cannot be encoded.
@@ -252,6 +252,7 @@ impl<'a> FieldReader<'a> {
                     end: take.lsn()?,
                 })
             })?,
+            commit: self.durable_mark()?,
             replicas: self.list(REPLICAS, MAX_REPLICAS, REPLICA_BYTES, Self::replica)?,
         })
     }
@@ -265,8 +266,8 @@ impl<'a> FieldReader<'a> {
         let excluded = bits & 1 == 1;
         let kind = match bits >> 1 {
             0 => ReplicaKind::Full,
-            1 => ReplicaKind::Incomplete,
-            2 => ReplicaKind::Learner,
+            1 => ReplicaKind::Replacement { of: self.instance()? },
+            2 => ReplicaKind::Learner { vote: self.u64()? },
             3 => ReplicaKind::ReadReplica,
             _ => return Err(CodecError::Malformed { what: "the kind of a replica is unknown" }),
         };
@@ -277,14 +278,11 @@ impl<'a> FieldReader<'a> {
     }
 
     fn min_in_sync(&mut self) -> Result<MinInSync, CodecError> {
-        let bits = self.u8()?;
-        let copies = match bits & !WAIVED {
-            MAJORITY => Copies::Majority,
-            MAJORITY_UNLESS_PAIR => Copies::MajorityUnlessPair,
-            count if (1..=MAX_REPLICAS).contains(&count.into()) => Copies::Count(count),
-            _ => return Err(CodecError::Malformed { what: "`min_in_sync` is out of range" }),
-        };
-        Ok(MinInSync { copies, is_waived: bits & WAIVED != 0 })
+        match self.u8()? {
+            1 => Ok(MinInSync::One),
+            2 => Ok(MinInSync::Two),
+            _ => Err(CodecError::Malformed { what: "`min_in_sync` is neither 1 nor 2" }),
+        }
     }
 
     /// Fails if bytes are left.
@@ -292,11 +290,6 @@ impl<'a> FieldReader<'a> {
         if self.rest.is_empty() { Ok(()) } else { Err(CodecError::Trailing) }
     }
 }
-
-// The byte of a `MinInSync` holds a count or one of the first two values, and the third as a flag.
-const MAJORITY: u8 = 0x7E;
-const MAJORITY_UNLESS_PAIR: u8 = 0x7F;
-const WAIVED: u8 = 0x80;
 
 const fn check_cap(what: &'static str, found: usize, cap: usize) -> Result<usize, CodecError> {
     if found > cap { Err(CodecError::TooLong { what, found, cap }) } else { Ok(found) }
@@ -429,27 +422,31 @@ impl FieldWriter {
         self.epoch(config.epoch);
         self.u128(config.primary.0);
 
-        let copies = match config.min_in_sync.copies {
-            Copies::Majority => MAJORITY,
-            Copies::MajorityUnlessPair => MAJORITY_UNLESS_PAIR,
-            Copies::Count(copies) => copies,
-        };
-        self.u8(if config.min_in_sync.is_waived { copies | WAIVED } else { copies });
+        self.u8(match config.min_in_sync {
+            MinInSync::One => 1,
+            MinInSync::Two => 2,
+        });
         self.option(config.accepted_loss, |put, loss| {
             put.u128(loss.instance.0);
             put.u64(loss.epoch);
             put.u64(loss.end.0);
         });
+        self.durable_mark(config.commit);
         self.list(REPLICAS, MAX_REPLICAS, &config.replicas, |put, replica| {
             put.u128(replica.instance.0);
             put.flag(replica.in_sync);
             let kind = match replica.kind {
                 ReplicaKind::Full => 0,
-                ReplicaKind::Incomplete => 1,
-                ReplicaKind::Learner => 2,
+                ReplicaKind::Replacement { .. } => 1,
+                ReplicaKind::Learner { .. } => 2,
                 ReplicaKind::ReadReplica => 3,
             };
             put.u8(kind << 1 | u8::from(replica.excluded));
+            match replica.kind {
+                ReplicaKind::Replacement { of } => put.u128(of.0),
+                ReplicaKind::Learner { vote } => put.u64(vote),
+                ReplicaKind::Full | ReplicaKind::ReadReplica => {}
+            }
             put.durable_mark(replica.durable);
             put.addresses(&replica.addresses);
         });

@@ -80,7 +80,7 @@ pub use peer_identity::{IdentityError, MAX_NAME_BYTES, PeerIdentity, agent_id, i
 pub use receiver::{Receiver, ReceiverStage};
 pub use sender::{AckError, Sender, SenderStage, WelcomeOutcome};
 pub use shard_config::{
-    AcceptedDataLoss, ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 pub use transport::tls::{Credentials, SecureStream, Tls, certificate_uri};
 pub use transport::{

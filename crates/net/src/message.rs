@@ -4,7 +4,7 @@
 //! encodes them.
 
 use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
 
 use crate::service::Service;
 use crate::shard_config::{ConfigVersion, ShardConfig};
@@ -87,8 +87,21 @@ pub struct History {
     pub hash: RunningHash,
     /// Commit LSN of the replica.
     pub commit: Lsn,
-    /// Durable floor (S6): the replica has held everything below it durably.
-    pub durable_floor: Lsn,
+    /// Number of the last epoch whose primary this log has followed. The log need not have a block
+    /// of that epoch, so this says nothing about which log is the best one.
+    pub followed_epoch: u64,
+    /// Whether the replica may lack records that it has acknowledged (S6).
+    pub is_lost: bool,
+}
+
+impl History {
+    /// Returns the key by which an election ranks logs: the number of the last epoch that has a
+    /// block in the log, then its end.
+    #[must_use]
+    pub fn rank(&self) -> DurableMark {
+        let epoch = self.epochs.last().map_or(0, |entry| entry.epoch.number);
+        DurableMark { epoch, lsn: self.end }
+    }
 }
 
 /// Reason for refusing a peer; both sides log it.
@@ -190,8 +203,8 @@ pub enum Message {
         /// The primary's running hash there. If the replica has another one, it needs a base
         /// backup.
         hash: RunningHash,
-        /// Whether commits wait for the replica. If they do not, it persists that before it writes
-        /// the first block of the session.
+        /// Whether the replica is a member, or may be one by now. If not, it persists that before
+        /// it writes the first block of the session.
         in_sync: bool,
     },
     /// The replica is ready to receive blocks from `at` on.
@@ -250,14 +263,13 @@ pub enum Message {
         /// Id of the request; the answer repeats it.
         op: u64,
     },
-    /// The replica has reached the LSN from which commits wait for it. Before it answers, it
-    /// persists that it is in sync, and its durable LSN (S4).
+    /// The replica has caught up, and the commit LSN in every later block counts it. Before it
+    /// answers, it persists that, and that it is no longer lost (S4, S6).
     Join,
     /// Answers `Join`.
-    Joined {
-        /// Durable LSN, which is now part of the replica's durable floor.
-        durable: Lsn,
-    },
+    Joined,
+    /// The replica lacks log that it is known to have held. It persists that it is lost (S6).
+    Lost,
     /// Answers `ReadConfig`; also sent unasked at every change.
     ConfigUpdate {
         /// Id of the request; 0 if sent unasked.

@@ -305,6 +305,17 @@ impl Sender {
         Message::Data { start, commit, retain_from, lens }
     }
 
+    /// Returns a `Keepalive` if nothing was sent within `quiet`. It is for a connection on which
+    /// streaming has not begun, where no commit LSN can be announced.
+    pub fn due_keepalive(&mut self, now: Micros, quiet: Duration) -> Option<Message> {
+        if now.since(self.last_sent_at) < quiet {
+            return None;
+        }
+
+        self.last_sent_at = now;
+        Some(Message::Keepalive)
+    }
+
     const fn on_sent(&mut self, now: Micros, commit: Lsn) {
         self.sent_commit = commit;
         self.last_sent_at = now;

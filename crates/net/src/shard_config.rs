@@ -1,8 +1,8 @@
-//! Configuration of a shard: version, epoch, primary and in-sync set.
+//! Configuration of a shard: version, epoch, primary and the recorded set of members.
 //!
-//! The configuration store assigns each version one value, which never changes. The in-sync set is
-//! a relative of Kafka's ISR and of PacificA: a record is committed when every replica in the set
-//! holds it durably, and the set is not below its minimum size.
+//! The configuration store assigns each version one value, which never changes. A record is
+//! committed when a majority of the members holds it durably, as in Raft. For a pair that means
+//! both, so a pair may shrink to its primary after a failure, as Kafka's ISR and PacificA do.
 
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
@@ -39,58 +39,44 @@ impl ConfigVersion {
     }
 }
 
-/// How the minimum size of the in-sync set follows from the membership. It corresponds to Kafka's
-/// `min.insync.replicas`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct MinInSync {
-    pub copies: Copies,
-    /// Whether an administrator has forced a primary (S10). The minimum is 1 then, until the
-    /// in-sync set has grown back to `copies`.
-    pub is_waived: bool,
-}
-
-impl MinInSync {
-    /// The primary may commit alone, as in WarehousePG.
-    pub const ONE: Self = Self::new(Copies::Count(1));
-
-    #[must_use]
-    pub const fn new(copies: Copies) -> Self {
-        Self { copies, is_waived: false }
-    }
-}
-
-/// The number of replicas that every commit needs. Learners and read replicas do not count.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Copies {
-    /// A majority of the replicas.
-    Majority,
-    /// The same in a group with a witness, whose purpose is to let one of two replicas go on alone.
-    MajorityUnlessPair,
-    /// From 1 to [`MAX_REPLICAS`], or all replicas while there are fewer.
-    Count(u8),
-}
-
-/// How a replica counts towards the minimum size of the in-sync set.
+/// What a pair does when its mirror fails. It corresponds to Kafka's `min.insync.replicas`.
 ///
-/// Only a full replica counts as a copy, and any other one leaves the in-sync set at once. A
-/// replica that joins the set becomes a full one, so the minimum never rises above the set's size.
+/// A larger set has no such choice: it commits on a majority, and never shrinks by itself.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum MinInSync {
+    /// The mirror leaves the recorded set, and the primary commits alone, as in WarehousePG.
+    One,
+    /// Commits wait until the mirror has returned or is replaced.
+    Two,
+}
+
+/// Whether and how a replica belongs in the recorded set. Its primary changes the set accordingly.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ReplicaKind {
+    /// It is a member, or becomes one when it has caught up.
     Full,
-    /// It has lost data, and cannot get it back while commits wait for it. It still counts among
-    /// the replicas from which the minimum is computed, because no failure may lower the minimum.
-    Incomplete,
-    /// It is new, and has never been in sync.
-    Learner,
-    /// It receives the log, but never joins the in-sync set.
+    /// It is new in a group. When it has caught up, one value makes it a member and a voter.
+    Learner {
+        /// The id of its vote.
+        vote: u64,
+    },
+    /// It takes the place of another replica in one step, so the two are never both members.
+    Replacement { of: InstanceId },
+    /// It receives the log, but is no member. A member that gets this kind leaves the set.
     ReadReplica,
 }
 
 impl ReplicaKind {
-    /// Returns whether the minimum is computed without such a replica.
+    /// Returns whether a group has no vote for such a replica.
     #[must_use]
     pub const fn is_learner(self) -> bool {
-        matches!(self, Self::Learner | Self::ReadReplica)
+        matches!(self, Self::Learner { .. } | Self::ReadReplica)
+    }
+
+    /// Returns the kind that such a replica has once it is a member.
+    #[must_use]
+    pub const fn as_member(self) -> Self {
+        if self.is_learner() { Self::Full } else { self }
     }
 }
 
@@ -101,15 +87,16 @@ pub struct ReplicaInfo {
     pub instance: InstanceId,
     /// Addresses for peers and clients, in order of preference: `host:port`.
     pub addresses: Vec<String>,
-    /// Whether commits wait for this replica.
+    /// Whether it is a member of the recorded set. A member of a pair holds every commit, unless it
+    /// has lost data. A member of a larger set may lag.
     pub in_sync: bool,
     /// Whether an administrator keeps the replica out: its primary neither connects to it nor
-    /// accepts its connections. Never set for an in-sync replica.
+    /// accepts its connections. Never set for a member.
     pub excluded: bool,
     pub kind: ReplicaKind,
     /// The highest durable LSN that the configuration store knew at the last change, and the epoch
-    /// whose log it refers to. It is part of the replica's durable floor, up to the start of the
-    /// next epoch (S6).
+    /// whose log it refers to. It is the replica's durable floor until its log follows a later
+    /// epoch (S6).
     pub durable: DurableMark,
 }
 
@@ -134,11 +121,14 @@ pub struct ShardConfig {
     /// The epoch that this configuration starts or continues.
     pub epoch: Epoch,
     pub primary: InstanceId,
-    /// All replicas, in sync or not.
+    /// All replicas, members or not.
     pub replicas: Vec<ReplicaInfo>,
     pub min_in_sync: MinInSync,
     /// The last data loss that an administrator accepted; kept until the next one.
     pub accepted_loss: Option<AcceptedDataLoss>,
+    /// A commit that the configuration store knew of when this epoch was recorded, or
+    /// [`DurableMark::NONE`]. The epoch does not begin on a log that lacks it (S6).
+    pub commit: DurableMark,
 }
 
 impl ShardConfig {
@@ -148,7 +138,7 @@ impl ShardConfig {
         self.replicas.iter().find(|replica| replica.instance == instance)
     }
 
-    /// Whether `instance` serves an in-sync replica.
+    /// Whether `instance` serves a member of the recorded set.
     #[must_use]
     pub fn is_in_sync(&self, instance: InstanceId) -> bool {
         self.replica(instance).is_some_and(|replica| replica.in_sync)
@@ -185,39 +175,86 @@ impl ShardConfig {
         new
     }
 
-    /// Returns the minimum size of the in-sync set that the membership calls for.
+    /// Returns a copy without the replica of `instance`. Its replacement becomes a full replica.
     #[must_use]
-    pub fn promised_copies(&self) -> usize {
-        let replicas = self.replicas.iter().filter(|replica| !replica.kind.is_learner()).count();
-        match self.min_in_sync.copies {
-            Copies::MajorityUnlessPair if replicas <= 2 => 1,
-            Copies::Majority | Copies::MajorityUnlessPair => replicas / 2 + 1,
-            Copies::Count(copies) => replicas.min(copies.into()).max(1),
+    pub fn without_replica(&self, instance: InstanceId) -> Self {
+        let mut new = self.clone();
+        new.replicas.retain(|replica| replica.instance != instance);
+        for replica in &mut new.replicas {
+            if replica.kind == (ReplicaKind::Replacement { of: instance }) {
+                replica.kind = ReplicaKind::Full;
+            }
+        }
+        new
+    }
+
+    /// Returns how many members must hold a record for it to commit, the primary included.
+    #[must_use]
+    pub fn write_quorum(&self) -> usize {
+        self.in_sync_set().count() / 2 + 1
+    }
+
+    /// Returns how many intact members a new primary must hear, itself included. One of that many
+    /// holds every commit.
+    #[must_use]
+    pub fn election_quorum(&self) -> usize {
+        self.in_sync_set().count().div_ceil(2)
+    }
+
+    /// Returns whether a commit waits for every member, which is so in a set of one or two.
+    #[must_use]
+    pub fn commits_on_all_members(&self) -> bool {
+        self.election_quorum() == 1
+    }
+
+    /// Returns whether a mirror that fails leaves the recorded set.
+    #[must_use]
+    pub fn shrinks_on_failure(&self) -> bool {
+        self.min_in_sync == MinInSync::One && self.commits_on_all_members()
+    }
+
+    /// Returns whether this replica may be rebuilt from the primary. The mirror of a pair that
+    /// shrinks has to leave first, while any other member is rebuilt in its place.
+    #[must_use]
+    pub fn may_rebuild(&self, instance: InstanceId) -> bool {
+        instance != self.primary && !(self.is_in_sync(instance) && self.shrinks_on_failure())
+    }
+
+    /// Returns how many replicas have to be up for writes to go on.
+    #[must_use]
+    pub fn required_copies(&self) -> usize {
+        if self.shrinks_on_failure() { 1 } else { self.write_quorum() }
+    }
+
+    /// Returns whether the primary may make this replica a member.
+    #[must_use]
+    pub fn may_join(&self, instance: InstanceId) -> bool {
+        let Some(replica) = self.replica(instance) else { return false };
+        !replica.in_sync
+            && !replica.excluded
+            && replica.kind != ReplicaKind::ReadReplica
+            && !self.is_replaced(instance)
+            && self.displaced_by(instance) != Some(self.primary)
+    }
+
+    /// Returns whether the replacement of this replica is a member.
+    #[must_use]
+    pub fn is_replaced(&self, instance: InstanceId) -> bool {
+        let replacement = ReplicaKind::Replacement { of: instance };
+        self.replicas.iter().any(|other| other.in_sync && other.kind == replacement)
+    }
+
+    /// Returns the member that leaves the recorded set when this replica joins it.
+    #[must_use]
+    pub fn displaced_by(&self, instance: InstanceId) -> Option<InstanceId> {
+        match self.kind(instance)? {
+            ReplicaKind::Replacement { of } if self.is_in_sync(of) => Some(of),
+            _ => None,
         }
     }
 
-    /// Returns the minimum size of the in-sync set that is in force.
-    #[must_use]
-    pub fn required_copies(&self) -> usize {
-        if self.min_in_sync.is_waived { 1 } else { self.promised_copies() }
-    }
-
-    /// Returns the number of in-sync replicas that count towards the minimum.
-    #[must_use]
-    pub fn copies(&self) -> usize {
-        self.replicas
-            .iter()
-            .filter(|replica| replica.in_sync && replica.kind == ReplicaKind::Full)
-            .count()
-    }
-
-    /// Returns how many replicas have to join the in-sync set before anything can commit.
-    #[must_use]
-    pub fn missing_copies(&self) -> usize {
-        self.required_copies().saturating_sub(self.copies())
-    }
-
-    pub fn in_sync_set(&self) -> impl Iterator<Item = InstanceId> + '_ {
+    /// Returns the members of the recorded set.
+    pub fn in_sync_set(&self) -> impl Iterator<Item = InstanceId> + Clone + '_ {
         self.replicas.iter().filter(|replica| replica.in_sync).map(|replica| replica.instance)
     }
 }

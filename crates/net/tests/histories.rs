@@ -257,7 +257,8 @@ impl Log {
             end: lsn(self.blocks.len() as u64),
             hash: RunningHash(hash),
             commit: lsn(self.commit as u64),
-            durable_floor: Lsn::ZERO,
+            followed_epoch: 0,
+            is_lost: false,
         }
     }
 

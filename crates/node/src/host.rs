@@ -290,7 +290,7 @@ impl ReplicaHost {
         let is_heard = status.primary_heard_at.is_some_and(|at| age(status, at) <= HANG_LIMIT);
         match status.role {
             Role::Primary if status.serving_epoch.is_some() => Ok(()),
-            Role::Mirror if !is_in_sync => Err(Unhealthy::NotInSync),
+            Role::Mirror if !is_in_sync || status.is_lost => Err(Unhealthy::NotInSync),
             Role::Mirror if !is_heard => Err(Unhealthy::PrimarySilent),
             Role::Mirror => Ok(()),
             _ => Err(Unhealthy::NotServing),

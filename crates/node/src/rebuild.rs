@@ -108,6 +108,17 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &RebuildOptions) ->
         return Ok(());
     }
 
+    let is_only_behind = false;
+    fetch_replica(dir, tls, options, is_only_behind).await
+}
+
+/// Replaces the replica in a locked directory. See [`RebuildPlan::is_only_behind`].
+pub(crate) async fn fetch_replica(
+    dir: &Path,
+    tls: Option<&Tls>,
+    options: &RebuildOptions,
+    is_only_behind: bool,
+) -> Result<(), Error> {
     crate::set_aside::preserve_kept(dir)?;
     ownership::move_other_files_out_of_log(dir)?;
     let failed = |error: RebuildError| rebuild_error(dir, &error);
@@ -121,6 +132,7 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &RebuildOptions) ->
     plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
     plan.keep_old = options.keep_old || options.keep_until_in_sync;
+    plan.is_only_behind = is_only_behind;
 
     let mut target = RebuildTarget::open(&mut staging, plan).map_err(failed)?;
     let mut source = SourceClient::new(&client, &options.from, identity)?;

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_replica::Replica;
+use outrigger_replica::{Replica, Status};
 use outrigger_wal::disk::{FileId, move_to, write_private};
 
 use crate::error::Error;
@@ -51,7 +51,10 @@ pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
     let directory = dir.join(DIRECTORY);
     if directory.join(MARKER).exists() {
         let own = replica.identity().instance;
-        while !replica.status().config.is_some_and(|config| config.is_in_sync(own)) {
+        let is_in_sync = |status: Status| {
+            !status.is_lost && status.config.is_some_and(|config| config.is_in_sync(own))
+        };
+        while !is_in_sync(replica.status()) {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
 

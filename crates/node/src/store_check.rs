@@ -214,8 +214,9 @@ mod tests {
             epoch: Epoch { number: 1, nonce: 1 },
             primary: InstanceId(primary),
             replicas: vec![replica(1), replica(2)],
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         };
 
         let mut options = PlainOptions::new(dir.path().join("wal"));

@@ -97,8 +97,12 @@ pub struct ControlFile {
     pub durable: DurableMark,
     /// The highest commit LSN that this replica knew.
     pub commit: DurableMark,
-    /// Whether commits wait for this replica, as the primary last said.
-    pub in_sync: bool,
+    /// Whether the commit LSN in a block proves what was durable here (L5). It is set when this
+    /// replica has caught up as a member, and cleared when it learns that it is none.
+    pub has_joined: bool,
+    /// Whether this replica may lack records that it has acknowledged (S6). It then counts in no
+    /// election, until it has caught up with a primary.
+    pub is_lost: bool,
     /// Truncation that has begun. It is completed before anything else happens.
     pub truncation: Option<Truncation>,
     /// The LSN from which each other replica needs the log.
@@ -177,7 +181,7 @@ impl ControlFile {
         DurabilityEvidence {
             durable: Some(self.durable),
             commit: Some(self.commit),
-            in_sync: self.in_sync,
+            in_sync: self.has_joined,
             accepted_epoch: self.accepted_epoch().number,
             epochs: self.epochs.clone(),
         }
@@ -222,7 +226,8 @@ impl ControlFile {
         body.u64(self.version.0);
         body.durable_mark(self.durable);
         body.durable_mark(self.commit);
-        body.flag(self.in_sync);
+        body.flag(self.has_joined);
+        body.flag(self.is_lost);
 
         let hash = self.truncation.and_then(|truncation| truncation.hash);
         body.u8(match self.truncation {
@@ -277,7 +282,8 @@ impl ControlFile {
             version: take.version()?,
             durable: take.durable_mark()?,
             commit: take.durable_mark()?,
-            in_sync: take.flag()?,
+            has_joined: take.flag()?,
+            is_lost: take.flag()?,
             ..Self::default()
         };
 

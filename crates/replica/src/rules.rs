@@ -19,26 +19,45 @@ pub enum Rule {
     S1Session,
     /// S1: commits wait until records are durable, not only received.
     S1Durable,
-    /// S2: the primary waits for a replica until a configuration without it is recorded.
+    /// S1: a record commits only when a majority of the members holds it.
+    S1Majority,
+    /// S1: nothing commits before a majority holds the first block of the primary's own epoch.
+    S1OwnEpoch,
+    /// S1: a linearizable read waits until a majority of the members has confirmed the epoch.
+    S1Read,
+    /// S2: commits need a majority of the old set until the new one is recorded.
     S2Shrink,
-    /// S2: the in-sync set does not shrink below its minimum size, and nothing commits while it is
-    /// smaller.
+    /// S2: a failure shrinks only a pair, and only if `min_in_sync` allows it.
     S2MinInSync,
-    /// S3: only a replica in the in-sync set is promoted.
+    /// S3: only a member of the recorded set is promoted.
     S3Member,
-    /// S4: commits wait for a joining replica before its membership is requested.
+    /// S4: commits need a majority of the new set before that set is requested.
     S4Wait,
-    /// S4: membership is requested only when the replica has reached the LSN from which commits
-    /// wait for it.
+    /// S4: a new set is requested only when a majority of it holds everything committed, and the
+    /// epoch's first block.
     S4Reach,
-    /// S4: a requested join is given up only if a higher version without the replica is recorded.
+    /// S4: a requested change is given up only when a higher version is recorded.
     S4Abandon,
     /// S5: a restarted primary records a new epoch first.
     S5Epoch,
     /// S5: a replica finishes its running writes before it reports the end of its log.
     S5Drain,
-    /// S6: a replica whose log ends below its durable floor is not promoted.
+    /// S5: a candidate hears enough members that one of them holds every commit.
+    S5Hear,
+    /// S5: only the answers of members count.
+    S5MembersOnly,
+    /// S5: logs rank by their last epoch first, and only then by their length.
+    S5EpochFirst,
+    /// S5: the last epoch of a log is that of its last block, not the last one that it followed.
+    S5LogEpoch,
+    /// S5: a candidate fetches the best log that it has heard of.
+    S5Adopt,
+    /// S6: a replica whose log ends below its durable floor is lost.
     S6Floor,
+    /// S6: a lost replica counts in no election until it has caught up with a primary.
+    S6Lost,
+    /// L5: a block carries the commit LSN that all members hold, not that of a majority.
+    L5Stamp,
     /// S6: a candidate's log must reach the commit LSN that the voters know.
     S6Voters,
     /// S7: log beyond the divergence point is truncated before anything is appended.
@@ -61,6 +80,9 @@ pub enum Rule {
     /// S8: a replica becomes and stays primary only in an epoch that its own process holds at the
     /// voters. Without this rule nothing is lost, but a failover may never finish.
     S8OwnEpoch,
+    /// S8: a candidate that is preempted gives way. Without this rule nothing is lost, but two
+    /// distant candidates may preempt each other for ever.
+    S8GiveWay,
     /// S8: a node whose vote cannot be saved fails. Without this rule nothing is lost, but the node
     /// looks healthy, and the loss of one more leaves its group without a majority.
     S8FailedVote,
@@ -77,10 +99,9 @@ pub enum Rule {
 impl Rule {
     /// Rules of a single shard. The simulator leaves them out one by one.
     pub const ALL: [Self; 17] = [
-        Self::S0Epoch,
         Self::S0Version,
-        Self::S1Session,
         Self::S1Durable,
+        Self::S1Majority,
         Self::S2Shrink,
         Self::S2MinInSync,
         Self::S3Member,
@@ -89,11 +110,27 @@ impl Rule {
         Self::S4Abandon,
         Self::S5Epoch,
         Self::S5Drain,
-        Self::S6Floor,
+        Self::S5Hear,
+        Self::S5Adopt,
         Self::S7Truncate,
         Self::S9StepDown,
         Self::L5Judge,
         Self::L10Recycle,
+    ];
+
+    /// Rules of a single shard whose absence takes so many faults in a row to show that scripted
+    /// runs of the simulator leave them out, and not random ones.
+    pub const SCRIPTED: [Self; 10] = [
+        Self::S0Epoch,
+        Self::S1Session,
+        Self::S1OwnEpoch,
+        Self::S1Read,
+        Self::S5MembersOnly,
+        Self::S5EpochFirst,
+        Self::S5LogEpoch,
+        Self::S6Floor,
+        Self::S6Lost,
+        Self::L5Stamp,
     ];
 
     /// Rules of the voters. The model check of the cluster leaves them out one by one.
@@ -107,7 +144,7 @@ impl Rule {
     ];
 
     /// Rules of a takeover. The simulators of groups and of clusters leave them out one by one.
-    pub const TAKEOVER: [Self; 2] = [Self::S6Voters, Self::S8OwnEpoch];
+    pub const TAKEOVER: [Self; 3] = [Self::S6Voters, Self::S8OwnEpoch, Self::S8GiveWay];
 
     /// Rules of a node. The simulator of groups leaves them out one by one.
     pub const NODE: [Self; 1] = [Self::S8FailedVote];

@@ -33,8 +33,9 @@ fn config_event(number: u64, primary: InstanceId) -> Input {
         epoch: epoch(number),
         primary,
         replicas: vec![replica(ME), replica(PEER)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     };
     Input::Config { config, coordinator_epoch: 1 }
 }
@@ -139,7 +140,7 @@ fn newly_accepted_state_is_durable_before_the_answer() {
 
     let world = world.restarted();
     assert_eq!(world.core.control().epoch, epoch(6));
-    assert!(!world.core.control().in_sync);
+    assert!(!world.core.control().has_joined);
 }
 
 /// A promoted replica serves as soon as its acceptance is durable, which takes one write of each
@@ -147,7 +148,9 @@ fn newly_accepted_state_is_durable_before_the_answer() {
 #[test]
 fn a_promotion_waits_for_one_write_of_each_control_slot() {
     let mut world = World::started();
+    world.give(config_event(4, PEER));
     assert!(matches!(hello_from_peer(&mut world, 1, 4), Message::Welcome { .. }));
+    assert!(start_stream(&mut world, 1, 4, true));
     let before = world.slots_written;
     world.give(config_event(5, ME));
     assert_eq!(world.core.role(), Role::Primary);
@@ -168,11 +171,26 @@ fn a_promotion_waits_for_one_write_of_each_control_slot() {
     assert!(asked.unwrap().number > 5);
 }
 
+/// Only a configuration that is recorded after the start has every durable floor that the replica
+/// reported before, and so shows whether its disk was rolled back.
+#[test]
+fn a_replica_that_was_promoted_before_it_started_takes_a_new_epoch() {
+    let mut world = World::started();
+    assert!(matches!(hello_from_peer(&mut world, 1, 4), Message::Welcome { .. }));
+    world.give(config_event(5, ME));
+
+    let is_proposal =
+        |action: &Action| matches!(action, Action::SwapConfig { new, .. } if new.epoch.number > 5);
+    assert!(world.actions.iter().any(is_proposal));
+}
+
 /// Returns a replica that must truncate its log and has not marked that in both slots yet, with the
 /// end of its log.
 fn replica_with_marked_truncation() -> (World, Lsn) {
     let mut world = World::started();
     world.give(config_event(4, PEER));
+    assert!(matches!(hello_from_peer(&mut world, 9, 4), Message::Welcome { .. }));
+    assert!(start_stream(&mut world, 9, 4, true));
     world.give(config_event(5, ME));
 
     let begin = world.core.log().end();

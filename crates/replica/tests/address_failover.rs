@@ -74,8 +74,7 @@ fn in_sync_primary() -> (World, LinkId, Envelope) {
     let envelope = start_stream(&mut world, link, end);
     world.hear(link, envelope, ack(&world));
 
-    let durable = world.core.log().end();
-    world.hear(link, envelope, Message::Joined { durable });
+    world.hear(link, envelope, Message::Joined);
     let asked = world.actions.iter().rev().find_map(|action| match action {
         Action::SwapConfig { new, .. } if new.is_in_sync(PEER) => Some(new.clone()),
         _ => None,

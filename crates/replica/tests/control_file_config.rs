@@ -22,8 +22,9 @@ fn config() -> ShardConfig {
         epoch: Epoch { number: 3, nonce: 99 },
         primary: InstanceId(1),
         replicas: vec![replica(1), ReplicaInfo { in_sync: false, excluded: true, ..replica(2) }],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: Some(AcceptedDataLoss { instance: InstanceId(1), epoch: 3, end: Lsn(4096) }),
+        commit: DurableMark::NONE,
     }
 }
 

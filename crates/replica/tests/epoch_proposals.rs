@@ -137,7 +137,7 @@ fn calls_of_an_excluded_replica_are_refused_unless_its_configuration_is_newer() 
     }
 }
 
-/// This replica is made primary, but its log ends below its recorded durable floor, so it refuses.
+/// This replica is made primary, but its log ends below its recorded durable floor, so it waits.
 /// After an administrator accepts the data loss it serves. Its floor is then the end of its log,
 /// whatever the epoch of the older mark.
 #[test]
@@ -157,7 +157,8 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
 
     let below = |action: &Action| matches!(action, Action::Event(Event::BelowDurableFloor { .. }));
     assert!(world.actions.iter().any(below));
-    assert!(world.core.role() == Role::Mirror);
+    assert!(world.core.control().is_lost);
+    assert_eq!(world.core.role(), Role::Promoting, "it waits for the other member");
     config.epoch = Epoch { number: 8, nonce: 8 };
     config.version = config.version.next();
     config.accepted_loss = Some(AcceptedDataLoss { instance: ME, epoch: 8, end });

@@ -93,8 +93,9 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(1),
         replicas: vec![replica(&a), replica(&b)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     });
     register.push();
     assert!(a.wait_until(TIMEOUT, both_in_sync), "{:?}", a.status());

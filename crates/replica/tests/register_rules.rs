@@ -1,7 +1,7 @@
 //! Tests of the configuration register: which changes are recorded, which are refused and why, and
 //! what is recorded with them.
 
-use outrigger_net::{AcceptedDataLoss, ConfigVersion, Copies, MinInSync, ReplicaKind, ShardConfig};
+use outrigger_net::{AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaKind, ShardConfig};
 use outrigger_replica::{Conflict, DurableReport, Initiator, Register, ReportError, Rules};
 use outrigger_wal::{DurableMark, Epoch, Lsn};
 use proptest::prelude::*;
@@ -43,18 +43,17 @@ fn the_primary_shrinks_and_grows_the_in_sync_set_within_its_epoch() {
 }
 
 #[test]
-fn a_primary_can_neither_shrink_the_set_below_its_minimum_nor_lower_the_minimum() {
-    let config = ShardConfig { min_in_sync: MinInSync::new(Copies::Majority), ..pair() };
+fn a_primary_can_neither_shrink_a_strict_pair_nor_lower_its_minimum() {
+    let config = ShardConfig { min_in_sync: MinInSync::Two, ..pair() };
     let mut register = Register::default();
     register.create(config.clone()).unwrap();
 
     let refusal = |change: fn(&mut ShardConfig)| {
         register.decide(config.version, &next(&config, change), BY_A, Rules::all()).unwrap_err()
     };
-    let too_few = Conflict::BelowMinInSync { copies: 1, required: 2 };
-    assert_eq!(refusal(|new| new.replicas[1].in_sync = false), too_few);
-    assert_eq!(refusal(|new| new.min_in_sync = MinInSync::ONE), Conflict::MinInSyncChanged);
-    assert_eq!(refusal(|new| new.min_in_sync.is_waived = true), Conflict::MinInSyncChanged);
+    let stays = Conflict::MemberStays { instance: B };
+    assert_eq!(refusal(|new| new.replicas[1].in_sync = false), stays);
+    assert_eq!(refusal(|new| new.min_in_sync = MinInSync::One), Conflict::MinInSyncChanged);
 
     let demoted = Conflict::KindChanged {
         instance: B,
@@ -62,6 +61,41 @@ fn a_primary_can_neither_shrink_the_set_below_its_minimum_nor_lower_the_minimum(
         to: ReplicaKind::ReadReplica,
     };
     assert_eq!(refusal(|new| new.replicas[1].kind = ReplicaKind::ReadReplica), demoted);
+}
+
+/// Decides a change of `config` that its primary requests.
+fn decide_from(config: &ShardConfig, change: fn(&mut ShardConfig)) -> Result<(), Conflict> {
+    let mut register = Register::default();
+    register.create(config.clone()).unwrap();
+    register.decide(config.version, &next(config, change), BY_A, Rules::all()).map(drop)
+}
+
+#[test]
+fn a_set_of_three_loses_only_a_member_that_an_operator_has_removed() {
+    let mut config = pair();
+    config.replicas.push(in_sync_replica(C, 0));
+    let leave = |new: &mut ShardConfig| new.replicas[2].in_sync = false;
+
+    assert_eq!(decide_from(&config, leave), Err(Conflict::MemberStays { instance: C }));
+    assert_eq!(decide_from(&config.with_kind(C, ReplicaKind::ReadReplica), leave), Ok(()));
+}
+
+#[test]
+fn a_replica_and_its_replacement_are_never_both_members() {
+    let mut config = ShardConfig { min_in_sync: MinInSync::Two, ..pair() };
+    config.replicas.push(out_of_sync_replica(C, 0));
+    let config = config.with_kind(C, ReplicaKind::Replacement { of: B });
+    let swap = |new: &mut ShardConfig| {
+        new.replicas[1].in_sync = false;
+        new.replicas[2].in_sync = true;
+    };
+
+    let beside = decide_from(&config, |new| new.replicas[2].in_sync = true);
+    assert_eq!(beside, Err(Conflict::MayNotJoin { instance: C }));
+    assert_eq!(decide_from(&config, swap), Ok(()));
+
+    let back = decide_from(&next(&config, swap), |new| new.replicas[1].in_sync = true);
+    assert_eq!(back, Err(Conflict::MayNotJoin { instance: B }));
 }
 
 #[test]

@@ -115,9 +115,17 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         epoch: Epoch { number: 8, nonce: 8 },
         primary: ME,
         replicas: vec![replica(ME), replica(PEER)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     };
+    let earlier = ShardConfig {
+        version: ConfigVersion(1),
+        epoch: envelope.epoch,
+        primary: PEER,
+        ..known.clone()
+    };
+    world.give(Input::Config { config: earlier, coordinator_epoch: 1 });
     world.give(Input::Config { config: known.clone(), coordinator_epoch: 1 });
     assert_eq!(world.core.role(), Role::Primary);
 

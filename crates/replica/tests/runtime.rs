@@ -66,8 +66,9 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(1),
         replicas: vec![replica(1, a.local_addr()), replica(2, b)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     });
 
     register.push();

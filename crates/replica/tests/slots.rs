@@ -77,8 +77,9 @@ fn primary_without_mirror(
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(1),
         replicas: vec![replica(1, primary.local_addr().port()), replica(2, port)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     });
 
     register.push();

@@ -178,8 +178,9 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(1),
         replicas: vec![replica(&a), replica(&b)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     });
     register.push();
     let both = |status: &Status| {
@@ -237,8 +238,9 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         }],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     });
     register.push();
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());

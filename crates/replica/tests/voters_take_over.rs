@@ -67,7 +67,11 @@ fn position(epoch: u64, end: u64) -> ReplicaPosition {
 
 impl Group {
     fn new(voters: usize) -> Self {
-        let replicas = INSTANCES.map(|instance| in_sync_replica(instance, 0)).to_vec();
+        Self::with_members(voters, &INSTANCES)
+    }
+
+    fn with_members(voters: usize, members: &[InstanceId]) -> Self {
+        let replicas = members.iter().map(|instance| in_sync_replica(*instance, 0)).collect();
         let config = ShardConfig { replicas, ..pair() };
         let value = RegisterValue { config, voters: VoterList::new(vec![Vec::new(); voters]) };
         let voters = value.voters.voter_ids().map(|id| {
@@ -381,32 +385,56 @@ fn a_voter_that_was_rolled_back_gets_the_value_and_the_commit_lsn_again() {
 }
 
 /// A has committed up to LSN 5,000 in epoch 2 and is dead. B runs at this position.
-fn rolled_back_mirror(position: ReplicaPosition) -> Group {
-    let mut group = Group::new(3);
+fn mirror_of_dead_primary(members: &[InstanceId], position: ReplicaPosition) -> Group {
+    let mut group = Group::with_members(3, members);
     group.start_primary(5_000);
     group.run(Duration::from_secs(2));
     group.restart_voters();
     group.start(1, position);
     group.kill_primary();
+    group
+}
+
+/// Returns a pair, in which B has held every commit.
+fn rolled_back_mirror(position: ReplicaPosition) -> Group {
+    let mut group = mirror_of_dead_primary(&[A, B], position);
     group.run(Duration::from_secs(3));
     group
 }
 
 #[test]
-fn a_rolled_back_mirror_says_why_it_does_not_take_over_and_leaves_the_way_to_others() {
+fn a_member_of_three_that_lags_leaves_the_first_chance_to_the_others_and_then_takes_over() {
+    let mut alone = mirror_of_dead_primary(&INSTANCES, position(2, 4_999));
+    alone.run(Duration::from_secs(3));
+    assert_eq!(alone.primary(), Some(1));
+    let commit = alone.process(1).client.recorded().unwrap().commit;
+    assert_eq!(commit, DurableMark { epoch: 2, lsn: Lsn(5_000) }, "it has to fetch this");
+
+    let mut group = mirror_of_dead_primary(&INSTANCES, position(2, 4_999));
+    group.start(2, position(2, 5_000));
+    group.step(2, Input::PrimarySilence(Some(Duration::MAX)));
+    group.run(Duration::from_secs(3));
+    assert_eq!(group.primary(), Some(2));
+}
+
+#[test]
+fn a_lost_member_does_not_take_over() {
+    let lost = ReplicaPosition { is_lost: true, ..position(2, 5_000) };
+    let mut group = mirror_of_dead_primary(&INSTANCES, lost);
+    group.run(Duration::from_secs(3));
+    assert!(group.voters.iter().all(|host| host.voter.acceptor().promised().number == 2));
+}
+
+#[test]
+fn a_rolled_back_mirror_of_a_pair_says_why_it_does_not_take_over() {
     // A short log, a long one of an older epoch, and a short one that follows a later primary.
     for rolled_back in [position(2, 4_999), position(1, 9_000), position(3, 4_999)] {
-        let mut group = rolled_back_mirror(rolled_back);
+        let group = rolled_back_mirror(rolled_back);
         assert!(group.voters.iter().all(|host| host.voter.acceptor().promised().number == 2));
         let reasons = group.process(1).count(
             |event| matches!(event, Event::RolledBack { text } if text.contains("lacks commits")),
         );
         assert_eq!(reasons, 1, "{rolled_back:?}");
-
-        group.start(2, position(2, 5_000));
-        group.step(2, Input::PrimarySilence(Some(Duration::MAX)));
-        group.run(Duration::from_millis(50));
-        assert_eq!(group.primary(), Some(2), "{rolled_back:?}");
     }
 }
 

@@ -4,7 +4,8 @@
 //! - A committed byte stays committed: at the same LSN, with the same running hash, in every later
 //!   epoch.
 //! - Each epoch has one nonce and one primary, and begins once.
-//! - A commit is durable on every replica that is recorded in the in-sync set at that moment.
+//! - A commit is durable on a majority of the set that is recorded at that moment.
+//! - A linearizable read sees everything that was committed before it arrived.
 //! - Nothing above the commit LSN is applied. Nothing that was applied or committed is truncated.
 //! - After a primary steps down (S9) it commits and serves nothing more in that epoch. Its commits
 //!   are durable on the replica that takes over. The step-down survives a restart.
@@ -35,6 +36,14 @@ pub(crate) struct CorruptBlock {
     pub(crate) end: Lsn,
 }
 
+/// The end of the log that a disk has forgotten, and the epoch in which it did.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Forgotten {
+    pub(crate) epoch: u64,
+    pub(crate) end: Lsn,
+    pub(crate) hash: RunningHash,
+}
+
 /// The log of one replica as its disk writes show it, independent of what the replica reports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shadow {
@@ -54,6 +63,10 @@ pub(crate) struct Shadow {
     pub(crate) holds_lost_commits: bool,
     /// The durable LSN before the disk was rolled back. Durable marks up to here no longer count.
     pub(crate) rolled_back_from: Lsn,
+    /// Its disk was rolled back, and it has not caught up with a primary since.
+    pub(crate) is_damaged: bool,
+    /// What its disk has forgotten, for as long as no replica knows of that.
+    pub(crate) forgotten: Option<Forgotten>,
     pub(crate) corrupt_block: Option<CorruptBlock>,
     /// The disk failed operations. The replica may then refuse to start, but must not return wrong
     /// data.
@@ -61,6 +74,12 @@ pub(crate) struct Shadow {
 }
 
 impl Shadow {
+    /// Notes that the replica holds the log of a primary up to its end.
+    pub(crate) const fn on_caught_up(&mut self) {
+        self.is_damaged = false;
+        self.forgotten = None;
+    }
+
     /// Forgets everything after `end`.
     pub(crate) fn truncate(&mut self, end: Lsn) {
         self.boundaries.retain(|at, _| *at <= end);
@@ -231,34 +250,26 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks that a new commit has reached as many disks as `min_in_sync` promises.
-    pub(crate) fn check_copies(
-        &self,
-        node: usize,
-        to: Lsn,
-        shadows: &[&Shadow],
-        min_copies: usize,
-    ) -> Verdict {
-        let hash = shadows[node].boundaries.get(&to);
-        let has_held = |shadow: &Shadow| {
-            shadow.rolled_back_from >= to
-                || (shadow.durable >= to && shadow.boundaries.get(&to) == hash)
-        };
-        let copies = shadows.iter().filter(|shadow| has_held(shadow)).count();
-        if copies < min_copies && to > self.committed_end && !shadows[node].holds_lost_commits {
-            return Err(format!("node {node} commits {to} on {copies} disks, not on {min_copies}"));
-        }
-        Ok(())
+    /// Returns the number of the last epoch in which something was committed.
+    pub(crate) const fn last_epoch(&self) -> u64 {
+        self.last_epoch
     }
 
-    /// Checks a commit LSN that has risen to `to`. `in_sync` is the recorded in-sync set.
+    /// Returns how much of the committed log a replica holds before `end`.
+    pub(crate) fn committed_prefix(&self, shadow: &Shadow, end: Lsn) -> Lsn {
+        let mut boundaries = self.committed.range(..=end).rev();
+        let held = boundaries.find(|(at, hash)| shadow.boundaries.get(at) == Some(hash));
+        held.map_or(Lsn::ZERO, |(at, _)| *at)
+    }
+
+    /// Checks a commit LSN that has risen to `to`. `members` is the recorded set.
     pub(crate) fn check_commit(
         &mut self,
         node: usize,
         to: Lsn,
         primary_epoch: Option<Epoch>,
         shadows: &[&Shadow],
-        in_sync: &[usize],
+        members: &[usize],
     ) -> Verdict {
         let shadow = shadows[node];
         let Some(hash) = shadow.boundaries.get(&to).copied() else {
@@ -304,19 +315,17 @@ impl Checker {
 
         self.check_not_stepped_down(node, to, epoch)?;
         self.check_contains_committed(node, to, shadow)?;
-        for replica in in_sync {
-            let other = shadows[*replica];
-            if other.rolled_back_from >= to {
-                continue;
-            }
-            if other.durable < to || other.boundaries.get(&to) != Some(&hash) {
-                return Err(format!(
-                    "node {node} commits {to}, but in-sync node {replica} is durable up to {} ({:?} \
-                     there, not {hash:?})",
-                    other.durable,
-                    other.boundaries.get(&to)
-                ));
-            }
+
+        let has_held = |member: &&usize| {
+            let other = shadows[**member];
+            other.rolled_back_from >= to
+                || (other.durable >= to && other.boundaries.get(&to) == Some(&hash))
+        };
+        let holders: Vec<_> = members.iter().filter(has_held).collect();
+        if holders.len() * 2 <= members.len() {
+            return Err(format!(
+                "node {node} commits {to}, but of the members {members:?} only {holders:?} hold it"
+            ));
         }
 
         self.commit_up_to(to, shadow);

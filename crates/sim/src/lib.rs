@@ -66,7 +66,7 @@ pub use {
     shard_sim::{ScriptedCoordinator, ShardSim, StaleAck},
     stats::{Counter, Stats, Suite},
     suite::{Runner, Summary},
-    world::{Faults, Outcome, Plan, World},
+    world::{Faults, Outcome, Plan, Terrain, World},
 };
 
 /// Compiles and runs the code of the guide, which needs the simulator and the cluster too.

@@ -195,8 +195,15 @@ fn find_by_name<T: Copy + std::fmt::Debug>(known: &[T], name: &str) -> io::Resul
 
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 fn rules_without(name: &str) -> io::Result<Rules> {
-    let rules =
-        [&Rule::ALL[..], &Rule::VOTERS, &Rule::TAKEOVER, &Rule::NODE, &Rule::COORDINATOR].concat();
+    let rules = [
+        &Rule::ALL[..],
+        &Rule::SCRIPTED,
+        &Rule::VOTERS,
+        &Rule::TAKEOVER,
+        &Rule::NODE,
+        &Rule::COORDINATOR,
+    ]
+    .concat();
     find_by_name(&rules, name).map(Rules::without)
 }
 

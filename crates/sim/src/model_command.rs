@@ -101,7 +101,7 @@ const REQUIRED_EVENTS: [&str; 7] = [
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     let mut has_undetected_rule = false;
-    for rule in Rule::ALL {
+    for rule in Rule::ALL.into_iter().chain(Rule::SCRIPTED) {
         let name = format!("{rule:?}");
         if arguments.rule.as_ref().is_some_and(|only| *only != name) {
             continue;

@@ -54,6 +54,7 @@ macro_rules! counters {
 // The rows are those of the fault table in docs/design/testing.md.
 counters! {
     commits [Shard Group] "commits";
+    reads [Shard Group] "linearizable reads";
     in_doubt [] "writes in doubt";
     refused [] "writes refused before they were sealed";
     resent [Shard Group] "writes sent again";
@@ -78,14 +79,17 @@ counters! {
     refused_logs [Shard] "corrupt logs refused";
     repaired_logs [Shard] "corrupt logs repaired";
     rollbacks [Group] "disks restored from a snapshot";
+    forgetful_disks [Shard Group] "disks that forgot their last writes";
+    lost_members [] "members found to have lost log";
+    unnoticed_losses [] "runs that ended because an election heard only a forgetful disk";
 
     configs [] "recorded configurations";
     promotions [Shard Group] "promotions";
     restart_epochs [] "epochs after a restart of the primary";
     primaries_lost [Shard Group] "primaries that stayed dead";
     truncations [Shard Group] "truncations";
-    in_sync_joins [Shard] "replicas that joined the in-sync set";
-    in_sync_exits [Shard] "replicas that left the in-sync set";
+    in_sync_joins [Shard] "replicas that joined the recorded set";
+    in_sync_exits [Shard] "replicas that left the recorded set";
     exclusions [Shard] "excluded replicas";
     switchovers_requested [] "switchovers requested";
     switchovers_refused [] "switchovers refused";
@@ -110,6 +114,7 @@ counters! {
 
     failovers [] "failovers";
     rebuilds [] "rebuilds";
+    rebuilt_members [] "members rebuilt without leaving the set";
     refused_rebuilds [] "rebuilds refused by the primary";
     activations [] "activations of the standby";
     refused_activations [] "activations refused";

@@ -7,7 +7,8 @@ use outrigger_sim::ShardSim;
 use outrigger_wal::Epoch;
 
 use crate::scripted::{
-    CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair, replicas_with_rules,
+    CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair, remove_member,
+    replicas_with_rules,
 };
 
 /// Returns a shard whose node 1 left the in-sync set, and whose node 0 is down with newer commits.
@@ -462,7 +463,7 @@ fn old_primary_commits_late(seed: u64, at_once: bool) -> bool {
     let mut shard = replicas_with_rules(Rules::all(), seed, 3);
     append_records(&mut shard, 0, 5);
     shard.kill(2);
-    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(2));
+    remove_member(&mut shard, 2);
     shard.set_excluded(2, true);
     append_records(&mut shard, 0, 5);
     shard.run_for(Duration::from_millis(50));

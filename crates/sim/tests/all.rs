@@ -12,7 +12,7 @@ mod disk_conformance;
 mod failovers;
 mod flapping_replicas;
 mod interleavings;
-mod min_in_sync;
+mod majorities;
 mod scripted;
 mod shard_sim_runs;
 mod start_grace;

@@ -40,7 +40,7 @@ fn durable_marks_survive_the_loss_of_either_slot() {
             assert!(disk.flip_bit(FileId::Control(slot), 40 + seed, 3));
             let control = read_control(&mut disk).unwrap();
             assert!(
-                control.in_sync,
+                control.has_joined,
                 "seed {seed}, slot {slot}: the replica no longer knows that it is in sync"
             );
             assert_eq!(control.epoch, shard.config().epoch, "seed {seed}, slot {slot}");

@@ -8,7 +8,7 @@ use outrigger_sim::ShardSim;
 use outrigger_wal::{Epoch, InstanceId};
 
 use crate::scripted::{
-    WaitUntil, append_records, assert_converges, in_sync_pair, in_sync_replicas,
+    append_records, assert_converges, in_sync_pair, in_sync_replicas, remove_member,
 };
 
 /// Returns a promotion of node 1 that only an isolated coordinator has recorded.
@@ -64,7 +64,7 @@ fn durable_floors_survive_a_coordinator_restart() {
 
         // One replica leaves, and the record of that change contains all reports so far.
         shard.kill(2);
-        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(2));
+        remove_member(&mut shard, 2);
         if seed % 2 == 1 {
             shard.checkpoint_coordinator();
         }

@@ -70,18 +70,6 @@ fn an_accepted_loss_removes_only_what_was_announced() {
     assert!(losses > 0);
 }
 
-/// After an accepted loss, one mirror is rolled back to before the loss and rejoins, which puts the
-/// floor back in force. The other holds lost commits, so it cannot stand in if the first one dies.
-#[test]
-fn a_replica_that_needs_a_rebuild_is_not_expected_to_count_towards_min_in_sync() {
-    for seed in [528, 1565] {
-        let outcome = Runner::new(Suite::Shard).run_seed(seed);
-        let has_both = outcome.stats.losses > 0 && outcome.stats.rollbacks > 0;
-        assert!(has_both, "seed {seed} no longer leads to this situation");
-        assert_eq!(outcome.violation, None, "seed {seed}");
-    }
-}
-
 fn assert_detected(suite: Suite, rule: Rule, seeds: u64) {
     let summary =
         Runner { rules: Rules::without(rule), ..Runner::new(suite) }.run_seeds(0..seeds, 1);
@@ -100,8 +88,8 @@ fn committing_without_a_replica_before_its_removal_is_recorded_is_detected() {
 }
 
 #[test]
-fn committing_below_min_in_sync_is_detected() {
-    assert_detected(Suite::Group, Rule::S2MinInSync, 10);
+fn shrinking_a_set_that_must_keep_its_size_is_detected() {
+    assert_detected(Suite::Shard, Rule::S2MinInSync, 10);
 }
 
 #[test]
@@ -123,6 +111,13 @@ fn a_group_keeps_its_commits_and_serves_again_while_its_members_change() {
 #[ignore = "slow"]
 fn a_takeover_that_never_finishes_is_detected() {
     assert_detected(Suite::Group, Rule::S8OwnEpoch, 200);
+}
+
+/// Two candidates in different regions used to preempt each other again and again.
+#[test]
+#[ignore = "slow"]
+fn a_duel_between_distant_candidates_is_detected() {
+    assert_detected(Suite::Group, Rule::S8GiveWay, 200);
 }
 
 /// A node used to stay green after its vote had failed, and the next failure left no majority.

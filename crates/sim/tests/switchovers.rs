@@ -8,7 +8,7 @@ use outrigger_wal::Epoch;
 
 use crate::scripted::{
     CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair, in_sync_replicas,
-    replicas_with_rules,
+    remove_member, replicas_with_rules,
 };
 
 fn wait_serving(shard: &mut ShardSim, node: usize, limit: Duration) {
@@ -390,30 +390,17 @@ fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
     }
 }
 
-/// One of three replicas is down. The switchover waits until it has left the in-sync set by S2,
-/// because nothing commits without it before. If the time limit expires first, the primary
-/// continues.
 #[test]
-fn a_dead_third_replica_only_delays_a_switchover() {
+fn a_dead_third_replica_does_not_delay_a_switchover() {
     for seed in 0..10 {
         let mut shard = in_sync_replicas(seed, 3);
         append_records(&mut shard, 0, 3);
         shard.kill(2);
         assert!(shard.append(0, 9_000));
 
-        let patient = seed % 2 == 0;
-        shard.request_switchover(0, 1, if patient { 5_000 } else { 100 });
-        if patient {
-            wait_serving(&mut shard, 1, Duration::from_secs(4));
-            assert!(!shard.is_in_sync(2));
-        } else {
-            shard.run_for(Duration::from_millis(200));
-            assert!(
-                shard.is_serving(0) && shard.append(0, 100),
-                "seed {seed}: writes are still stopped"
-            );
-            assert_eq!(shard.stats().switchovers_refused, 1);
-        }
+        shard.request_switchover(0, 1, 100);
+        wait_serving(&mut shard, 1, Duration::from_millis(200));
+        assert!(shard.is_in_sync(2));
 
         shard.restart(2);
         assert_converges(shard);
@@ -426,7 +413,7 @@ fn a_dead_third_replica_only_delays_a_switchover() {
 fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
     let mut shard = in_sync_replicas(3, 3);
     shard.kill(2);
-    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(2));
+    remove_member(&mut shard, 2);
     shard.run_for(Duration::from_millis(300));
 
     for (refused, to) in [(1, 0), (2, 2)] {
@@ -437,6 +424,7 @@ fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
     }
 
     assert!(shard.append(0, 100));
+    shard.set_kind(2, outrigger_net::ReplicaKind::Full);
     shard.restart(2);
     assert_converges(shard);
 }
@@ -492,7 +480,7 @@ fn a_late_keepalive_during_a_switchover_leaves_the_old_primary_in_sync() {
         wait_serving(&mut shard, 1, Duration::from_millis(400));
         shard.run_for(Duration::from_millis(100));
         let mut later = shard.config_history().filter(|config| config.version > asked.version);
-        later.all(|config| config.copies() == 2)
+        later.all(|config| config.in_sync_set().count() == 2)
     };
     assert!((0..20).all(|seed| keeps_both_copies(seed, Duration::from_millis(220))));
     assert!(

@@ -60,8 +60,9 @@ fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Erro
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         }],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     });
     ensure(replica.wait_serving(MAX_WAIT), "a primary without a mirror does not serve")
 }

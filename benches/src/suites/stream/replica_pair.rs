@@ -138,8 +138,9 @@ impl ReplicaPair {
             epoch: Epoch { number: 1, nonce: 1 },
             primary: PRIMARY,
             replicas: vec![replica(PRIMARY, self.primary.local_addr()), replica(MIRROR, mirror)],
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         });
         self.wait_for("the mirror did not get in sync", is_mirrored)
     }

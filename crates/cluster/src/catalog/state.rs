@@ -440,23 +440,27 @@ impl CatalogState {
 
         let is_primary = config.primary == row.instance;
         match row.desired_state {
-            DesiredState::Rebuild(_) => is_primary || config.is_in_sync(row.instance),
+            DesiredState::Rebuild(_) => !config.may_rebuild(row.instance),
             DesiredState::Removed => is_primary,
             DesiredState::Down | DesiredState::New | DesiredState::Up => false,
         }
     }
 
     /// Marks new and rebuilt replicas as complete once they are in sync; from then on they only
-    /// have to run.
+    /// have to run. Where a member may be rebuilt, membership does not tell that the rebuild is
+    /// over, and the coordinator marks it.
     fn finish_builds(&mut self, shard: ShardId, config: &ShardConfig) {
         if config.epoch.number == 0 {
             return;
         }
 
         for row in self.instances.values_mut().filter(|row| row.shard == shard) {
-            let is_being_built =
-                matches!(row.desired_state, DesiredState::New | DesiredState::Rebuild(_));
-            if is_being_built && config.is_in_sync(row.instance) {
+            let is_built = match row.desired_state {
+                DesiredState::New => config.is_in_sync(row.instance),
+                DesiredState::Rebuild(_) => !config.may_rebuild(row.instance),
+                _ => false,
+            };
+            if is_built {
                 row.desired_state = DesiredState::Up;
             }
         }

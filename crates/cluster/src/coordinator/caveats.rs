@@ -74,12 +74,24 @@ impl Coordinator {
         }
 
         let Some(config) = self.catalog.config(shard) else { return };
-        if config.is_in_sync(instance) {
+        if !config.may_rebuild(instance) {
             return;
         }
 
-        let primary_floor =
-            config.replica(config.primary).map(|primary| primary.durable).unwrap_or_default();
+        // A member that `min_in_sync` keeps in the set causes no change that would record the
+        // primary's floor, so that is taken from its reports.
+        let is_member = config.is_in_sync(instance);
+        let primary_floor = if is_member {
+            let register = self.reports.register(shard, &self.catalog);
+            register.map(|register| register.durable_floor(config.primary))
+        } else {
+            config.replica(config.primary).map(|primary| primary.durable)
+        };
+        let primary_floor = primary_floor.unwrap_or_default();
+        if is_member && report.epoch == config.epoch.number {
+            self.caveats.clear(instance, CaveatKind::HasLostCommits);
+        }
+
         let is_loss_accepted = config.accepted_loss.is_some_and(|loss| loss.epoch > report.epoch);
         let should_run = |state: &CatalogState| {
             state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
@@ -146,8 +158,12 @@ impl Coordinator {
             let kind = CaveatKind::NotCompared;
             if replica.in_sync {
                 // The replica may come in sync before its next report. A caveat that still holds
-                // will be found again.
-                self.caveats.found.remove(&instance);
+                // will be found again, except that of a member which the primary has turned away.
+                let is_turned_away = config.may_rebuild(instance)
+                    && self.caveats.has(instance, CaveatKind::HasLostCommits);
+                if !is_turned_away {
+                    self.caveats.found.remove(&instance);
+                }
             } else if self
                 .caveats
                 .unheard

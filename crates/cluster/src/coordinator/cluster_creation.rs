@@ -131,6 +131,7 @@ impl Coordinator {
                 replicas: replicas.iter().map(|(_, row)| replica(row)).collect(),
                 min_in_sync: min_in_sync::from_setting(min_copies),
                 accepted_loss: None,
+                commit: DurableMark::NONE,
             };
             let log = LogId(self.random.u128(..));
             changes.push(Change::CreateShard { shard: *shard, log, segment_bytes, config });

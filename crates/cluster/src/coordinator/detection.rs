@@ -303,14 +303,25 @@ impl Detection {
         if heartbeat.progress?.epoch == config.epoch { heartbeat.flapping } else { None }
     }
 
-    /// S6: returns whether a replica reports a log end below its durable floor. Reports from before
-    /// that durable floor was known do not count.
+    /// S6: returns whether a replica has said last that it may lack what it has acknowledged.
+    pub(super) fn is_lost(&self, instance: InstanceId) -> bool {
+        let heartbeat =
+            self.observation(instance).and_then(|observation| observation.last_heartbeat);
+        heartbeat.and_then(|heartbeat| heartbeat.progress).is_some_and(|progress| progress.is_lost)
+    }
+
+    /// S6: returns whether a replica is lost, or reports a log end below its durable floor. Reports
+    /// from before that durable floor was known do not count.
     pub(super) fn is_below_floor(
         &mut self,
         shard: ShardId,
         instance: InstanceId,
         floor: DurableMark,
     ) -> bool {
+        if self.is_lost(instance) {
+            return true;
+        }
+
         let now = self.detector.awake();
         let (known_floor, since) = self.floors.entry((shard, instance)).or_insert((floor, now));
         if *known_floor != floor {

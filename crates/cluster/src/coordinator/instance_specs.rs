@@ -170,7 +170,7 @@ impl Source<'_> {
         let config = self.catalog.config_in(self.state, row.shard);
         let is_primary = config.is_some_and(|config| config.primary == row.instance);
         let is_listed = config.is_some_and(|config| config.replica(row.instance).is_some());
-        let is_needed = is_primary || config.is_some_and(|config| config.is_in_sync(row.instance));
+        let is_needed = config.is_some_and(|config| !config.may_rebuild(row.instance));
         let agent_run = self.agents.last_status(dbid, row).map_or(0, |status| status.run);
 
         // An administrator may have started or stopped a coordinator at its agent since.

@@ -53,11 +53,14 @@ impl Coordinator {
                 return Err(text);
             }
 
-            new.replicas.push(new_replica(row.instance, &row.addresses));
-            if new.missing_copies() > 0 {
-                // A first mirror counts towards `min_in_sync` only when it has caught up.
-                new = new.with_kind(row.instance, ReplicaKind::Learner);
+            // A shard never has three members, because its coordinator promotes any one of them
+            // without waiting for a second. So a third replica takes the place of the mirror.
+            let mut added = new_replica(row.instance, &row.addresses);
+            let mirror = new.replicas.iter().find(|replica| replica.instance != new.primary);
+            if let Some(mirror) = mirror {
+                added.kind = ReplicaKind::Replacement { of: mirror.instance };
             }
+            new.replicas.push(added);
 
             configs.insert(shard, new.clone());
             changes.push(operator_swap(shard, seen, new));
@@ -154,8 +157,7 @@ fn deletions(catalog: &ServedCatalog, agents: &Agents, state: &CatalogState) -> 
             // Commits wait for the replica until its primary drops it from the in-sync set.
             Some(replica) if replica.in_sync => {}
             Some(_) => {
-                let mut replicas = config.replicas.clone();
-                replicas.retain(|replica| replica.instance != row.instance);
+                let replicas = config.without_replica(row.instance).replicas;
                 changes.push(set_replicas(row.shard, config, replicas));
             }
             None => {

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_net::{ReplicaKind, ShardConfig};
+use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::agents::Agents;
@@ -20,6 +20,7 @@ use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator};
 use crate::admin::{CaveatKind, RecoverMode};
 use crate::agent::{ExitCause, InstanceStatus, ProcessState};
+use crate::catalog::operation::{Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
 use crate::config::settings::AutoRejoin;
@@ -57,17 +58,6 @@ impl Coordinator {
                 continue;
             }
             replica.excluded = false;
-
-            // `min_in_sync` keeps a lost mirror in sync, where it cannot be rebuilt. Marking it as
-            // incomplete lets the primary drop it, provided that the primary has every commit.
-            if mode != RecoverMode::Auto
-                && replica.in_sync
-                && config.required_copies() > 1
-                && self.is_reachable(shard, config.primary)
-                && !self.is_reachable(shard, replica.instance)
-            {
-                replica.kind = ReplicaKind::Incomplete;
-            }
         }
 
         // S8: the configuration of an unverified shard cannot change. Its replicas are started all
@@ -82,7 +72,13 @@ impl Coordinator {
                 continue;
             }
 
-            let has_every_commit = replica.in_sync || config.primary == replica.instance;
+            // A mirror that `min_in_sync` keeps in the set may have lost its files. It is rebuilt on
+            // request, provided that the primary is there to supply every commit.
+            let is_given_up = mode != RecoverMode::Auto
+                && config.may_rebuild(replica.instance)
+                && self.is_reachable(shard, config.primary)
+                && !self.is_reachable(shard, replica.instance);
+            let has_every_commit = replica.in_sync && !is_given_up;
             let is_under_way = match self.agents.status(dbid, row) {
                 Some(status) => is_order_under_way(row, status, max_rate_bytes),
                 // The escalation does not cover primaries and in-sync replicas. If nothing is heard
@@ -119,6 +115,7 @@ impl Coordinator {
         }
 
         let mut changes = self.escalations(out);
+        changes.extend(self.catalog.read(|state| self.rebuilt_members(state)));
         let by_policy = match self.catalog.settings().auto_rejoin {
             AutoRejoin::After(delay) => {
                 let excluded = self.catalog.read(rejoining_replicas);
@@ -145,6 +142,34 @@ impl Coordinator {
         if !changes.is_empty() {
             self.submit_changes(changes, None, String::new(), out);
         }
+    }
+
+    /// Returns the changes that end the rebuilds of members. One that has finished must not be
+    /// repeated at a later start. One whose source is dead cannot finish, and the member may be the
+    /// only replica that can take over.
+    fn rebuilt_members(&self, state: &CatalogState) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for (&dbid, row) in &state.instances {
+            if !matches!(row.desired_state, DesiredState::Rebuild(_)) {
+                continue;
+            }
+            let Some(config) = self.catalog.config_in(state, row.shard) else { continue };
+            if !config.is_in_sync(row.instance) {
+                continue;
+            }
+
+            let is_rebuilt = self.agents.status(dbid, row).is_some_and(|status| {
+                status.run == row.run && matches!(status.process, ProcessState::Running { .. })
+            });
+            let source = self.detection.observation(config.primary);
+            if is_rebuilt && self.is_reachable(row.shard, row.instance) {
+                let row = Instance { desired_state: DesiredState::Up, ..row.clone() };
+                changes.push(Change::PutInstance { dbid, row });
+            } else if source.is_some_and(|source| source.health.is_dead()) {
+                changes.push(reissue(dbid, row, DesiredState::Up));
+            }
+        }
+        changes
     }
 
     /// Returns the next attempts for readmitted replicas whose process has exited.
@@ -231,11 +256,15 @@ fn exited_replicas(
     for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard != CATALOG) {
         let Some(config) = catalog.config_in(state, row.shard) else { continue };
         let Some(replica) = config.replica(row.instance) else { continue };
-        if replica.in_sync
-            || config.primary == row.instance
-            || replica.excluded
-            || !row.desired_state.should_run()
-        {
+
+        // A member that `min_in_sync` keeps in the set is never excluded, so only a running
+        // recovery shows that an administrator has readmitted it.
+        let is_readmitted = if replica.in_sync {
+            config.may_rebuild(row.instance) && is_being_recovered(state, row.instance)
+        } else {
+            !replica.excluded
+        };
+        if !is_readmitted || !row.desired_state.should_run() {
             settled.insert(*dbid);
         } else if let Some(cause) = exit_cause(agents, *dbid, row) {
             exited.push((*dbid, row.clone(), cause));
@@ -243,6 +272,18 @@ fn exited_replicas(
     }
 
     (exited, settled)
+}
+
+/// Returns whether a recovery has given the instance its first order.
+fn is_being_recovered(state: &CatalogState, instance: InstanceId) -> bool {
+    let has_begun = |recovery: &Recovery| {
+        recovery.instance == instance
+            && matches!(recovery.stage, RecoveryStage::Started | RecoveryStage::Readmitted)
+    };
+
+    let running = state.operations.iter().filter(|operation| operation.outcome.is_none());
+    let mut steps = running.filter_map(|operation| operation.steps.front());
+    steps.any(|step| matches!(step, Step::Recover(recoveries) if recoveries.iter().any(has_begun)))
 }
 
 /// Returns why the process of an instance has exited, if it ran under the current number.
@@ -254,10 +295,15 @@ fn exit_cause(agents: &Agents, dbid: Dbid, row: &Instance) -> Option<ExitCause> 
     }
 }
 
-/// Returns the change that excludes a replica.
+/// Returns the change that excludes a replica, unless it is a member.
 fn exclude(row: &Instance, config: &ShardConfig) -> Option<Change> {
     let mut replicas = config.replicas.clone();
-    replicas.iter_mut().find(|replica| replica.instance == row.instance)?.excluded = true;
+    let replica = replicas.iter_mut().find(|replica| replica.instance == row.instance)?;
+    if replica.in_sync {
+        return None;
+    }
+
+    replica.excluded = true;
     Some(set_replicas(row.shard, config, replicas))
 }
 

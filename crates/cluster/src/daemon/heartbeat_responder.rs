@@ -293,6 +293,7 @@ const fn phase(status: &Status) -> InstancePhase {
 
 fn replica_progress(status: &Status) -> ReplicaProgress {
     ReplicaProgress {
+        is_lost: status.is_lost,
         epoch: status.epoch,
         version: status.config.as_ref().map_or(ConfigVersion(0), |config| config.version),
         durable: status.durable,

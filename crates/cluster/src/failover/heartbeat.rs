@@ -24,6 +24,10 @@ pub const HEARTBEAT_VERSION: u16 = 1;
 
 const REQUEST: u8 = 1;
 const RESPONSE: u8 = 2;
+// What a heartbeat says about the replica whose progress follows.
+const NO_PROGRESS: u8 = 0;
+const INTACT: u8 = 1;
+const LOST: u8 = 2;
 const CRC_BYTES: usize = 4;
 /// Encodes an unknown value.
 const UNKNOWN: u64 = u64::MAX;
@@ -74,6 +78,8 @@ pub struct ReplicaProgress {
     pub commit: Lsn,
     /// LSN up to which the store has applied the log.
     pub applied: Lsn,
+    /// Whether it may lack records that it has acknowledged, and has not caught up since.
+    pub is_lost: bool,
 }
 
 /// A replica that reconnects to its primary again and again without making progress.
@@ -215,7 +221,11 @@ impl Heartbeat {
             out.put_u64_le(self.counter);
             out.put_u64_le(self.incarnation);
             out.put_u8(self.phase.code());
-            out.put_u8(u8::from(self.progress.is_some()));
+            out.put_u8(match self.progress {
+                None => NO_PROGRESS,
+                Some(ReplicaProgress { is_lost: false, .. }) => INTACT,
+                Some(ReplicaProgress { is_lost: true, .. }) => LOST,
+            });
 
             let progress = self.progress.unwrap_or_default();
             out.put_u64_le(progress.epoch.number);
@@ -257,13 +267,21 @@ impl Heartbeat {
         let unknown = HeartbeatError::Malformed { what: "its phase is unknown here" };
         let phase = InstancePhase::from_code(reader.u8()?).ok_or(unknown)?;
 
-        let has_progress = reader.flag()?;
+        let condition = reader.u8()?;
+        if condition > LOST {
+            return Err(HeartbeatError::Malformed {
+                what: "its replica's condition is unknown here",
+            });
+        }
+
+        let has_progress = condition != NO_PROGRESS;
         let progress = ReplicaProgress {
             epoch: reader.epoch()?,
             version: ConfigVersion(reader.u64()?),
             durable: reader.lsn()?,
             commit: reader.lsn()?,
             applied: reader.lsn()?,
+            is_lost: condition == LOST,
         };
 
         if !has_progress && progress != ReplicaProgress::default() {

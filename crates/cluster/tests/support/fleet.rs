@@ -549,6 +549,7 @@ impl Fleet {
                 InstancePhase::Mirror
             },
             progress: Some(ReplicaProgress {
+                is_lost: false,
                 epoch: config.epoch,
                 version: config.version,
                 durable: Lsn(fake.durable),
@@ -733,14 +734,15 @@ impl Fleet {
         if config.epoch.number == 0 {
             new.epoch = Epoch { number: 1, nonce: 7 };
         } else {
+            let is_gone = |member: &InstanceId| self.shrinks && !runs(*member);
+            let gone = config.in_sync_set().find(is_gone).filter(|_| config.shrinks_on_failure());
+            let mut instances = config.replicas.iter().map(|replica| replica.instance);
+            let joins = instances.find(|at| self.grows && runs(*at) && config.may_join(*at));
+            let leaves = joins.and_then(|joins| config.displaced_by(joins)).or(gone);
+
             for replica in &mut new.replicas {
-                let is_running = runs(replica.instance);
-                let known = (replica.in_sync, is_running);
-                replica.in_sync = match known {
-                    (true, false) => !self.shrinks,
-                    (false, true) => self.grows && !replica.excluded,
-                    (in_sync, _) => in_sync,
-                };
+                replica.in_sync |= joins == Some(replica.instance);
+                replica.in_sync &= leaves != Some(replica.instance);
             }
         }
 

@@ -99,12 +99,13 @@ pub(crate) const fn kind(message: &Message) -> u8 {
         Message::Request { .. } => 17,
         Message::Response { .. } => RESPONSE,
         Message::Join => 19,
-        Message::Joined { .. } => 20,
+        Message::Joined => 20,
         Message::Switchover { .. } => 21,
         Message::SteppedDown { .. } => 22,
         Message::StepDown { .. } => 23,
         Message::ReadIndex { .. } => 24,
         Message::ReadIndexAck { .. } => 25,
+        Message::Lost => 26,
     }
 }
 
@@ -114,7 +115,7 @@ pub(crate) const REFUSE: u8 = 3;
 pub(crate) const DATA: u8 = 8;
 pub(crate) const RESPONSE: u8 = 18;
 /// Highest known kind.
-pub(crate) const LAST_KIND: u8 = 25;
+pub(crate) const LAST_KIND: u8 = 26;
 
 pub(crate) fn put_envelope(out: &mut FieldWriter, envelope: &Envelope) {
     out.u128(envelope.cluster.0);
@@ -184,8 +185,7 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
             out.u64(commit.0);
             out.u64(retain_from.0);
         }
-        Message::Join => {}
-        Message::Joined { durable } => out.u64(durable.0),
+        Message::Join | Message::Joined | Message::Lost => {}
         Message::Ack { received, durable, hash, applied } => {
             out.u64(received.0);
             out.u64(durable.0);
@@ -322,12 +322,13 @@ fn take_message(kind: u8, reader: &mut FieldReader<'_>) -> Result<Message, Error
         },
         RESPONSE => Message::Response { op: reader.u64()?, body: reader.bytes(BODY, usize::MAX)? },
         19 => Message::Join,
-        20 => Message::Joined { durable: reader.lsn()? },
+        20 => Message::Joined,
         21 => Message::Switchover { to: reader.instance()?, timeout_millis: reader.u64()? },
         22 => Message::SteppedDown { epoch: reader.epoch()?, at: reader.lsn()? },
         23 => Message::StepDown { to: reader.instance()?, timeout_millis: reader.u64()? },
         24 => Message::ReadIndex { last_read: reader.u64()? },
         25 => Message::ReadIndexAck { last_read: reader.u64()? },
+        26 => Message::Lost,
         kind => return Err(Error::UnknownKind { kind }),
     })
 }
@@ -378,7 +379,8 @@ fn put_history(out: &mut FieldWriter, history: &History) {
     out.u64(history.end.0);
     out.u128(history.hash.0);
     out.u64(history.commit.0);
-    out.u64(history.durable_floor.0);
+    out.u64(history.followed_epoch);
+    out.flag(history.is_lost);
 
     let newest = history.epochs.len().saturating_sub(MAX_EPOCHS);
     let epochs = history.epochs.get(newest..).unwrap_or_default();
@@ -391,7 +393,8 @@ fn take_history(reader: &mut FieldReader<'_>) -> Result<History, CodecError> {
         end: reader.lsn()?,
         hash: reader.hash()?,
         commit: reader.lsn()?,
-        durable_floor: reader.lsn()?,
+        followed_epoch: reader.u64()?,
+        is_lost: reader.flag()?,
         epochs: reader.list(EPOCHS, MAX_EPOCHS, EPOCH_ENTRY_BYTES, FieldReader::epoch_entry)?,
     })
 }

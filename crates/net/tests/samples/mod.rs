@@ -50,7 +50,8 @@ pub(crate) fn history(epochs: u64) -> History {
         end: Lsn((epochs + 1) * PAGE_BYTES),
         hash: RunningHash(77),
         commit: Lsn(8192),
-        durable_floor: Lsn(8192),
+        followed_epoch: epochs,
+        is_lost: true,
     }
 }
 
@@ -71,7 +72,11 @@ pub(crate) fn config() -> ShardConfig {
         addresses: vec![format!("host{n}:7000"), String::new()],
         in_sync: n == 1,
         excluded: n == 2,
-        kind: ReplicaKind::Full,
+        kind: match n {
+            1 => ReplicaKind::Full,
+            2 => ReplicaKind::Replacement { of: InstanceId(3) },
+            _ => ReplicaKind::Learner { vote: 7 },
+        },
         durable: DurableMark { epoch: 2, lsn: Lsn(4096 * u64::from(n)) },
     };
 
@@ -79,13 +84,14 @@ pub(crate) fn config() -> ShardConfig {
         version: ConfigVersion(12),
         epoch: Epoch { number: 3, nonce: 5 },
         primary: InstanceId(1),
-        replicas: vec![replica(1), replica(2)],
-        min_in_sync: MinInSync::ONE,
+        replicas: vec![replica(1), replica(2), replica(3)],
+        min_in_sync: MinInSync::One,
         accepted_loss: Some(AcceptedDataLoss {
             instance: InstanceId(1),
             epoch: 3,
             end: Lsn(20480),
         }),
+        commit: DurableMark { epoch: 2, lsn: Lsn(12288) },
     }
 }
 
@@ -202,7 +208,8 @@ pub(crate) fn all() -> Vec<(&'static str, Message, Vec<Bytes>)> {
             },
         ),
         plain("join", Message::Join),
-        plain("joined", Message::Joined { durable: Lsn(8192) }),
+        plain("joined", Message::Joined),
+        plain("lost", Message::Lost),
         plain("hand_over", Message::Switchover { to: InstanceId(2), timeout_millis: 1_000 }),
         plain(
             "gave_up",

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_net::{MAX_REPLICAS, TcpOptions};
+use outrigger_net::TcpOptions;
 use outrigger_replica::SyncLevel;
 use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
 use serde::{Deserialize, Deserializer};
@@ -63,17 +63,16 @@ pub struct NodeConfig {
     /// are witnesses, which only vote. Default: all of them.
     #[serde(default)]
     pub replicas: Option<usize>,
-    /// The number of replicas on which every write is durable before it is answered. While fewer
-    /// are available, writes wait. A new group records it, and it counts as all replicas while the
-    /// group has fewer.
+    /// What a group with two replicas does while one of them is down: with 1 the other one answers
+    /// writes alone, and with 2 they wait. More replicas always commit on a majority. A group
+    /// records this at its founding, and when a witness is added or the last one is removed.
     ///
-    /// Default: a majority of the replicas, however their number changes. With two replicas and a
-    /// witness it is 1, so the loss of one disk can then lose answered writes.
+    /// Default: 2, or 1 if there is a witness. With 1, the loss of one disk can lose answered writes.
     #[serde(default)]
     pub min_in_sync: Option<u8>,
     /// How much less than its primary a mirror may have applied, in bytes of log space. Beyond that
-    /// it leaves the in-sync set, or writes wait if `min_in_sync` forbids that. This bounds what a
-    /// new primary has to apply before it serves. Default 128 MiB.
+    /// it counts for no commit, so writes wait if they need it. This bounds what a new primary has
+    /// to apply before it serves. Default 128 MiB.
     #[serde(default = "max_apply_lag_bytes")]
     pub max_apply_lag_bytes: u64,
     /// How long a primary may be silent before another node takes over, or unable to work before
@@ -107,8 +106,9 @@ pub struct NodeConfig {
     /// the port can read and write the state. Default `false`.
     #[serde(default)]
     pub plaintext: bool,
-    /// The progress that a write waits for: `"durable"` (default), or `"applied"` on every replica
-    /// in sync. Lower levels are refused, because only a committed command has a reply.
+    /// The progress that a write waits for: `"durable"` (default), or `"applied"` on both replicas
+    /// of a pair; a group with that level accepts no third one. Lower levels are refused, because
+    /// only a committed command has a reply.
     #[serde(default, deserialize_with = "sync_level")]
     pub sync_level: SyncLevel,
     /// The size of a file of the log, a power of two from 4 MiB to 1 GiB. An empty node has two of
@@ -289,8 +289,8 @@ impl NodeConfig {
         if self.peers.len() > outrigger_replica::voters::MAX_VOTERS {
             return Err(invalid(format!("{} peers are too many", self.peers.len())));
         }
-        if self.min_in_sync.is_some_and(|count| !(1..=MAX_REPLICAS).contains(&count.into())) {
-            return Err(invalid(format!("`min_in_sync` must be between 1 and {MAX_REPLICAS}")));
+        if self.min_in_sync.is_some_and(|count| !matches!(count, 1 | 2)) {
+            return Err(invalid("`min_in_sync` must be 1 or 2".to_owned()));
         }
         if self.replicas == Some(0) {
             return Err(invalid("a group needs a node that holds the data".to_owned()));

@@ -29,15 +29,6 @@ async fn wait_until_waiting(node: &Node<Counters>, words: &str) -> NodeStatus {
     status
 }
 
-/// A new replica is in sync before it votes, and the survivors of a lost founder need its vote.
-async fn wait_for_three_voters(node: &Node<Counters>) {
-    outrigger_testkit::eventually_async("the node knows of three voters", async || {
-        let newest = node.shared.local.newest_value();
-        newest.is_some_and(|value| value.voters.len() == 3 && !value.voters.is_changing())
-    })
-    .await;
-}
-
 pub(super) fn copy_directory(from: &Path, to: &Path) {
     assert!(
         std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success()
@@ -89,8 +80,6 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
     founder.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
     assert_eq!(founder.write(add("a")).await, Ok(1));
     wait_for_in_sync(&second, 2).await;
-    wait_for_three_voters(&founder).await;
-    wait_for_three_voters(&second).await;
     founder.shutdown().await.unwrap();
     std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
     let founder = open(&group, 0, &group.peers[..1]).await;
@@ -235,9 +224,6 @@ async fn group_with_a_rolled_back_founder() -> Group {
     founder.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
     founder.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
     wait_for_in_sync(&founder, 2).await;
-    for node in [&founder, &second, &third] {
-        wait_for_three_voters(node).await;
-    }
     assert_eq!(founder.write(add("a")).await, Ok(2));
     // In this order the mirror stays in sync, because the primary has no majority to remove it.
     for node in [third, second, founder] {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use outrigger_net::{RebuildRisk, TransportConfig};
 use outrigger_replica::voters::{Acceptor, VoterId};
-use outrigger_replica::{RequestPort, Role, Rules, StateStore};
+use outrigger_replica::{RequestPort, Role, Rules, StateStore, SyncLevel};
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -88,6 +88,7 @@ impl<S: ReplicatedState> Shared<S> {
             instance: self.local.instance,
             replica_group: self.local.group(),
             terms: config.founding_terms(),
+            waits_for_apply: config.sync_level == SyncLevel::Applied,
             init: config.init,
             takeover: config.takeover,
             write_timeout: config.write_timeout,
@@ -109,8 +110,9 @@ impl<S: ReplicatedState> Shared<S> {
             FileJob::StageFirstState => self.unless_closed(self.stage_first_state()).await?,
             FileJob::CreateVote(vote) => blocking_task(move || shared.create_vote(*vote)).await,
             FileJob::OpenReplica => blocking_task(move || shared.open_replica()).await,
-            FileJob::FetchState { from, risk } => {
-                let fetched = blocking_task(move || shared.fetch_state(from, risk)).await;
+            FileJob::FetchState { from, risk, is_only_behind } => {
+                let fetched =
+                    blocking_task(move || shared.fetch_state(from, risk, is_only_behind)).await;
                 fetched.inspect_err(|error| {
                     tracing::warn!(%error, "the replica could not be replaced; trying again later");
                 })
@@ -184,7 +186,12 @@ impl<S: ReplicatedState> Shared<S> {
     }
 
     /// Fetches the state of the primary, unless the node is closed meanwhile.
-    fn fetch_state(&self, primary: Vec<String>, risk: RebuildRisk) -> Result<(), Error> {
+    fn fetch_state(
+        &self,
+        primary: Vec<String>,
+        risk: RebuildRisk,
+        is_only_behind: bool,
+    ) -> Result<(), Error> {
         let local = &self.local;
         let dir = &local.config.data_dir;
         let keep_old = risk != RebuildRisk::None;
@@ -208,7 +215,7 @@ impl<S: ReplicatedState> Shared<S> {
             open_store: store_opener::<S>(&self.options),
         };
 
-        let rebuilding = rebuild::rebuild(dir, local.tls(), &options);
+        let rebuilding = rebuild::fetch_replica(dir, local.tls(), &options, is_only_behind);
         let rebuilt = build_runtime()?.block_on(self.unless_closed(rebuilding));
         rebuilt.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "the node is closing")))
     }

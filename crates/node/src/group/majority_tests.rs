@@ -98,9 +98,6 @@ async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_repl
 
     first.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
     wait_for_status(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
-    while first.shared.local.newest_value().unwrap().voters.len() < 2 {
-        first.write(add("b")).await.unwrap();
-    }
     first.switch_over(&group.peers[1]).await.unwrap();
     wait_for_status(&second, |it| it.role == NodeRole::Primary).await;
 }
@@ -122,25 +119,45 @@ async fn a_forced_primary_commits_alone_only_until_another_replica_is_in_sync() 
 }
 
 #[tokio::test]
-async fn forcing_waives_a_minimum_that_a_majority_cannot_reach() {
+async fn a_member_that_is_down_is_not_in_sync_and_writes_still_need_two_disks() {
     let group = Group::new(3);
-    let config = |at| config(&group, 3, at).with_min_in_sync(3);
-    let [first, _second, third] = found::<Counters>(config).await;
+    let [first, _second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
     third.shutdown().await.unwrap();
-    first.force_primary().await.unwrap();
-    assert_eq!(first.write_once(1, 1, add("a")).await, Ok(1));
+    assert_eq!(first.write(add("a")).await, Ok(1));
+
+    wait_for_status(&first, |it| it.in_sync == 2).await;
+    assert_eq!(first.status().borrow().min_in_sync, 2);
+    assert_eq!(first.shared.local.shard_config().unwrap().in_sync_set().count(), 3);
+
+    let members = first.members().await;
+    assert!(members.iter().all(|it| it.is_in_sync == (it.address != group.peers[2])));
 }
 
 #[tokio::test]
-async fn an_emptied_replica_is_replaced_although_min_in_sync_keeps_it_in_sync() {
+async fn an_emptied_replica_takes_the_place_of_its_former_self() {
     let group = Group::new(3);
-    let config = |at| config(&group, 3, at).with_min_in_sync(3);
-    let [first, _second, third] = found::<Counters>(config).await;
+    let config = |at| config(&group, 3, at);
+    let [first, second, third] = found::<Counters>(config).await;
+    assert_eq!(first.write(add("a")).await, Ok(1));
     third.shutdown().await.unwrap();
     std::fs::remove_dir_all(group.dir.path().join("2")).unwrap();
-    let _third = Node::<Counters>::open(config(2)).await.unwrap();
-    assert_eq!(first.write_once(1, 1, add("a")).await, Ok(1));
-    assert_eq!(first.status().borrow().min_in_sync, 3);
+
+    let third = Node::<Counters>::open(config(2)).await.unwrap();
+    eventually_async("the new replica has replaced the old one", async || {
+        let config = first.shared.local.shard_config().unwrap();
+        config.replicas.len() == 3 && config.is_in_sync(third.shared.local.instance)
+    })
+    .await;
+
+    second.shutdown().await.unwrap();
+    assert_eq!(first.write_once(1, 1, add("a")).await, Ok(2));
+}
+
+#[tokio::test]
+async fn a_minimum_of_three_is_refused() {
+    let group = Group::new(3);
+    let refused = Node::<Counters>::open(config(&group, 3, 0).with_min_in_sync(3)).await;
+    assert!(refused.is_err_and(|error| error.to_string().contains("1 or 2")));
 }
 
 /// Counts its commands. It hangs in the next one if a test has left it a gate, which a read can do
@@ -214,7 +231,7 @@ async fn wait_until_idle(primary: &Node<Hanging>) {
 }
 
 #[tokio::test]
-async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_min_in_sync() {
+async fn a_mirror_that_applies_too_little_holds_writes_back_only_if_they_need_it() {
     let group = Group::new(3);
     let config = |at| config(&group, 3, at).with_max_apply_lag_bytes(64 << 10);
     let [first, second, third] = found::<Hanging>(config).await;
@@ -225,7 +242,6 @@ async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_min_in_
         }
     };
     write_128_kib().await;
-    wait_for_status(&first, |it| it.in_sync == 2).await;
     let second_hangs = hang(&second).await;
     let mut writes = std::pin::pin!(write_128_kib());
     tokio::select! {
@@ -238,14 +254,25 @@ async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_min_in_
 }
 
 #[tokio::test]
-async fn writers_that_wait_for_apply_go_on_without_a_mirror_that_hangs_in_it() {
+async fn writers_wait_for_the_apply_of_a_pair_which_accepts_no_third_replica() {
     let group = Group::new(3);
-    let config = |at| config(&group, 3, at).with_sync_level(SyncLevel::Applied);
-    let [first, _second, third] = found::<Hanging>(config).await;
-    let third_hangs = hang(&third).await;
-    assert_eq!(first.write(()).await, Ok(2));
-    drop(third_hangs);
-    wait_for_status(&first, |it| it.in_sync == 3).await;
+    let config = |at| config(&group, 3, at).with_replicas(2).with_sync_level(SyncLevel::Applied);
+    let open = async |at| Node::<Hanging>::open(config(at)).await.unwrap();
+    let [first, second, _witness] = [open(0).await, open(1).await, open(2).await];
+    first.init().await.unwrap();
+    wait_for_status(&first, |it| it.role == NodeRole::Primary && it.in_sync == 2).await;
+
+    let second_hangs = hang(&second).await;
+    let mut write = std::pin::pin!(first.write(()));
+    tokio::select! {
+        _ = &mut write => panic!("the write did not wait for the mirror"),
+        () = wait_until_idle(&first) => {}
+    }
+    drop(second_hangs);
+    assert_eq!(write.await, Ok(2));
+
+    let refusal = first.add_node(&group.peers[2], MemberKind::Replica).await.unwrap_err();
+    assert!(refusal.to_string().contains("at most two replicas"), "{refusal}");
 }
 
 /// Hangs in `clone` instead of `apply`.

@@ -75,6 +75,7 @@ impl Member {
 
         let view = ReplicaView {
             position: (&status).into(),
+            mirrors_in_sync: status.mirrors_in_sync,
             role: status.role,
             epoch: status.epoch,
             is_serving: status.serving_epoch.is_some(),
@@ -86,6 +87,7 @@ impl Member {
                 epoch: need.epoch,
                 reason: need.reason,
                 risk: need.risk,
+                is_store_corrupt: need.is_store_corrupt,
             }),
             disk_full: status.disk_full.map(|reason| Error::new(ErrorKind::System, reason)),
             snapshot_refused: status

@@ -124,8 +124,7 @@ impl<S: ReplicatedState> Node<S> {
     /// The node holds no data, it reaches another primary, or no voter answers.
     ///
     /// # Durability
-    /// Writes need only this node's disk from then on, until enough replicas are in sync again for
-    /// [`NodeConfig::min_in_sync`](super::NodeConfig::min_in_sync).
+    /// Writes need only this node's disk from then on, until another replica has caught up.
     pub async fn force_primary(&self) -> Result<String, Error> {
         match self.shared.local.inbox.request(Request::ForcePrimary).await {
             Response::Forced(unproved) => Ok(unproved),

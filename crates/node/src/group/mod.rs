@@ -109,7 +109,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// ```no_run
 /// # use outrigger_node::{Node, NodeConfig, StateMachine};
-/// # /// # #[derive(Clone, Default, Serialize, Deserialize)]
+/// # use serde::{Deserialize, Serialize};
+/// # #[derive(Clone, Default, Serialize, Deserialize)]
 /// # struct Counter(u64);
 /// # impl StateMachine for Counter {
 /// #     type Command = u64;

@@ -78,9 +78,7 @@ impl Call for NodeRequest {
             | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed
-            | Self::Change(MemberChange::Rejoin { .. } | MemberChange::Release { .. }) => {
-                Service::NodePeers
-            }
+            | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
             Self::Change(_) | Self::TakeOver | Self::ForcePrimary => Service::NodeAdmin,
         }
     }

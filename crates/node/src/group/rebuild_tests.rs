@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::admin::GroupState;
 use super::identity_tests::copy_directory;
-use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync};
+use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync, wait_for_status};
 use super::{Failure, Node, NodeRole, NodeStatus, Restore};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
 use crate::state_machine::{
@@ -41,8 +41,14 @@ async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
         assert!(matches!(failure, Failure::HasOnlyCopy { .. }) && !failure.can_restart_help());
         let reason = failure.to_string();
         assert!(reason.contains("holds commits that the primary"), "{reason}");
-        let state = GroupState::read(&group.peers, None).await.unwrap();
-        assert_eq!(state.nodes[&group.peers[0]].as_ref().unwrap().trouble, Some(reason));
+
+        // The port passes from the replica to the node just after the failure shows.
+        let report = eventually_async("the failed node reports", async || {
+            let state = GroupState::read(&group.peers, None).await.unwrap();
+            state.nodes[&group.peers[0]].clone().ok()
+        })
+        .await;
+        assert_eq!(report.trouble, Some(reason));
         first.shutdown().await.unwrap();
         let store = MachineStore::<Counters>::open(&group.dir.path().join("0/store")).unwrap();
         assert_eq!(store.read(|state| state.0["only here"]).unwrap(), 1);
@@ -134,7 +140,7 @@ impl ReplicatedState for Gated {
 
 #[tokio::test]
 async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed_rebuild() {
-    let group = Group::new(3);
+    let group = Group::new(5);
     let path = |name: &str| group.dir.path().join(name);
     // A restored group has no log before its first state, so its mirrors have to be rebuilt.
     let url = format!("file://{}", path("archive").display());
@@ -151,22 +157,20 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     let open = async |at: usize, name: &str| {
         let config = founding_config(path(name), &group.peers[at], &group.peers);
         let config = config.with_restore(Restore::new(Location::new(&url), Target::Latest));
-        Node::<Gated>::open(
-            config
-                .with_replicas(3)
-                .with_min_in_sync(1)
-                .with_write_timeout(std::time::Duration::from_secs(60)),
-        )
-        .await
-        .unwrap()
+        let config = config.with_replicas(3).with_write_timeout(std::time::Duration::from_secs(60));
+        Node::<Gated>::open(config).await.unwrap()
     };
-    let (first, second, third) = tokio::join!(open(0, "first"), open(1, "second"), open(2, "held"));
+    let (first, _second, third) =
+        tokio::join!(open(0, "first"), open(1, "second"), open(2, "held"));
+    let witnesses = [open(3, "fourth").await, open(4, "fifth").await];
     AT_GATE.notified().await;
-    let is_ready = |it: &NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 2;
-    second.status().wait_for(is_ready).await.unwrap();
+    wait_for_status(&first, |it| it.role == NodeRole::Primary && it.in_sync == 2).await;
 
-    // The new primary needs the third vote, to go on without the old one.
-    first.shutdown().await.unwrap();
+    // Without the witnesses, a new primary needs the vote of the node that is being rebuilt.
+    for witness in witnesses {
+        witness.shutdown().await.unwrap();
+    }
+    first.switch_over(&group.peers[1]).await.unwrap();
     assert_eq!(third.write_once(7, 1, Command::Add(1, 1)).await, Ok(6));
     let state = GroupState::read(&group.peers[2..], None).await.unwrap();
     assert_eq!(state.primary(), Some(&*group.peers[1]));
@@ -174,9 +178,8 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     assert!(waiting.is_some_and(|reason| reason.contains("fetches the state")));
 
     drop(gate);
-    let is_ready = |it: &NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 2;
+    let is_ready = |it: &NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 3;
     third.status().wait_for(is_ready).await.unwrap();
-    second.shutdown().await.unwrap();
-    let balance = third.read(ReadLevel::Local, |accounts| accounts.balance(1)).await;
+    let balance = third.read(ReadLevel::Linearizable, |accounts| accounts.balance(1)).await;
     assert_eq!(balance.unwrap(), 6);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_net::{ReplicaInfo, ReplicaKind, Tls};
+use outrigger_net::{ReplicaInfo, ReplicaKind, ShardConfig, Tls};
 use outrigger_replica::{Fitness, ReadLevel, StreamState};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -41,8 +41,8 @@ pub struct NodeReport {
     pub read_replicas: Vec<String>,
     /// The number of replicas on which the group promises to keep every write.
     pub min_in_sync: usize,
-    /// Whether writes need only one replica, because the primary was forced.
-    pub is_forced: bool,
+    /// Whether commits leave out replicas that should count, as after a primary was forced.
+    pub is_short_of_copies: bool,
     /// Whether it is the primary, even if it cannot commit yet.
     pub is_primary: bool,
     /// Why it has failed or cannot write or archive, or that its state is stale or has diverged.
@@ -56,9 +56,9 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    /// Returns the report after trying what a write needs. A linearizable read shows that every
-    /// in-sync replica follows this primary and that it applies commands, and the probe shows that
-    /// the disk takes them.
+    /// Returns the report after trying what a write needs. A linearizable read shows that enough
+    /// members follow this primary and that it applies commands, and the probe shows that the
+    /// disk takes them.
     pub(super) async fn checked(local: &LocalNode) -> Self {
         let mut trouble = None;
         if let Some(member) = local.member() {
@@ -121,8 +121,8 @@ impl NodeReport {
             replicas: replicas.collect(),
             voters: voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect(),
             read_replicas: read_replicas.filter_map(|it| it.addresses.first().cloned()).collect(),
-            min_in_sync: config.as_ref().map_or(0, |config| config.promised_copies()),
-            is_forced: config.as_ref().is_some_and(|config| config.min_in_sync.is_waived),
+            min_in_sync: config.as_ref().map_or(0, |config| config.required_copies()),
+            is_short_of_copies: config.as_deref().is_some_and(is_short_of_copies),
             is_primary: local.member().is_some_and(|member| member.is_primary()),
             trouble: trouble(&node).or_else(|| super::archive::trouble(local)),
             waiting: node.waiting.map(|waiting| waiting.reason),
@@ -130,6 +130,12 @@ impl NodeReport {
             version: Release::own().version,
         }
     }
+}
+
+/// Returns whether the recorded set is smaller than the number of full replicas.
+fn is_short_of_copies(config: &ShardConfig) -> bool {
+    let full = config.replicas.iter().filter(|replica| replica.kind == ReplicaKind::Full);
+    config.in_sync_set().count() < full.count()
 }
 
 /// Returns the worst condition of a node.

@@ -159,6 +159,42 @@ async fn a_group_is_founded_from_an_existing_database_which_stays_as_it_is() {
     assert!(file() == before);
 }
 
+/// A state that cannot be read from a snapshot of [`Counters`], so its node stays empty.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Unrelated(u64);
+
+impl StateMachine for Unrelated {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn founders_that_lack_the_first_state_do_not_elect_each_other() {
+    let group = Group::new(3);
+    let path = group.dir.path().join("counters.cbor");
+    let file = std::fs::File::create(&path).unwrap();
+    ciborium::into_writer(&Counters([add("a")].into()), file).unwrap();
+
+    let config = |at| config(&group, at).with_import(&path);
+    let second = Node::<Unrelated>::open(config(1)).await.unwrap();
+    let third = Node::<Unrelated>::open(config(2)).await.unwrap();
+
+    let first = Node::<Counters>::open(config(0)).await.unwrap();
+    let is_primary = async || first.shared.local.member().is_some_and(|it| it.is_primary());
+    outrigger_testkit::eventually_async("the first node begins its epoch", is_primary).await;
+    first.shutdown().await.unwrap();
+
+    // A fetch that the shutdown has interrupted takes 10 s to give up.
+    tokio::select! {
+        () = wait_for_status(&second, |it| it.role == NodeRole::Primary) => panic!("it is empty"),
+        () = wait_for_status(&third, |it| it.role == NodeRole::Primary) => panic!("it is empty"),
+        () = tokio::time::sleep(Duration::from_secs(15)) => {}
+    }
+}
+
 #[tokio::test]
 async fn an_import_that_is_missing_founds_no_group_and_is_not_read_after_the_founding() {
     let group = Group::new(1);
@@ -205,8 +241,6 @@ fn corrupt_snapshot(data_dir: &Path) -> (PathBuf, Vec<u8>) {
 #[tokio::test]
 async fn a_corrupt_snapshot_is_fetched_again_once_a_primary_serves_and_is_never_deleted() {
     let group = Group::new(3);
-    // The floor would keep the corrupt replica in sync, and no such replica is rebuilt.
-    let config = |group, at| config(group, at).with_min_in_sync(3);
     let nodes = open_all::<Counters>(|at| (config(&group, at), ())).await;
     assert_eq!(nodes[0].write_once(1, 1, add("a")).await, Ok(1));
     assert_eq!(nodes[0].read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));

@@ -31,7 +31,8 @@ pub enum WaitingFor {
     Readmission,
     /// The node fetches the state from a primary or an archive, or waits for a primary that has it.
     State,
-    /// The node's disk has lost commits, so it waits for a replica that has them.
+    /// The node may lack commits that it once held, so it counts in no election until it has caught
+    /// up with a replica that has them.
     Commits,
     /// The node's files cannot be opened at present.
     Files,
@@ -60,8 +61,8 @@ pub enum Divergence {
         at: Lsn,
     },
     /// It differs from the state of a majority. The node fetches theirs, and neither answers reads
-    /// nor becomes primary meanwhile. It only reports this if no other replica is in sync, or if it
-    /// has just fetched their state and differs again.
+    /// nor becomes primary meanwhile. It only reports this if the others could elect no primary,
+    /// or if it has just fetched their state and differs again.
     FromMajority {
         /// Where the states were compared.
         at: Lsn,

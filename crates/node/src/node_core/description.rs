@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::Role;
 use outrigger_net::rpc::RpcTarget;
+use outrigger_net::{MinInSync, Role};
 use outrigger_replica::voters::{RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,10 @@ use super::requests::Pending;
 
 /// The only shard of a group.
 pub(crate) const SHARD: ShardId = ShardId(0);
+
+/// A larger set commits without its slowest members, so no write can wait until all have applied it.
+pub(super) const APPLIED_NEEDS_PAIR: &str = "the `sync_level` applied allows at most two replicas; \
+                                             use durable, and read linearizably on the mirrors";
 
 /// What a node says of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -46,6 +50,12 @@ pub struct Description {
     pub(super) is_troubled: bool,
     #[serde(default)]
     pub(super) state_hash: Option<StateHash>,
+    /// Whether its replica is open, and holds all that it has acknowledged.
+    #[serde(default)]
+    pub(super) is_intact: bool,
+    /// Whether its `sync_level` is applied.
+    #[serde(default)]
+    pub(super) waits_for_apply: bool,
 }
 
 /// The hash of a replica's state at the latest comparison.
@@ -77,6 +87,14 @@ pub(super) struct VoteState {
     pub(super) has_started: bool,
     /// The value that the vote has accepted last.
     pub(super) accepted: RegisterValue,
+}
+
+impl FoundingTerms {
+    /// Returns what the administrator wants a pair to do when its mirror fails.
+    #[must_use]
+    pub fn pair_setting(&self) -> Option<MinInSync> {
+        self.min_in_sync.map(|count| if count == 1 { MinInSync::One } else { MinInSync::Two })
+    }
 }
 
 impl Description {
@@ -145,6 +163,8 @@ impl NodeCore {
                 || self.status.diverged.is_some()
                 || self.status.disk_full.is_some(),
             state_hash: replica.and_then(|replica| replica.state_hash),
+            is_intact: replica.is_some_and(|replica| !replica.position.is_lost),
+            waits_for_apply: options.waits_for_apply,
         }
     }
 

@@ -79,9 +79,8 @@ impl NodeCore {
         let own = judgement.own;
         judgement.verdict = config.as_ref().map_or(Verdict::Open, |it| judge(it, own, &nodes));
 
-        // The only replica in sync has to go on, or else no primary could supply its replacement.
         let me = self.options.instance;
-        let has_successor = config.is_some_and(|it| it.in_sync_set().any(|other| other != me));
+        let has_successor = config.is_some_and(|config| can_elect_without(&config, me, &nodes));
         match judgement.verdict {
             Verdict::Outvoted if self.was_outvoted => {}
             Verdict::Outvoted if has_successor => {
@@ -114,6 +113,16 @@ impl NodeCore {
             _ => differs_at.map(|at| Divergence::FromPrimary { at }),
         }
     }
+}
+
+/// Returns whether the other members can elect a primary. If they cannot, a replica has to go on
+/// with its wrong state, because nobody could supply another one.
+fn can_elect_without(config: &ShardConfig, me: InstanceId, nodes: &Survey) -> bool {
+    let is_intact = |member: &InstanceId| {
+        nodes.values().any(|node| node.instance == member.0 && node.is_intact)
+    };
+    let others = config.in_sync_set().filter(|member| *member != me);
+    others.filter(is_intact).count() >= config.election_quorum()
 }
 
 /// Compares a hash with those of the replicas that are no learners.

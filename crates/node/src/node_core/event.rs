@@ -126,6 +126,8 @@ pub enum FileJob {
     FetchState {
         from: Vec<String>,
         risk: RebuildRisk,
+        /// Otherwise the new replica counts in no election until it has caught up.
+        is_only_behind: bool,
     },
     /// Forget that the state differed from the primary's at this LSN.
     UpholdState {
@@ -173,11 +175,8 @@ pub enum Request {
 pub enum MemberChange {
     /// Add the new node at this address.
     Add { address: String, kind: MemberKind },
-    /// Accept the node at this address, which is a member that lost its files, has moved, or has
-    /// caught up and needs its vote.
+    /// Accept the node at this address, which is a member that lost its files or has moved.
     Rejoin { address: String },
-    /// Take this replica out of the in-sync set, because its state is corrupt.
-    Release { instance: u128 },
     /// Remove the node at this address.
     Remove { address: String },
 }
@@ -213,6 +212,8 @@ pub struct ReplicaView {
     pub applied: Lsn,
     /// How long ago it heard its primary; `None` if no primary streams to it.
     pub primary_heard_ago: Option<Duration>,
+    /// How many members have caught up with it, if it is the primary.
+    pub mirrors_in_sync: usize,
     pub rebuild_need: Option<RebuildNeed>,
     pub disk_full: Option<Error>,
     pub snapshot_refused: Option<Error>,
@@ -235,4 +236,5 @@ pub struct RebuildNeed {
     pub epoch: Epoch,
     pub reason: String,
     pub risk: RebuildRisk,
+    pub is_store_corrupt: bool,
 }

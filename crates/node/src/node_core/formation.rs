@@ -127,7 +127,7 @@ pub(super) fn is_recorded(
     let replica = value.config.replica(instance);
     let has_its_vote = match value.voters.addresses(voter) {
         Some(addresses) => addresses.contains(address),
-        // A learner that has caught up needs a vote, and has to ask for it.
+        // The primary records the vote of a learner when it has caught up.
         None => replica.is_some_and(|replica| replica.kind.is_learner()),
     };
 

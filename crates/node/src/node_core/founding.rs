@@ -14,11 +14,15 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::{ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::seeded_log_start;
 use outrigger_replica::voters::{RegisterValue, VoterId};
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Lsn};
 
-use super::description::{Description, Survey};
+use super::description::{APPLIED_NEEDS_PAIR, Description, Survey};
+
+/// A mark that every log with an imported or restored state reaches, and that an empty one lacks.
+const FIRST_STATE: DurableMark = DurableMark { epoch: 0, lsn: seeded_log_start(Lsn::ZERO) };
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum EntryStep {
@@ -67,6 +71,9 @@ pub(super) fn entry_step(me: &Description, others: &Survey) -> EntryStep {
     }
     if let Some(reason) = others.iter().find_map(|(address, other)| obstacle(me, address, other)) {
         return EntryStep::Blocked(reason);
+    }
+    if me.terms.replicas > 2 && others.values().chain([me]).any(|node| node.waits_for_apply) {
+        return EntryStep::Blocked(APPLIED_NEEDS_PAIR.to_owned());
     }
     found(me, others)
 }
@@ -151,21 +158,28 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
     let replica = |node: &&Description| ReplicaInfo {
         instance: InstanceId(node.instance),
         addresses: vec![node.address.clone()],
-        in_sync: InstanceId(node.instance) == primary,
+        in_sync: true,
         durable: DurableMark::NONE,
         excluded: false,
         kind: ReplicaKind::Full,
     };
-    let count = nodes.first().and_then(|node| node.terms.min_in_sync);
-    let majority =
-        if replicas < nodes.len() { Copies::MajorityUnlessPair } else { Copies::Majority };
+
+    // A witness exists so that a pair can go on without its mirror.
+    let has_witness = replicas < nodes.len();
+    let default = if has_witness { MinInSync::One } else { MinInSync::Two };
+    let setting = nodes.first().and_then(|node| node.terms.pair_setting());
+
+    // Only the first node has the first state. The others are a majority, and must not begin an
+    // epoch without it.
+    let has_first_state = nodes.first().is_some_and(|node| node.terms.restore.is_some());
     let config = ShardConfig {
         version: ConfigVersion(1),
         epoch: Epoch::NONE,
         primary,
         replicas: nodes.iter().take(replicas).map(replica).collect(),
-        min_in_sync: MinInSync::new(count.map_or(majority, Copies::Count)),
+        min_in_sync: setting.unwrap_or(default),
         accepted_loss: None,
+        commit: if has_first_state { FIRST_STATE } else { DurableMark::NONE },
     };
     let voter =
         |node: &&Description| (first_voter(InstanceId(node.instance)), vec![node.address.clone()]);
@@ -241,6 +255,21 @@ pub(crate) mod tests {
             let step = entry_step(&asked(empty("a", 1)), &survey([empty("b", 1), other]));
             assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
         }
+    }
+
+    #[test]
+    fn a_node_that_waits_for_apply_prevents_the_founding_of_more_than_a_pair() {
+        let step = |replicas| {
+            let mut nodes = ["a", "b", "c"].map(|address| empty(address, 1));
+            for node in &mut nodes {
+                node.terms.replicas = replicas;
+            }
+            let [a, b, c] = nodes;
+            entry_step(&asked(a), &survey([Description { waits_for_apply: true, ..b }, c]))
+        };
+
+        assert_eq!(step(2), EntryStep::Found { first: first(1) });
+        assert_eq!(step(3), EntryStep::Blocked(APPLIED_NEEDS_PAIR.to_owned()));
     }
 
     #[test]

@@ -142,7 +142,7 @@ impl NodeCore {
         }
     }
 
-    /// Asks the primary to record this node, which replaces a member, has moved, or needs its vote.
+    /// Asks the primary to record this node, which replaces a member or has moved.
     fn rejoin(&mut self, others: &Survey, round: Round) {
         let request =
             Request::Change(MemberChange::Rejoin { address: self.options.address.clone() });

@@ -3,15 +3,15 @@
 //! `outrigger_replica::voters` decides each step from the recorded value. The primary looks at the
 //! node concerned before each one, and repeats the decision until nothing is left to change.
 
+use outrigger_net::{ReplicaKind, ShardConfig};
 use outrigger_replica::Initiator;
 use outrigger_replica::voters::{
-    self, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member,
-    release_member, remove_member,
+    self, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member, remove_member,
 };
 use outrigger_wal::{InstanceId, Micros};
 
 use super::NodeCore;
-use super::description::Description;
+use super::description::{APPLIED_NEEDS_PAIR, Description};
 use super::event::{MemberChange, RequestId, Response};
 use super::failure::Failure;
 use super::formation::is_rolled_back_founder;
@@ -73,9 +73,6 @@ impl NodeCore {
             MemberChange::Rejoin { address } => {
                 self.admission_step(id, &value, address, None, answers)
             }
-            MemberChange::Release { instance } => {
-                Some(release_member(&value.config, InstanceId(instance)))
-            }
             MemberChange::Remove { address } => self.removal_step(id, &value, &address, answers),
         };
         if let Some(step) = step {
@@ -97,13 +94,14 @@ impl NodeCore {
             return None;
         };
         let found = answers.into_description();
+        let setting = self.options.terms.pair_setting();
 
         if let Some(node) = self.change_mut(id)?.moved.take() {
             if found.is_some_and(|other| InstanceId(other.instance) == node.instance) {
                 let reason = "a node with the same files runs at another address";
                 return Some(MemberStep::Refuse(reason));
             }
-            return Some(admit_member(value, &node, added));
+            return Some(admit_member(value, &node, added, setting));
         }
 
         let Some(node) = found else {
@@ -111,6 +109,12 @@ impl NodeCore {
         };
         if node.group.is_some() && node.group() != self.group() {
             return Some(MemberStep::Refuse("the node belongs to another group"));
+        }
+        if added == Some(MemberKind::Replica)
+            && (node.waits_for_apply || self.options.waits_for_apply)
+            && is_third_replica(&value.config, &node)
+        {
+            return Some(MemberStep::Refuse(APPLIED_NEEDS_PAIR));
         }
         if node.accepted().is_some_and(|other| is_rolled_back_founder(value, &other)) {
             let reason = "the primary was rolled back, and has stopped serving";
@@ -133,7 +137,7 @@ impl NodeCore {
                 self.describe_all(Task::Request(id), [old.clone()]);
                 None
             }
-            _ => Some(admit_member(value, &node, added)),
+            _ => Some(admit_member(value, &node, added, setting)),
         }
     }
 
@@ -146,6 +150,7 @@ impl NodeCore {
         answers: Option<Answers>,
     ) -> Option<MemberStep> {
         let own = self.vote.as_ref().map(|vote| vote.id());
+        let setting = self.options.terms.pair_setting();
         let change = self.change_mut(id)?;
         if let Some(answers) = answers {
             let others = answers.into_survey();
@@ -154,7 +159,9 @@ impl NodeCore {
         }
 
         if let Some(answering) = &change.answering {
-            return Some(remove_member(value, address, |voter| answering.contains(&voter)));
+            return Some(remove_member(value, address, setting, |voter| {
+                answering.contains(&voter)
+            }));
         }
         if value.members().contains(address) {
             self.survey(Task::Request(id));
@@ -205,4 +212,12 @@ impl NodeCore {
             _ => None,
         }
     }
+}
+
+/// Returns whether two replicas besides this node are members, or are going to be.
+fn is_third_replica(config: &ShardConfig, node: &Description) -> bool {
+    let others = config.replicas.iter().filter(|replica| {
+        replica.instance.0 != node.instance && !replica.addresses.contains(&node.address)
+    });
+    others.filter(|replica| replica.kind != ReplicaKind::ReadReplica).count() >= 2
 }

@@ -72,6 +72,8 @@ pub struct NodeOptions {
     /// The group of the replica that the directory holds, if it holds one.
     pub replica_group: Option<ClusterId>,
     pub terms: FoundingTerms,
+    /// Whether a write is answered only when the mirror has applied it.
+    pub waits_for_apply: bool,
     /// Whether the node asks for a founding without a caller.
     pub init: bool,
     pub takeover: Duration,

@@ -14,7 +14,7 @@ use outrigger_replica::FailureCause;
 use outrigger_wal::Lsn;
 
 use super::conditions::{Divergence, Waiting, WaitingFor};
-use super::event::{Action, FileJob, MemberChange, Request};
+use super::event::{Action, FileJob, RebuildNeed};
 use super::failure::Failure;
 use super::tasks::{Answers, Task};
 use super::{Attempt, NodeCore, Phase};
@@ -34,8 +34,8 @@ pub(super) struct Rebuild {
 
 #[derive(Debug)]
 pub(super) enum Cause {
-    /// The replica is intact, but cannot follow its primary. It opens again if the fetch fails.
-    Behind(RebuildRisk),
+    /// The replica works, but cannot follow its primary. It opens again if the fetch fails.
+    Behind(RebuildNeed),
     /// The files cannot be used.
     Damaged(Error),
     /// The state differs from a majority's at this LSN.
@@ -88,8 +88,7 @@ impl NodeCore {
         let (Some(need), Some(config)) = (&replica.rebuild_need, &replica.config) else { return };
         let Some(primary) = config.replica(config.primary) else { return };
 
-        // While the replica is in sync, it may be the only one that can take over.
-        let is_due = need.epoch == config.epoch && !config.is_in_sync(self.options.instance);
+        let is_due = need.epoch == config.epoch && config.may_rebuild(self.options.instance);
         if !is_due || self.now < self.next_rebuild {
             return;
         }
@@ -99,7 +98,7 @@ impl NodeCore {
             let reason = need.reason.clone();
             self.fail(Failure::HasOnlyCopy { primary: source.join(", "), reason });
         } else {
-            self.begin_rebuild(Cause::Behind(need.risk), Some(source));
+            self.begin_rebuild(Cause::Behind(need.clone()), Some(source));
         }
     }
 
@@ -125,22 +124,16 @@ impl NodeCore {
         }
     }
 
-    /// Looks for a primary, and asks it to release this replica.
+    /// Looks for a primary, and fetches its state.
     pub(super) fn continue_rebuild(&mut self, answers: Option<Answers>) {
         let Phase::Rebuilding(rebuild) = &self.phase else { return };
         let Some(answers) = answers else { return self.survey(Task::Phase) };
-        if rebuild.source.is_some() {
-            return self.fetch();
-        }
 
         let has_corrupt_log = matches!(&rebuild.cause, Cause::Damaged(error) if error.kind() == ErrorKind::CorruptLog);
         match self.primary_in(&answers.into_survey()) {
             Some(primary) => {
-                self.set_source(Some(primary.addresses.clone()));
-                // A primary supplies no replica that is in sync, and `min_in_sync` may keep it there.
-                let release = MemberChange::Release { instance: self.options.instance.0 };
-                let limit = self.options.write_timeout;
-                self.ask(Task::Phase, [primary], &Request::Change(release), limit);
+                self.set_source(Some(primary.addresses));
+                self.fetch();
             }
             // Only this node may be able to become the primary. Opening it then repairs its log
             // from the replicas that have started since the last attempt.
@@ -185,12 +178,15 @@ impl NodeCore {
             return;
         };
         let risk = match cause {
-            Cause::Behind(risk) => *risk,
+            Cause::Behind(need) => need.risk,
             // The log was not compared with the primary's, and the files are evidence.
             Cause::Damaged(_) | Cause::Outvoted(_) => RebuildRisk::Unproven,
         };
+        let is_only_behind = risk == RebuildRisk::None
+            && matches!(cause, Cause::Behind(need) if !need.is_store_corrupt);
 
-        self.actions.push(Action::Files(FileJob::FetchState { from: source.clone(), risk }));
+        let from = source.clone();
+        self.actions.push(Action::Files(FileJob::FetchState { from, risk, is_only_behind }));
         self.show_rebuild();
     }
 

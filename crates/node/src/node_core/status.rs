@@ -40,13 +40,14 @@ pub struct NodeStatus {
     pub primary_client_address: Option<String>,
     /// The number of the primary's epoch. It grows with each change of primary.
     pub epoch: u64,
-    /// The number of replicas in sync, the primary included.
+    /// The number of replicas that have caught up, the primary included. Only the primary knows the
+    /// progress of all. Any other node knows its own, and assumes that the other members keep up.
     pub in_sync: usize,
     /// How far the time of the latest command is ahead of this node's clock, if by more than 2 s.
     /// Either the clock of a primary has jumped ahead, or this one is behind.
     pub time_ahead: Option<Duration>,
-    /// The number of replicas on which a write has to be durable
-    /// ([`NodeConfig::min_in_sync`](crate::NodeConfig::min_in_sync)).
+    /// The number of replicas on which a write has to be durable: a majority, or for a pair
+    /// [`NodeConfig::min_in_sync`](crate::NodeConfig::min_in_sync).
     pub min_in_sync: usize,
     /// Why the log cannot grow. Writes wait until the disk has space again.
     pub disk_full: Option<Error>,
@@ -140,7 +141,7 @@ impl NodeCore {
                 .clone()
                 .filter(|_| is_same_primary),
             epoch: config.map_or(0, |config| config.epoch.number),
-            in_sync: config.map_or(0, |config| config.in_sync_set().count()),
+            in_sync: config.map_or(0, |config| self.count_in_sync(config)),
             // The lead shrinks all the time, and each change of the status wakes its watchers.
             time_ahead: time_ahead.map(|lead| Duration::from_secs(lead.as_secs())),
             min_in_sync: config.map_or(0, ShardConfig::required_copies),
@@ -237,10 +238,40 @@ impl NodeCore {
         }
     }
 
-    fn shown_waiting(&self) -> Option<Waiting> {
-        match self.session.as_ref().and_then(|session| session.rollback.clone()) {
-            Some(reason) => Some(Waiting { on: WaitingFor::Commits, reason }),
-            None => self.waiting.clone(),
+    fn count_in_sync(&self, config: &ShardConfig) -> usize {
+        let replica = self.replica();
+        if let Some(primary) = replica.filter(|replica| replica.role == Role::Primary) {
+            return primary.mirrors_in_sync + 1;
         }
+
+        let is_stale = self.session.as_ref().is_some_and(|it| it.health.staleness().is_some());
+        let follows = replica.is_some_and(|replica| {
+            replica.primary_heard_ago.is_some()
+                && replica.position.epoch == config.epoch.number
+                && !replica.position.is_lost
+                && replica.rebuild_need.is_none()
+        });
+        let is_caught_up = follows && !is_stale;
+        config.in_sync_set().filter(|it| *it != self.options.instance || is_caught_up).count()
+    }
+
+    fn shown_waiting(&self) -> Option<Waiting> {
+        if let Some(reason) = self.session.as_ref().and_then(|session| session.rollback.clone()) {
+            return Some(Waiting { on: WaitingFor::Commits, reason });
+        }
+
+        let is_lost_member = self.replica().is_some_and(|replica| {
+            let config = replica.config.as_ref();
+            replica.position.is_lost
+                && config.is_some_and(|it| it.is_in_sync(self.options.instance))
+        });
+        let lost = is_lost_member.then(|| Waiting {
+            on: WaitingFor::Commits,
+            reason:
+                "this node may lack commits that it once held, and counts in no election until \
+                     it has caught up"
+                    .to_owned(),
+        });
+        self.waiting.clone().or(lost)
     }
 }

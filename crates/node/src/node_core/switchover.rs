@@ -160,16 +160,18 @@ impl NodeCore {
         self.departure = Some(Departure::Announcing(until));
     }
 
-    /// Returns the mirrors that may take over, the best one first: those that answer, are in no
-    /// trouble, and have applied most.
+    /// Returns the mirrors that may take over, the best one first: those that answer, have
+    /// lost no log, are in no trouble, and have applied most.
     fn successors(&self, nodes: &Survey) -> VecDeque<RpcTarget> {
         let most = nodes.values().map(|node| node.applied).max().unwrap_or_default();
-        let rank = |mirror: &ReplicaInfo| match nodes
-            .values()
-            .find(|node| node.instance == mirror.instance.0)
-        {
-            Some(node) => (false, node.is_troubled, most.since(node.applied) / LAG_STEP_BYTES),
-            None => (true, true, u64::MAX),
+        let rank = |mirror: &ReplicaInfo| {
+            let node = nodes.values().find(|node| node.instance == mirror.instance.0);
+            (
+                node.is_none(),
+                node.is_none_or(|node| !node.is_intact),
+                node.is_none_or(|node| node.is_troubled),
+                node.map_or(u64::MAX, |node| most.since(node.applied) / LAG_STEP_BYTES),
+            )
         };
         let mut mirrors = self.mirrors();
         mirrors.sort_by_key(rank);
@@ -178,7 +180,7 @@ impl NodeCore {
         mirrors.into_iter().map(|it| target(it.addresses, group, it.instance)).collect()
     }
 
-    /// Returns the other replicas that are in sync.
+    /// Returns the other members.
     fn mirrors(&self) -> Vec<ReplicaInfo> {
         let config = self.replica().and_then(|replica| replica.config.as_ref());
         let replicas = config.into_iter().flat_map(|config| &config.replicas);

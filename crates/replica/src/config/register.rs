@@ -6,10 +6,10 @@
 //!
 //! # Guarantees
 //! - A version names one value for good.
-//! - The register records only changes that the safety rules allow. The primary changes the in-sync
+//! - The register records only changes that the safety rules allow. The primary changes the recorded
 //!   set within its epoch (S2, S4) and takes a new epoch (S5). The coordinator promotes (S3). An
 //!   operator changes replicas, addresses and exclusions, and accepts data loss (S10).
-//! - No intact replica leaves an in-sync set that would fall below `min_in_sync` (S2).
+//! - A failure shrinks only a pair, and only if `min_in_sync` allows it (S2).
 //! - A recorded configuration contains the durable floor of every replica (S6).
 //!
 //! Production enforces every rule. [`Rules`] exists so that the simulator can leave one out, and
@@ -113,13 +113,15 @@ pub enum Conflict {
     InSyncSetChangedWithEpoch,
     #[error("the in-sync set cannot be empty")]
     EmptyInSyncSet,
-    /// The in-sync set would fall below its minimum size (S2).
-    #[error("only {copies} replicas would be in sync, but `min_in_sync` is {required}")]
-    BelowMinInSync { copies: usize, required: usize },
-    #[error("only an operator may change `min_in_sync`, and only a forced promotion waives it")]
+    /// A member would leave a set that does not shrink by itself (S2).
+    #[error("instance {instance} stays a member until an operator removes or replaces it")]
+    MemberStays { instance: InstanceId },
+    /// The replica is a read replica, is replaced, or would join beside the one that it replaces.
+    #[error("instance {instance} may not join the recorded set")]
+    MayNotJoin { instance: InstanceId },
+    #[error("only an operator may change `min_in_sync`")]
     MinInSyncChanged,
-    /// The kind of a replica decides how it counts towards `min_in_sync`, so it changes only in
-    /// certain ways.
+    /// The kind of a replica decides whether it is a member, so it changes only in certain ways.
     #[error("this change may not turn instance {instance} from {from:?} into {to:?}")]
     KindChanged { instance: InstanceId, from: ReplicaKind, to: ReplicaKind },
     #[error("the primary must be in the in-sync set")]
@@ -240,15 +242,14 @@ impl Register {
     /// Returns whether `new` is the recorded value. A proposal that is sent again after it won is
     /// recognized by this.
     ///
-    /// The durable floors and the waiver of `min_in_sync` are not compared, because the register
-    /// sets them itself.
+    /// The durable floors are not compared, because the register sets them itself.
     #[must_use]
     pub fn is_recorded(&self, new: &ShardConfig) -> bool {
         self.config.as_ref().is_some_and(|current| {
             current.version == new.version
                 && current.epoch == new.epoch
                 && current.primary == new.primary
-                && current.min_in_sync.copies == new.min_in_sync.copies
+                && current.min_in_sync == new.min_in_sync
                 && current.accepted_loss == new.accepted_loss
                 && current.replicas.len() == new.replicas.len()
                 && current.replicas.iter().zip(&new.replicas).all(|(current, new)| {
@@ -292,15 +293,11 @@ impl Register {
             validate_new_epoch(current, new, initiator, rules)?;
         }
 
-        if new.accepted_loss == current.accepted_loss && rules.enforces(Rule::S2MinInSync) {
-            validate_min_in_sync(current, new, initiator)?;
+        if new.accepted_loss == current.accepted_loss {
+            validate_members(current, new, initiator, rules)?;
         }
 
-        let mut new = self.with_exclusions(current, new);
-        // S10: the waiver for a forced primary ends when the in-sync set has grown back.
-        if new.copies() >= new.promised_copies() {
-            new.min_in_sync.is_waived = false;
-        }
+        let new = self.with_exclusions(current, new);
         if rules.enforces(Rule::S3Member) && !new.is_in_sync(new.primary) {
             return Err(Conflict::PrimaryNotInSync);
         }
@@ -349,7 +346,8 @@ impl Register {
     pub fn promotion(&self, to: InstanceId, nonce: u128) -> Result<ShardConfig, Conflict> {
         let current = self.config.as_ref().ok_or(Conflict::NotCreated)?;
         let epoch = Epoch { number: current.epoch.number.saturating_add(1), nonce };
-        let new = current.with_kind(to, ReplicaKind::Full);
+        let kind = current.kind(to).map_or(ReplicaKind::Full, ReplicaKind::as_member);
+        let new = current.with_kind(to, kind);
         Ok(ShardConfig { version: current.version.next(), epoch, primary: to, ..new })
     }
 
@@ -395,8 +393,6 @@ impl Register {
             replica.in_sync = replica.instance == to;
             replica.excluded = replica.instance != to;
         }
-
-        let_primary_commit_alone(&mut new);
         Ok(new)
     }
 
@@ -455,11 +451,7 @@ impl Register {
         }
 
         for replica in &mut new.replicas {
-            let leaves = !replica.in_sync && current.is_in_sync(replica.instance);
-            // An operator marks a replica as incomplete in order to recover it, so that one may
-            // rejoin without being readmitted.
-            let is_recovering = current.kind(replica.instance) == Some(ReplicaKind::Incomplete);
-            if leaves && !is_recovering {
+            if !replica.in_sync && current.is_in_sync(replica.instance) {
                 replica.excluded = true;
             }
         }
@@ -552,40 +544,41 @@ fn validate_replicas(
     Ok(())
 }
 
-/// S2: only an operator changes `min_in_sync`, and no intact replica leaves an in-sync set that
-/// would fall below it.
-fn validate_min_in_sync(
+/// S2: only an operator decides who belongs in the recorded set, by `min_in_sync` and the kinds of
+/// the replicas. The primary changes the set as these say.
+fn validate_members(
     current: &ShardConfig,
     new: &ShardConfig,
     initiator: Initiator,
+    rules: Rules,
 ) -> Result<(), Conflict> {
-    let by_operator = initiator == Initiator::Operator;
-    let changes_minimum = new.min_in_sync != current.min_in_sync;
-    let changes_waiver = new.min_in_sync.is_waived != current.min_in_sync.is_waived;
-    if changes_waiver || (changes_minimum && !by_operator) {
+    if new.min_in_sync != current.min_in_sync && initiator != Initiator::Operator {
         return Err(Conflict::MinInSyncChanged);
     }
 
-    let mut lost_copies = 0;
     for before in &current.replicas {
-        let Some(after) = new.replica(before.instance) else { continue };
+        let instance = before.instance;
+        let Some(after) = new.replica(instance) else { continue };
         validate_kind(before, after, new.primary, initiator)?;
-        if before.in_sync && becomes_incomplete(before, after) {
-            lost_copies += 1;
-        }
-    }
 
-    // A replica that is marked as incomplete has lost its data already. The change only records
-    // that fact, so the set may fall short by one more copy for each such replica.
-    if new.missing_copies() > current.missing_copies() + lost_copies {
-        let copies = new.copies();
-        let required = new.required_copies();
-        return Err(Conflict::BelowMinInSync { copies, required });
+        let joins = after.in_sync && !before.in_sync;
+        let keeps_displaced = current.displaced_by(instance).is_some_and(|old| new.is_in_sync(old));
+        if joins && (!current.may_join(instance) || keeps_displaced) {
+            return Err(Conflict::MayNotJoin { instance });
+        }
+
+        let leaves = before.in_sync && !after.in_sync;
+        let may_leave = before.kind == ReplicaKind::ReadReplica
+            || current.shrinks_on_failure()
+            || new.in_sync_set().any(|member| current.displaced_by(member) == Some(instance));
+        if leaves && !may_leave && rules.enforces(Rule::S2MinInSync) {
+            return Err(Conflict::MemberStays { instance });
+        }
     }
     Ok(())
 }
 
-/// S2: checks the kind of a replica, by which a change could otherwise get around `min_in_sync`.
+/// S2: checks the kind of a replica, by which a primary could otherwise remove any member.
 fn validate_kind(
     before: &ReplicaInfo,
     after: &ReplicaInfo,
@@ -593,18 +586,12 @@ fn validate_kind(
     initiator: Initiator,
 ) -> Result<(), Conflict> {
     let joins = after.in_sync && !before.in_sync;
-    let is_allowed = if after.instance == primary {
-        // The primary always counts as a copy.
-        after.kind == ReplicaKind::Full
-    } else if joins {
-        // Joining makes a replica a full one. A read replica never joins.
-        after.kind == ReplicaKind::Full && before.kind != ReplicaKind::ReadReplica
+    let is_allowed = if initiator == Initiator::Operator {
+        after.instance != primary || !after.kind.is_learner()
+    } else if joins || after.instance == primary {
+        after.kind == before.kind.as_member()
     } else {
-        // Anybody may record a loss of data. Any other change could lower the minimum, so it is for
-        // an operator.
         after.kind == before.kind
-            || becomes_incomplete(before, after)
-            || initiator == Initiator::Operator
     };
 
     if !is_allowed {
@@ -615,24 +602,6 @@ fn validate_kind(
         });
     }
     Ok(())
-}
-
-fn becomes_incomplete(before: &ReplicaInfo, after: &ReplicaInfo) -> bool {
-    before.kind == ReplicaKind::Full && after.kind == ReplicaKind::Incomplete
-}
-
-/// S10: lets a forced primary commit alone. It becomes a full replica, and if `min_in_sync` asks
-/// for more than one, that is waived and all others leave the in-sync set. They have to join again,
-/// so that the waiver ends only when enough of them really follow the primary.
-pub(crate) fn let_primary_commit_alone(config: &mut ShardConfig) {
-    let primary = config.primary;
-    *config = config.with_kind(primary, ReplicaKind::Full);
-    if config.promised_copies() > 1 {
-        config.min_in_sync.is_waived = true;
-        for replica in &mut config.replicas {
-            replica.in_sync = replica.instance == primary;
-        }
-    }
 }
 
 fn keeps_in_sync_set(current: &ShardConfig, new: &ShardConfig) -> bool {
@@ -766,7 +735,8 @@ pub fn first_config(instance: InstanceId, addresses: Vec<String>) -> ShardConfig
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         }],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     }
 }

@@ -1,9 +1,9 @@
 //! Base backup grants: which replicas may copy this one's state, and which log is retained
 //! meanwhile.
 //!
-//! A replica gets no grant while commits wait for it, or may come to wait for it. Records that it
-//! acknowledged may still be on their way here, and the backup would lack them. It must leave the
-//! in-sync set first (S2). Log for a rebuild or repair is retained up to a limit.
+//! A member may be rebuilt in its place, because a set that does not shrink has no other way to get
+//! it back. Its backup then covers all that it has acknowledged, since that may still be counted.
+//! Log for a rebuild or repair is retained up to a limit.
 //! [`crate::rebuild`] transfers the state.
 
 use std::collections::BTreeMap;
@@ -22,13 +22,13 @@ const NOTHING_RETAINED: Lsn = Lsn(u64::MAX);
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupRefused {
-    /// Only a serving primary knows which replicas are in sync.
+    /// Only a serving primary knows which replicas are members.
     #[error("the source does not serve as primary; use the acting primary")]
     NotServing,
     /// Source and target are the same instance.
     #[error("an instance cannot be rebuilt from itself")]
     SameInstance,
-    /// Commits wait for the replica.
+    /// The replica is the mirror of a pair that will go on without it, or is just joining.
     #[error(
         "cannot rebuild an in-sync replica; stop it and retry once it has left the in-sync set"
     )]
@@ -43,14 +43,14 @@ pub enum BackupRefused {
 pub struct BackupGrant {
     /// The epoch in which the primary serves.
     pub epoch: Epoch,
-    /// The configuration version in which the replica is not in sync.
+    /// The configuration version of the source.
     pub version: ConfigVersion,
     /// Epoch of the coordinator that recorded this version.
     pub coordinator_epoch: u64,
     /// Commit LSN of the source.
     pub commit: Lsn,
-    /// End of the log that belongs to the backup. It includes the epoch's first block, so it lies
-    /// after `commit` while that block waits for the in-sync set to reach its minimum size.
+    /// End of the log that belongs to the backup. It includes the epoch's first block and what the
+    /// replica has acknowledged, so it may lie after `commit`.
     pub log_end: Lsn,
     /// Epochs of the source's log, oldest first.
     pub epochs: Vec<EpochEntry>,
@@ -59,7 +59,7 @@ pub struct BackupGrant {
 /// Reason to retain log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum RetainReason {
-    /// The rebuild of this replica. The log is released once the replica is in sync, however it got
+    /// The rebuild of this replica. The log is released once the replica has joined, however it got
     /// there.
     Rebuild(InstanceId),
     /// The repair of corrupt log.
@@ -97,7 +97,7 @@ impl RetentionHolds {
         self.0.contains_key(&RetainReason::Rebuild(replica))
     }
 
-    /// Releases the log for a replica that is now in sync.
+    /// Releases the log for a replica that has caught up.
     pub(super) fn release_rebuild(&mut self, replica: InstanceId) {
         self.0.remove(&RetainReason::Rebuild(replica));
     }
@@ -107,33 +107,34 @@ impl ReplicaCore {
     /// Grants `to` a base backup of this primary.
     ///
     /// # Errors
-    /// [`BackupRefused`] if this replica does not serve, or if commits wait for `to`.
+    /// [`BackupRefused`] if this replica does not serve, or if `to` is still in use.
     pub fn grant_backup(&self, to: InstanceId) -> Result<BackupGrant, BackupRefused> {
         let primary = self.phase.primary().ok_or(BackupRefused::NotServing)?;
         let config = self.config().ok_or(BackupRefused::NotServing)?;
 
         let epoch = primary.epoch;
         let peers = &primary.peers;
+        let peer = peers.get(to);
+        let acknowledged = peer.map_or(Lsn::ZERO, Peer::observed_durable);
         let durable = self.log.durable();
+        let is_serving = self.serving_epoch().is_some();
+        let log_end = if is_serving { self.commit.max(acknowledged) } else { durable };
 
         // The epoch's first commit may have to wait for the very replica that asks.
-        let waits_for_floor = config.required_copies() > 1
-            && (self.commit..=durable).contains(&primary.first_block_end)
+        let may_need_it = !config.shrinks_on_failure()
             && self.control_writer.is_persisted(primary.generation)
             && !self.phase.has_stepped_down();
-        let log_end = match self.serving_epoch() {
-            Some(_) => self.commit,
-            None if waits_for_floor => durable,
-            None => return Err(BackupRefused::NotServing),
-        };
+        let is_durable = durable >= primary.first_block_end.max(acknowledged);
+        if !(is_serving || may_need_it) || !is_durable {
+            return Err(BackupRefused::NotServing);
+        }
 
         if to == self.instance() {
             return Err(BackupRefused::SameInstance);
         }
 
-        let peer = peers.get(to);
-        let is_joining = peers.is_join_requested(to) || peer.is_some_and(Peer::is_joining);
-        if config.is_in_sync(to) || is_joining {
+        let is_joining = peers.counts(config, to) && !config.is_in_sync(to);
+        if is_joining || !config.may_rebuild(to) {
             return Err(BackupRefused::InSync);
         }
         if peer.and_then(Peer::connection).is_some() {

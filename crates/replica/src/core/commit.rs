@@ -1,8 +1,8 @@
 //! Commit LSN, applying of committed records, and log retention.
 //!
-//! S1: the commit LSN is what every in-sync replica of the recorded configuration holds durably, as
-//! acknowledged in this epoch. Replicas that are joining count as well (S4). Every replica applies
-//! only committed records, and so does the primary.
+//! S1: the commit LSN is what a majority of the recorded set holds durably, the primary included,
+//! as acknowledged in this epoch. Every replica applies only committed records, and so does the
+//! primary.
 
 use std::time::Duration;
 
@@ -33,18 +33,28 @@ impl ReplicaCore {
     /// Advances the commit LSN. It never decreases and never advances beyond what is durable here.
     pub(super) fn advance_commit(&mut self, out: &mut Vec<Action>) {
         let durable = self.log.durable();
-        let commit = match (&self.phase, &self.config) {
+        match (&self.phase, &self.config) {
             (Phase::Primary(primary), Some(config)) => {
-                primary.peers.durable_on_in_sync_set(config, self.rules, durable)
-            }
-            (Phase::Primary(_), None) => Lsn::ZERO,
-            _ => self.primary_marks.commit.min(durable),
-        };
+                // A majority for a record of an earlier epoch proves nothing: a log with a later
+                // epoch and without that record could still win (figure 8 of the Raft paper).
+                let on_majority = primary.peers.durable_on_majority(config, durable);
+                if on_majority >= primary.first_block_end || !self.rules.enforces(Rule::S1OwnEpoch)
+                {
+                    self.commit = self.commit.max(on_majority);
+                }
 
-        if commit > self.commit {
-            self.commit = commit;
-            self.log.set_commit(commit);
+                // L5: recovery takes the commit LSN in a block as proof that its own disk held
+                // those records. A member that lags would mistake a torn tail for corruption.
+                if self.rules.enforces(Rule::L5Stamp) {
+                    let on_all = primary.peers.durable_on_all(config, self.commit);
+                    self.log.limit_sealed_commit(on_all.max(self.log.sealed_commit()));
+                }
+            }
+            (Phase::Primary(_), None) => {}
+            _ => self.commit = self.commit.max(self.primary_marks.commit.min(durable)),
         }
+
+        self.log.set_commit(self.commit);
         self.notify_commit(self.options.commit_notice_delay, out);
     }
 

@@ -10,8 +10,7 @@ use outrigger_wal::Epoch;
 
 use super::ReplicaCore;
 use super::event::{Action, Event};
-use super::peers::Peers;
-use super::phase::{MirrorState, Phase, Promotion, TailCollection};
+use super::phase::{MirrorState, Origin, Phase};
 use crate::rules::Rule;
 
 impl ReplicaCore {
@@ -104,7 +103,16 @@ impl ReplicaCore {
                 }
             }
             Phase::Mirror(_) => {
-                if config.primary == me && config.epoch.number > self.control.epoch.number {
+                if config.primary != me || config.epoch.number <= self.control.epoch.number {
+                    return;
+                }
+
+                // S6: a promotion from before this process started lacks the durable floor that
+                // was reported since, and the disk may have been rolled back meanwhile.
+                if previous.is_none() {
+                    self.dismiss_primary(out);
+                    self.propose_epoch(&config, out);
+                } else {
                     self.promote(&config, previous.as_deref(), out);
                 }
             }
@@ -115,14 +123,14 @@ impl ReplicaCore {
                 let ours = proposed.epoch;
                 let is_own_proposal = theirs.nonce == ours.nonce && theirs.number >= ours.number;
                 if config.primary == me && is_own_proposal {
-                    self.collect_tails(&config);
+                    self.begin_election(&config, config.epoch, Origin::Primary, out);
                 } else if config.primary == me {
                     self.propose_epoch(&config, out);
                 } else {
                     self.phase = Phase::Mirror(MirrorState::default());
                 }
             }
-            Phase::CollectingTails(_) | Phase::Promoting(_) | Phase::Primary(_) => {
+            Phase::Electing(_) | Phase::Primary(_) => {
                 self.apply_config_as_primary(&config, previous.as_deref(), out);
             }
             Phase::Failed | Phase::Closed => {}
@@ -178,12 +186,7 @@ impl ReplicaCore {
 
         if !self.rules.enforces(Rule::S5Epoch) {
             // Seeded bug: the epoch is used without being recorded.
-            self.control.epoch = epoch;
-            let generation = self.control_writer.persist();
-            let until = self.startup_grace_until;
-            let peers = Peers::after_restart(self.instance(), config, self.now, until);
-            self.phase =
-                Phase::Promoting(Promotion { epoch, generation, peers, was_mirror: false });
+            self.begin_election(config, epoch, Origin::Primary, out);
             return;
         }
 
@@ -192,23 +195,7 @@ impl ReplicaCore {
         self.phase = Phase::ProposingEpoch(new);
     }
 
-    /// S5: starts to ask the in-sync replicas where their logs end, now that the new epoch is
-    /// recorded.
-    fn collect_tails(&mut self, config: &ShardConfig) {
-        self.control.epoch = config.epoch;
-        // Unlike `persist`, this schedules no write if an earlier one already covers the epoch.
-        let generation = self.control_writer.persist_accepted(&self.control);
-        let until = self.startup_grace_until;
-        let mut peers = Peers::after_restart(self.instance(), config, self.now, until);
-        peers.set_collecting(true);
-
-        let epoch = config.epoch;
-        self.phase =
-            Phase::CollectingTails(TailCollection { epoch, generation, peers, adoption: None });
-    }
-
-    /// S3: starts a promotion, because a recorded configuration names this replica as primary. It
-    /// keeps its whole valid log.
+    /// S3: starts an election, because a recorded configuration names this mirror as primary.
     fn promote(
         &mut self,
         config: &ShardConfig,
@@ -217,18 +204,9 @@ impl ReplicaCore {
     ) {
         let me = self.instance();
         if self.rules.enforces(Rule::S3Member) && !config.is_in_sync(me) {
-            let text = "the configuration names this replica as primary, but it is not in the \
-                        in-sync set"
-                .to_owned();
+            let text =
+                "the configuration names this replica as primary, but it is no member".to_owned();
             out.push(Action::Event(Event::Refused { text }));
-            return;
-        }
-
-        // S6: the configuration that promotes a replica also carries its durable floor.
-        let floor = self.recorded_floor(config);
-        if self.rules.enforces(Rule::S6Floor) && self.log.end() < floor {
-            out.push(Action::Event(Event::BelowDurableFloor { end: self.log.end(), floor }));
-            self.report(None, out);
             return;
         }
 
@@ -242,15 +220,12 @@ impl ReplicaCore {
         self.dismiss_primary(out);
         self.primary_marks.commit = self.commit;
         self.control.truncation = None;
-        self.control.epoch = config.epoch;
-        let generation = self.control_writer.persist_accepted(&self.control);
+        self.begin_election(config, config.epoch, Origin::Mirror, out);
 
-        let mut peers = Peers::new(me, config, self.now);
-        if let Some(previous) = previous {
+        if let Some(previous) = previous
+            && let Some(peers) = self.phase.peers_mut()
+        {
             peers.set_deposed(previous.primary, was_silent);
         }
-
-        let epoch = config.epoch;
-        self.phase = Phase::Promoting(Promotion { epoch, generation, peers, was_mirror: true });
     }
 }

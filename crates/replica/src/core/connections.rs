@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use outrigger_net::{
-    Capabilities, Envelope, Message, RebuildRisk, RefusalReason, Role as PeerRole, SessionId,
+    Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role as PeerRole,
+    SessionId,
 };
 use outrigger_wal::{Error, Fetch, InstanceId, Lsn};
 
@@ -70,11 +71,10 @@ impl ReplicaCore {
         let jitter = self.random.u64(..);
         let config = self.config.as_deref();
         let end = self.log.end();
-        let may_forget_join = !self.rules.enforces(Rule::S4Abandon);
         let peer = self
             .phase
             .peers_mut()
-            .and_then(|peers| peers.on_closed(link, config, end, now, jitter, may_forget_join));
+            .and_then(|peers| peers.on_closed(link, config, end, now, jitter));
 
         if let Some(peer) = peer {
             self.links.on_closed(link, peer);
@@ -177,15 +177,20 @@ impl ReplicaCore {
             Message::Welcome { from, .. } if from != instance => {
                 self.drop_connection(link, "the replica sent an unexpected message", out);
             }
-            Message::Welcome { .. }
-            | Message::Ready { .. }
+            Message::Welcome { history, capabilities, .. } => {
+                self.on_welcome(link, history, &capabilities, out);
+            }
+            Message::Ready { .. }
             | Message::Ack { .. }
-            | Message::Joined { .. }
+            | Message::Joined
             | Message::ReadIndexAck { .. }
             | Message::Keepalive => {
-                let in_sync =
-                    self.config.as_ref().is_some_and(|config| config.is_in_sync(instance));
-                if let Err(text) = peer.on_answer(instance, message, in_sync, is_checked, now) {
+                // A member that was rebuilt needs the log of its base backup no longer.
+                if matches!(message, Message::Joined) {
+                    self.slots.release_rebuild(instance);
+                }
+
+                if let Err(text) = peer.on_answer(instance, message, is_checked, now) {
                     self.counters.refusals = self.counters.refusals.saturating_add(1);
                     out.push(Action::Event(Event::InvalidAck { text }));
                     out.push(Action::Hangup(link));
@@ -203,6 +208,22 @@ impl ReplicaCore {
                 self.on_switchover_request(request, Requesters::MIRROR, out);
             }
             _ => self.drop_connection(link, "the replica sent an unexpected message", out),
+        }
+    }
+
+    fn on_welcome(
+        &mut self,
+        link: LinkId,
+        history: History,
+        capabilities: &Capabilities,
+        out: &mut Vec<Action>,
+    ) {
+        let mut output = self.output(out);
+        if let Some(peers) = self.phase.peers_mut()
+            && let Some(config) = &self.config
+            && let Some(lost) = peers.on_welcome(link, history, capabilities, config, &mut output)
+        {
+            out.push(Action::Event(Event::ReplicaLost { replica: lost.replica, end: lost.end }));
         }
     }
 
@@ -227,8 +248,8 @@ impl ReplicaCore {
     /// Dials replicas, closes silent and stalled connections, and tells connected replicas where to
     /// start.
     pub(super) fn poll_connections(&mut self, out: &mut Vec<Action>) {
-        let Some(peers) = self.phase.peers() else { return };
-        let own_history = peers.is_start_due().then(|| self.history());
+        let is_start_due = self.phase.primary().is_some_and(|primary| primary.peers.is_start_due());
+        let own_history = is_start_due.then(|| self.history());
         let end = self.log.end();
         let mut output = self.output(out);
         let Some(peers) = self.phase.peers_mut() else { return };
@@ -258,8 +279,8 @@ impl ReplicaCore {
         }
     }
 
-    /// Ends the grace period of a mirror that holds up commits. It then leaves the in-sync set as
-    /// any lost replica does, by a recorded configuration (S2).
+    /// Ends the grace period of a mirror that holds up commits. A pair then goes on without
+    /// it, as without any absent mirror (S2).
     pub(super) fn on_mirror_disk_failed(&mut self, mirror: InstanceId, out: &mut Vec<Action>) {
         let Some(primary) = self.phase.primary() else { return };
         let Some(config) = &self.config else { return };

@@ -25,7 +25,8 @@ struct AcceptedState {
     version: ConfigVersion,
     /// Messages of coordinators with a lower epoch are refused for good.
     coordinator_epoch: u64,
-    in_sync: bool,
+    has_joined: bool,
+    is_lost: bool,
     /// Whether a truncation is marked.
     truncates: bool,
 }
@@ -62,15 +63,17 @@ impl AcceptedState {
             config_epoch: control.config.as_ref().map_or(Epoch::NONE, |config| config.epoch),
             version: control.version,
             coordinator_epoch: control.coordinator_epoch,
-            in_sync: control.in_sync,
+            has_joined: control.has_joined,
+            is_lost: control.is_lost,
             truncates: control.truncation.is_some(),
         }
     }
 
     /// Returns whether a replica that restarts from this state accepts nothing older than
-    /// `current`, and truncates nothing.
+    /// `current`, truncates nothing, and knows whether it is lost.
     fn covers(&self, current: &Self) -> bool {
         !self.truncates
+            && self.is_lost == current.is_lost
             && (self.epoch == current.epoch || self.config_epoch == current.epoch)
             && self.version >= current.version
             && self.coordinator_epoch >= current.coordinator_epoch
@@ -114,10 +117,12 @@ impl ControlWriter {
         self.persist_unless(|state| state.covers(&current))
     }
 
-    /// Does the same as `persist_accepted`, and includes whether commits wait for this replica.
-    pub(super) fn persist_in_sync(&mut self, control: &ControlFile) -> u64 {
+    /// Does the same as `persist_accepted`, and includes whether this replica has joined.
+    pub(super) fn persist_joined(&mut self, control: &ControlFile) -> u64 {
         let current = AcceptedState::of(control);
-        self.persist_unless(|state| state.covers(&current) && state.in_sync == current.in_sync)
+        self.persist_unless(|state| {
+            state.covers(&current) && state.has_joined == current.has_joined
+        })
     }
 
     fn persist_unless(&mut self, is_sufficient: impl Fn(&AcceptedState) -> bool) -> u64 {

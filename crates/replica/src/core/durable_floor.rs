@@ -1,7 +1,8 @@
 //! Durable floor: the LSN up to which this replica is known to have held the log durably (S6).
 //!
 //! The durable floor never exceeds what is durable here. It is persisted and reported at regular
-//! intervals.
+//! intervals. A replica whose log ends below it has lost data, for example in a rollback of its
+//! disk.
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::format::EpochEntry;
@@ -16,33 +17,36 @@ use crate::control::ControlFile;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct LogHistory {
     epoch: Epoch,
-    /// The last truncation since the log was opened: the epoch that required it, and the divergence
-    /// point.
-    last_truncation: DurableMark,
+    /// Number of the last epoch for which the log was truncated, or 0.
+    truncated_for: u64,
 }
 
 impl LogHistory {
-    /// Returns the history of a recovered log with these epochs, which ends at `end`.
+    /// Returns the history of a recovered log with these epochs.
     ///
     /// S6: after a truncation, the log's history belongs to the epoch that required it, and the
     /// configuration store must learn that. This also holds if recovery finished the truncation, or
     /// if its first report was lost.
-    pub(super) fn recovered(control: &ControlFile, epochs: &[EpochEntry], end: Lsn) -> Self {
+    pub(super) fn recovered(control: &ControlFile, epochs: &[EpochEntry]) -> Self {
         let last = epochs.last().map_or(Epoch::NONE, |entry| entry.epoch);
-        let was_truncated =
-            control.truncation.is_some() || control.durable.epoch == control.epoch.number;
-        if was_truncated && control.epoch.number > last.number {
-            // Earlier durable marks count only up to the truncation point, even before the
-            // truncation is reported.
-            Self::truncated(control.epoch, end)
+        let followed =
+            if control.truncation.is_some() || control.durable.epoch == control.epoch.number {
+                control.epoch
+            } else {
+                // The replica has promised a later epoch since, so only the number is left.
+                Epoch { number: control.durable.epoch, nonce: 0 }
+            };
+
+        if followed.number > last.number {
+            Self::truncated(followed)
         } else {
-            Self { epoch: last, last_truncation: DurableMark::NONE }
+            Self { epoch: last, truncated_for: 0 }
         }
     }
 
-    /// Returns the history of a log that was truncated to `at` for this epoch.
-    pub(super) const fn truncated(epoch: Epoch, at: Lsn) -> Self {
-        Self { epoch, last_truncation: DurableMark { epoch: epoch.number, lsn: at } }
+    /// Returns the history of a log that was truncated for this epoch.
+    pub(super) const fn truncated(epoch: Epoch) -> Self {
+        Self { epoch, truncated_for: epoch.number }
     }
 
     pub(super) const fn epoch(&self) -> Epoch {
@@ -56,35 +60,35 @@ impl LogHistory {
 
     /// Returns whether the log was truncated for this epoch since it was opened.
     pub(super) const fn is_truncated_for(&self, epoch: Epoch) -> bool {
-        self.last_truncation.epoch == epoch.number
-    }
-
-    /// Returns the durable floor of this replica from the recorded configuration, reduced by
-    /// accepted losses (S10).
-    ///
-    /// The recorded mark counts at most up to the start of the next epoch in this log. The log may
-    /// have been truncated for a later epoch that has no block here yet. Then the mark counts up to
-    /// the divergence point.
-    pub(super) fn recorded_floor(
-        &self,
-        config: &ShardConfig,
-        me: InstanceId,
-        epochs: &[EpochEntry],
-    ) -> Lsn {
-        let Some(replica) = config.replica(me) else { return Lsn::ZERO };
-        let mark = replica.durable;
-        let mut limit = mark.valid_up_to(epochs);
-        if mark.epoch < self.last_truncation.epoch {
-            limit = limit.min(self.last_truncation.lsn);
-        }
-        config.accepted_loss_end(me, mark.epoch).map_or(limit, |end| limit.min(end))
+        self.truncated_for == epoch.number
     }
 }
 
+/// Returns the recorded durable floor of a replica if its log ends below it. `end` has the last
+/// epoch that the log has followed.
+///
+/// A mark from before that epoch proves nothing, because it may include records that were never
+/// committed and were truncated since. Nor does a mark beyond an accepted loss (S10).
+pub(crate) fn is_below_floor(
+    config: &ShardConfig,
+    instance: InstanceId,
+    end: DurableMark,
+) -> Option<Lsn> {
+    let mark = config.replica(instance)?.durable;
+    let accepted_end = config.accepted_loss_end(instance, mark.epoch);
+    let floor = accepted_end.map_or(mark.lsn, |accepted| accepted.min(mark.lsn));
+    (end.epoch <= mark.epoch && end.lsn < floor).then_some(floor)
+}
+
 impl ReplicaCore {
-    /// Returns the durable floor from the recorded configuration.
-    pub(super) fn recorded_floor(&self, config: &ShardConfig) -> Lsn {
-        self.history.recorded_floor(config, self.instance(), self.log.epochs())
+    /// Persists that this replica may lack records that it has acknowledged.
+    ///
+    /// The blocks that it gets again name commits that its disk does not hold, so they are no
+    /// evidence for recovery either (L5).
+    pub(super) fn mark_lost(&mut self) {
+        self.control.is_lost = true;
+        self.control.has_joined = false;
+        self.control_writer.persist();
     }
 
     /// Persists and reports the durable LSN at regular intervals.
@@ -122,6 +126,7 @@ impl ReplicaCore {
     pub(super) fn set_history_epoch(&mut self, epoch: Epoch, out: &mut Vec<Action>) {
         if self.history.epoch != epoch {
             self.history.epoch = epoch;
+            self.failed_elections = 0;
             self.report(None, out);
         }
     }
@@ -154,31 +159,33 @@ mod tests {
             epoch: epoch(3),
             primary: ME,
             replicas: vec![me],
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         }
     }
 
     #[test]
-    fn a_mark_from_before_a_truncation_counts_up_to_the_divergence_point() {
-        let epochs = [EpochEntry { epoch: epoch(1), start: Lsn::ZERO, instance: ME }];
-        let history = LogHistory::truncated(epoch(3), Lsn(500));
-        let floor = |mark| history.recorded_floor(&config(mark), ME, &epochs);
-        assert_eq!(floor(DurableMark { epoch: 1, lsn: Lsn(900) }), Lsn(500));
-        assert_eq!(floor(DurableMark { epoch: 3, lsn: Lsn(900) }), Lsn(900));
+    fn a_mark_from_before_the_last_followed_epoch_proves_no_loss() {
+        let end = DurableMark { epoch: 3, lsn: Lsn(500) };
+        let floor = |mark| is_below_floor(&config(mark), ME, end);
+        assert_eq!(floor(DurableMark { epoch: 1, lsn: Lsn(900) }), None);
+        assert_eq!(floor(DurableMark { epoch: 3, lsn: Lsn(900) }), Some(Lsn(900)));
+        assert_eq!(floor(DurableMark { epoch: 3, lsn: Lsn(500) }), None);
     }
 
     #[test]
     fn recovery_tells_a_truncation_by_the_control_file() {
         let epochs = [EpochEntry { epoch: epoch(1), start: Lsn::ZERO, instance: ME }];
         let mut control = ControlFile { epoch: epoch(3), ..ControlFile::default() };
-        let history = LogHistory::recovered(&control, &epochs, Lsn(500));
+        let history = LogHistory::recovered(&control, &epochs);
         assert_eq!((history.epoch(), history.is_truncated_for(epoch(3))), (epoch(1), false));
 
         control.durable.epoch = 3;
-        assert_eq!(
-            LogHistory::recovered(&control, &epochs, Lsn(500)),
-            LogHistory::truncated(epoch(3), Lsn(500))
-        );
+        assert_eq!(LogHistory::recovered(&control, &epochs), LogHistory::truncated(epoch(3)));
+
+        control.epoch = epoch(4);
+        let history = LogHistory::recovered(&control, &epochs);
+        assert_eq!(history.epoch().number, 3, "a later promise does not undo the truncation");
     }
 }

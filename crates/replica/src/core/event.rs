@@ -188,7 +188,11 @@ pub enum Event {
         epoch: Epoch,
         /// The LSN at which the epoch begins.
         from: Lsn,
+        /// The other intact members whose logs it has compared with its own.
+        heard: Vec<InstanceId>,
     },
+    /// This replica has given up the epoch that was recorded for it, before it began.
+    ElectionFailed { epoch: Epoch, reason: &'static str },
     /// This primary now serves writes and reads.
     Serving { epoch: Epoch },
     /// This replica is no longer primary. The outcome of its uncommitted writes is in doubt.
@@ -216,7 +220,7 @@ pub enum Event {
         /// Upper bound of what was committed in this epoch or before it.
         at: Lsn,
     },
-    /// A replica joined the in-sync set.
+    /// A replica joined the recorded set.
     JoinedInSync {
         replica: InstanceId,
         /// The connection over which it caught up.
@@ -229,7 +233,7 @@ pub enum Event {
         /// Stored bytes sent to it since then, over all connections.
         shipped_bytes: u64,
     },
-    /// A replica left the in-sync set.
+    /// A replica left the recorded set.
     LeftInSync { replica: InstanceId },
     /// A replica stopped answering at one address and answers at another. Its stream continues
     /// there.
@@ -264,7 +268,15 @@ pub enum Event {
         /// What replacing its data would cost.
         risk: RebuildRisk,
     },
-    /// This replica cannot become primary: its log ends below its durable floor.
+    /// Another replica lacks log that it is known to have held. It counts in no election until it
+    /// has caught up.
+    ReplicaLost {
+        replica: InstanceId,
+        /// The end of its log.
+        end: Lsn,
+    },
+    /// The log of this replica ends below its durable floor. It becomes primary only if other
+    /// members supply what it lacks.
     BelowDurableFloor {
         /// The end of its log.
         end: Lsn,

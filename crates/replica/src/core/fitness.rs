@@ -2,7 +2,8 @@
 //!
 //! Its disk or its store counts as hung only while a mirror is further on. So neither a command
 //! that is slow everywhere nor a stall of shared storage causes a failover, and a primary never
-//! steps down without a successor.
+//! steps down without a successor. A candidate whose election makes no progress gives way too,
+//! because another one may reach more members.
 //!
 //! With a hung disk it cannot end its epoch durably (S9), so it announces nothing. It stops serving
 //! and closes its connections, which to the others is a crash: a higher epoch fences it (S0), and
@@ -13,12 +14,14 @@ use std::time::Duration;
 use outrigger_wal::{Epoch, Lsn, Micros};
 
 use super::ReplicaCore;
-use super::event::Action;
+use super::event::{Action, Event};
 use super::peers::Peer;
 use super::phase::Phase;
 
 /// A store that is busy with a snapshot may stall this many times longer than the limit.
 const BUSY_FACTOR: u32 = 64;
+/// How often a candidate's patience can double. The disks of the members may be very slow.
+const MAX_DOUBLINGS: u32 = 5;
 
 /// What a replica does in an epoch in which it is the recorded primary.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
@@ -26,9 +29,9 @@ pub enum Fitness {
     /// It has begun no such epoch.
     #[default]
     NotPrimary,
-    /// All replicas that commits wait for are answering.
+    /// Enough members for a commit are answering.
     Working(Epoch),
-    /// It cannot commit unless a replica returns or catches up, or the in-sync set changes.
+    /// It cannot commit unless a replica returns or catches up, or the recorded set changes.
     Blocked(Epoch),
     /// It has stepped down because it could not work.
     SteppedDown(Epoch),
@@ -49,6 +52,7 @@ pub(super) struct Stalls {
     store: Stall,
     busy_store: Stall,
     host: Stall,
+    election: Stall,
 }
 
 /// An LSN at which the primary has stood since this time, although a mirror did better.
@@ -77,14 +81,11 @@ impl ReplicaCore {
     #[must_use]
     pub fn fitness(&self) -> Fitness {
         let epoch = self.control.epoch;
-        let peers = match &self.phase {
-            Phase::Promoting(_) => None,
-            phase => phase.peers(),
-        };
-
-        match (peers, &self.config) {
+        match (self.phase.peers(), &self.config) {
             (Some(peers), Some(config))
-                if peers.can_commit(config) && !self.are_writes_paused() =>
+                if self.phase.primary().is_some()
+                    && peers.can_commit(config)
+                    && !self.are_writes_paused() =>
             {
                 Fitness::Working(epoch)
             }
@@ -96,9 +97,20 @@ impl ReplicaCore {
 
     pub(super) fn poll_fitness(&mut self, out: &mut Vec<Action>) {
         if let Some(reason) = self.measure_stalls() {
-            self.unfit_epoch = Some(self.control.epoch);
-            self.step_down(reason, out);
+            self.step_down_as_unfit(reason, out);
         }
+    }
+
+    /// Steps down, and leaves the next epoch to another replica for a while.
+    pub(super) fn step_down_as_unfit(&mut self, reason: &'static str, out: &mut Vec<Action>) {
+        if matches!(self.phase, Phase::Electing(_)) {
+            self.failed_elections = self.failed_elections.saturating_add(1);
+            out.push(Action::Event(Event::ElectionFailed { epoch: self.control.epoch, reason }));
+        }
+
+        self.unfit_epoch = Some(self.control.epoch);
+        self.stalls = Stalls::default();
+        self.step_down(reason, out);
     }
 
     /// Returns why this primary must step down, if one of its stalls has lasted too long.
@@ -116,24 +128,32 @@ impl ReplicaCore {
         let applied = self.apply_queue.applied();
 
         // A log or a store that is paused on purpose does not hang.
-        let is_disk_behind = peers.has_successor(config, |peer| peer.observed_durable() > durable)
+        let is_disk_behind = peers.successors(config).any(|peer| peer.observed_durable() > durable)
             && !self.are_writes_paused();
         let has_applied_more = |peer: &Peer| {
             peer.connection().is_some_and(|connection| connection.applied() > applied)
         };
-        let is_store_behind = peers.has_successor(config, has_applied_more)
+        let is_store_behind = peers.successors(config).any(has_applied_more)
             && self.apply_queue.limit(now, self.commit) > applied;
 
         let is_host_faulty = match self.host_fault {
             // Without a disk it may never get as far as streaming to a mirror.
-            Some(HostFault::DiskUnwritable) => config.copies() > 1,
+            Some(HostFault::DiskUnwritable) => config.in_sync_set().count() > 1,
             Some(HostFault::Unreachable) => peers.can_commit_without_me(config),
             None => false,
         };
 
+        // A failover costs more than a short stall of a disk, so a disk gets as long as a mirror's.
+        let disk_limit = limit.max(self.options.replica_stall_timeout);
         let stalls = &mut self.stalls;
-        if stalls.disk.measure(now, durable, is_disk_behind) >= limit {
+        if stalls.disk.measure(now, durable, is_disk_behind) >= disk_limit {
             return Some("its disk hangs");
+        }
+
+        let is_electing = matches!(self.phase, Phase::Electing(_));
+        let patience = disk_limit.saturating_mul(1 << self.failed_elections.min(MAX_DOUBLINGS));
+        if stalls.election.measure(now, durable, is_electing) >= patience {
+            return Some("too few intact members answer, or their logs lack a commit");
         }
 
         let is_store_stuck = is_store_behind && !self.is_store_busy;

@@ -123,6 +123,12 @@ impl ReplicaCore {
             return Err("this replica is truncating its log; retry".to_owned());
         }
 
+        // Without an election, this replica cannot tell how much a larger set has committed.
+        let has_begun = self.log.epoch() == request.epoch;
+        if !has_begun && !config.commits_on_all_members() {
+            return Err("this replica has not begun its epoch; retry".to_owned());
+        }
+
         match self.phase {
             // The epoch that it proposed may be recorded already.
             Phase::Waiting | Phase::ProposingEpoch(_) => {

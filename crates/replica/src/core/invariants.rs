@@ -9,7 +9,6 @@ use outrigger_net::ConfigVersion;
 use outrigger_wal::Lsn;
 
 use super::ReplicaCore;
-use super::peers::Peer;
 use super::phase::Phase;
 use crate::rules::Rule;
 
@@ -39,8 +38,8 @@ impl ReplicaCore {
         self.log.check_invariants();
         self.apply_queue.check_invariants();
         if let Some(peers) = self.phase.peers() {
-            let is_collecting = matches!(self.phase, Phase::CollectingTails(_));
-            peers.check_invariants(self.rules, self.log.end(), is_collecting);
+            let is_electing = matches!(self.phase, Phase::Electing(_));
+            peers.check_invariants(self.log.end(), is_electing);
         }
     }
 
@@ -72,8 +71,7 @@ impl ReplicaCore {
 
     fn check_phase(&self) {
         let led_epoch = match &self.phase {
-            Phase::CollectingTails(collection) => Some(collection.epoch),
-            Phase::Promoting(promotion) => Some(promotion.epoch),
+            Phase::Electing(election) => Some(election.epoch),
             Phase::Primary(primary) => Some(primary.epoch),
             _ => None,
         };
@@ -84,7 +82,8 @@ impl ReplicaCore {
         }
 
         if self.phase.primary().is_some() {
-            assert!(self.control.in_sync, "the primary does not count itself as in sync");
+            assert!(self.control.has_joined, "the primary does not count itself as a member");
+            assert!(!self.control.is_lost, "S6: a lost replica is primary");
             assert_eq!(self.control.truncation, None, "S7: a crash would truncate a primary's log");
         }
 
@@ -102,8 +101,7 @@ impl ReplicaCore {
     fn check_awaited_writes(&self) {
         let awaited_by_phase = match &self.phase {
             Phase::Failed | Phase::Closed => return,
-            Phase::CollectingTails(collection) => collection.generation,
-            Phase::Promoting(promotion) => promotion.generation,
+            Phase::Electing(election) => election.generation,
             Phase::Primary(primary) => primary.generation,
             phase => phase.stream().map_or(0, |stream| stream.generation()),
         };
@@ -156,11 +154,11 @@ impl ReplicaCore {
         if self.commit > before.commit
             && let Some(primary) = self.phase.primary()
             && let Some(config) = &self.config
+            && [Rule::S1Majority, Rule::S2Shrink].into_iter().all(|rule| self.rules.enforces(rule))
         {
-            for mirror in primary.peers.others(config).filter(|replica| replica.in_sync) {
-                let acked = primary.peers.get(mirror.instance).map(Peer::observed_durable);
-                debug_assert!(acked >= Some(self.commit), "S1: an in-sync mirror lacks a commit");
-            }
+            let mirrors = config.in_sync_set().filter_map(|member| primary.peers.get(member));
+            let holders = mirrors.filter(|peer| peer.observed_durable() >= self.commit).count() + 1;
+            debug_assert!(holders >= config.write_quorum(), "S1: no majority holds a commit");
         }
     }
 }

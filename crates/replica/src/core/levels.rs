@@ -11,19 +11,20 @@ use super::output::Output;
 use super::peers::Peers;
 
 /// Progress that a writer waits for, like PostgreSQL's `synchronous_commit`. The configuration of
-/// the acting primary determines the in-sync replicas.
+/// the acting primary determines the members. In a pair, a majority of them is both.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub enum SyncLevel {
     /// Durable on the primary. A failover may lose the write.
     Local,
-    /// Durable on the primary and received by every in-sync replica, in memory. A failover loses
-    /// the write only if the promoted replica crashed too before the write was durable there.
+    /// Durable on the primary and received by a majority of the members, in memory. A failover
+    /// loses the write only if those crashed too before the write was durable there.
     Received,
-    /// Committed: durable on every in-sync replica, and part of every later primary's log. This is
-    /// the default.
+    /// Committed: durable on a majority of the members, and part of every later primary's log. This
+    /// is the default.
     #[default]
     Durable,
-    /// Committed and applied on every in-sync replica. Later reads there see the write.
+    /// Committed and applied on a majority of the members. In a pair, later reads on the mirror see
+    /// the write.
     Applied,
 }
 
@@ -72,10 +73,6 @@ impl LevelProgress {
     /// Returns whether a writer waits for records beyond `applied` to be applied.
     pub(super) fn awaits_applied(&self, applied: Lsn) -> bool {
         self.awaited.applied > applied
-    }
-
-    pub(super) const fn awaited(&self) -> Levels {
-        self.awaited
     }
 
     /// Records that a writer waits for `end` at this level.

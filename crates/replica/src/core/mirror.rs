@@ -1,8 +1,9 @@
 //! A mirror: handshake with its primary, truncation, blocks, acknowledgements.
 //!
 //! - S0: connections and messages of stale primaries are refused.
-//! - S4: a mirror persists that it is in sync before it confirms that.
+//! - S4: a mirror persists that it has joined before it confirms that.
 //! - S5: it finishes its running writes before it tells where its log ends.
+//! - S6: a lost mirror answers no primary before it knows the recorded epoch.
 //! - S7: it marks a truncation in the control file before it removes anything.
 
 use bytes::Bytes;
@@ -152,7 +153,21 @@ impl ReplicaCore {
                         has failed";
             return Err((RefusalReason::NotReady, text.to_owned()));
         }
+
+        if !self.is_fenced_for(envelope.epoch) {
+            let text = "this replica has lost data, and has yet to learn the recorded epoch";
+            return Err((RefusalReason::NotReady, text.to_owned()));
+        }
         Ok(*from)
+    }
+
+    /// S6: returns whether this replica may answer a primary of `epoch`.
+    ///
+    /// A lost replica may have forgotten its promise to a later primary. Data is lost only between
+    /// two processes, so any configuration that this process has received replaces that promise.
+    fn is_fenced_for(&self, epoch: Epoch) -> bool {
+        !self.control.is_lost
+            || (self.config.is_some() && epoch.number >= self.control.accepted_epoch().number)
     }
 
     /// Handles a message on the stream from the primary.
@@ -188,6 +203,7 @@ impl ReplicaCore {
                     self.begin_stream(from, hash, in_sync);
                 }
             }
+            (ReceiverStage::Negotiating, Message::Lost) => self.mark_lost(),
             (ReceiverStage::Negotiating, Message::Fetch { from, to }) if from < to.min(end) => {
                 stream.request_tail(from, to.min(end));
             }
@@ -213,11 +229,15 @@ impl ReplicaCore {
                 stream.send(Message::ReadIndexAck { last_read }, &mut output);
             }
             (ReceiverStage::Streaming, Message::Join) => {
-                // S4: persist the in-sync state and the durable LSN before answering.
-                self.control.in_sync = true;
-                stream.on_join(self.control_writer.persist());
+                // ORDER: both are durable before the answer (S4, S6).
+                self.control.has_joined = true;
+                self.control.is_lost = false;
+                stream.on_join(self.control_writer.persist_joined(&self.control));
             }
             (_, Message::SteppedDown { epoch, at }) => out.push(Action::SteppedDown { epoch, at }),
+            (ReceiverStage::Negotiating, Message::Keepalive) => {
+                stream.send(Message::Keepalive, &mut output);
+            }
             (_, Message::Keepalive) => {}
             (_, Message::NeedsBaseBackup { text, risk }) => {
                 out.push(Action::Event(Event::NeedsBaseBackup { text, risk }));
@@ -257,14 +277,14 @@ impl ReplicaCore {
         let truncates = from < self.log.end() && self.rules.enforces(Rule::S7Truncate);
         self.control.truncation = truncates.then_some(Truncation { to: from, hash: Some(hash) });
 
-        // If commits do not wait for this replica, it must persist that before the first block
-        // arrives.
-        self.control.in_sync = in_sync;
+        // ORDER: the commit LSN in a block counts only members, so any other replica persists that
+        // it is none before the first block arrives (L5).
+        self.control.has_joined &= in_sync;
 
         let generation = if truncates {
             self.control_writer.persist()
         } else {
-            self.control_writer.persist_in_sync(&self.control)
+            self.control_writer.persist_joined(&self.control)
         };
         if let Some(stream) = self.phase.stream_mut() {
             stream.set_start(from, hash, generation);
@@ -286,6 +306,10 @@ impl ReplicaCore {
 
     /// Sends the answers that were waiting for the control file or the disk.
     pub(super) fn poll_mirror(&mut self, out: &mut Vec<Action>) {
+        if self.phase.stream().is_some_and(|stream| !self.is_fenced_for(stream.epoch())) {
+            self.make_primary_reconnect(out);
+        }
+
         let mut output = self.output(out);
         let Some(stream) = self.phase.stream_mut() else { return };
         let is_persisted = self.control_writer.is_persisted(stream.generation());
@@ -311,15 +335,14 @@ impl ReplicaCore {
                 }
 
                 self.set_history_epoch(epoch, out);
+                self.is_log_compared = true;
                 let end = self.log.end();
                 let mut output = self.output(out);
                 if let Some(stream) = self.phase.stream_mut() {
                     stream.send_ready(end, &mut output);
                 }
             }
-            (ReceiverStage::Streaming, _) if is_persisted => {
-                stream.answer_join(self.control.durable.lsn, &mut output);
-            }
+            (ReceiverStage::Streaming, _) if is_persisted => stream.answer_join(&mut output),
             _ => {}
         }
     }
@@ -376,17 +399,17 @@ impl ReplicaCore {
         let generation = self.control_writer.persist();
         if let Some(stream) = self.phase.stream_mut() {
             stream.set_generation(generation);
-        } else if let Phase::CollectingTails(collection) = &mut self.phase {
+        } else if let Phase::Electing(election) = &mut self.phase {
             // ORDER: the mark is durably cleared before any tail is adopted. Otherwise a crash
             // would truncate the adopted blocks again.
-            collection.generation = generation;
-            if let Some(adoption) = collection.adoption.as_mut() {
+            election.generation = generation;
+            if let Some(adoption) = election.adoption.as_mut() {
                 adoption.truncation = None;
             }
         }
 
         // S6: the configuration store learns of the truncation even if the connection is gone.
-        self.history = LogHistory::truncated(epoch, divergence);
+        self.history = LogHistory::truncated(epoch);
         self.report(Some(divergence), out);
     }
 
@@ -403,7 +426,7 @@ impl ReplicaCore {
         } else {
             let reason = "the local log cannot be truncated where it diverges from the most \
                           advanced replica";
-            self.step_down(reason, out);
+            self.step_down_as_unfit(reason, out);
         }
     }
 
@@ -423,7 +446,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Sends a restarted primary the log that this replica holds beyond the primary's end (S5).
+    /// Sends a candidate the log that this replica holds after the candidate's end (S5).
     fn poll_tail_request(&mut self, out: &mut Vec<Action>) {
         // Send everything that is in memory at once: no later event would trigger the rest.
         while !self.reads.is_sending_tail() {
@@ -506,7 +529,8 @@ const fn message_name(message: &Message) -> &'static str {
         Message::Data { .. } => "Data",
         Message::Ack { .. } => "Ack",
         Message::Join => "Join",
-        Message::Joined { .. } => "Joined",
+        Message::Joined => "Joined",
+        Message::Lost => "Lost",
         Message::Fetch { .. } => "Fetch",
         _ => "a message",
     }

@@ -5,9 +5,9 @@
 //! checker. Every step ends by doing whatever has become possible and requesting whatever is due.
 //! The result therefore does not depend on the order in which answers arrive.
 //!
-//! Replication is a relative of Kafka's in-sync replicas (ISR) and of PacificA. A record is
-//! committed once every in-sync replica holds it durably. A configuration store outside the shard
-//! records which replicas those are.
+//! A record is committed once a majority of the recorded set holds it durably, as in Raft. Unlike
+//! in Raft, a configuration store outside the shard records the set and the epochs, as in Vertical
+//! Paxos and PacificA. So a pair can go on without its mirror.
 //!
 //! Guarantees: the safety rules S0 to S7, S9 and S10 (docs/design/failover.md). Each one is named
 //! where it is enforced.
@@ -16,7 +16,7 @@
 //! fields, decides by these and a few arguments, and returns values or adds actions:
 //!
 //! - `peers`: the other replicas, as a primary sees them: connections, acknowledgements, and who
-//!   joins or leaves the in-sync set
+//!   joins or leaves the recorded set
 //! - `primary_stream`: the stream from the primary, as a mirror sees it
 //! - `apply_queue`: committed blocks on their way to the store
 //! - `control_writer`: writes of the control file; `log_reads`: reads from the log's files
@@ -29,9 +29,9 @@
 //!
 //! - `connections`: finds the part that a connection or message belongs to
 //! - `configuration`: accepts recorded configurations and acts on them
-//! - `promotion`: how a replica becomes primary, after a restart or a failover
+//! - `election`: how a replica becomes primary
 //! - `mirror`: how a mirror follows its primary
-//! - `in_sync_set`: how the in-sync set changes, and how the primary steps down
+//! - `recorded_set`: how the recorded set changes, and how the primary steps down
 //! - `fitness`: when a primary that cannot work steps down
 //! - `switchover`: a planned change of primary (S9); `forced_step_down`: one that may lose commits
 //!   (S10)
@@ -49,10 +49,10 @@ mod configuration;
 mod connections;
 mod control_writer;
 mod durable_floor;
+mod election;
 mod event;
 mod fitness;
 mod forced_step_down;
-mod in_sync_set;
 mod invariants;
 mod levels;
 mod links;
@@ -66,9 +66,9 @@ mod output;
 mod peers;
 mod phase;
 mod primary_stream;
-mod promotion;
 mod queries;
 mod read_index;
+mod recorded_set;
 mod replication;
 mod slots;
 mod switchover;
@@ -84,6 +84,7 @@ use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros, RecoveredLog};
 
 pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
 pub use commit::PauseAt;
+pub(crate) use durable_floor::is_below_floor;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
 pub use fitness::{Fitness, HostFault};
 pub use levels::{Levels, SyncLevel};
@@ -124,8 +125,8 @@ pub struct ReplicaCore {
     rules: Rules,
     random: fastrand::Rng,
     now: Micros,
-    /// Before this time no replica leaves the in-sync set after a restart. All replicas may have
-    /// been started together.
+    /// Before this time no replica counts as absent after a restart. All replicas may have been
+    /// started together.
     startup_grace_until: Micros,
     wall_micros: u64,
 
@@ -135,6 +136,9 @@ pub struct ReplicaCore {
     log: Log,
     log_generation: u64,
     history: LogHistory,
+    /// Whether this process has led an epoch or followed a primary. Until then nobody has checked
+    /// that its disk forgot nothing.
+    is_log_compared: bool,
     /// Set while the log is being truncated for a primary of this epoch. Until that is done nothing
     /// may touch the log's files, even if the connection closes.
     truncating_for: Option<Epoch>,
@@ -167,6 +171,8 @@ pub struct ReplicaCore {
     stalls: Stalls,
     /// The last epoch in which this replica stepped down because it could not work.
     unfit_epoch: Option<Epoch>,
+    /// Elections that this replica has given up since it last began an epoch or followed one.
+    failed_elections: u32,
     is_closing: bool,
     counters: Counters,
 }
@@ -180,9 +186,9 @@ pub struct Counters {
     pub restarts: u64,
     /// Truncations that removed log.
     pub truncations: u64,
-    /// Replicas that joined the in-sync set while this one was primary.
+    /// Replicas that joined the recorded set while this one was primary.
     pub in_sync_joins: u64,
-    /// Replicas that left the in-sync set while this one was primary.
+    /// Replicas that left the recorded set while this one was primary.
     pub in_sync_exits: u64,
     /// Refused messages and acknowledgements.
     pub refusals: u64,
@@ -208,7 +214,7 @@ impl ReplicaCore {
         recovered.epochs = merge_epoch_tables(&control.epochs, &recovered.epochs);
         control.epochs.clone_from(&recovered.epochs);
 
-        let history = LogHistory::recovered(&control, &recovered.epochs, recovered.end);
+        let history = LogHistory::recovered(&control, &recovered.epochs);
         let log = Log::new(recovered, options.log.clone(), first_log_op(0));
         let control_writer = ControlWriter::new(generation, &control);
 
@@ -225,6 +231,7 @@ impl ReplicaCore {
             control_writer,
             log_generation: 0,
             history,
+            is_log_compared: false,
             truncating_for: None,
             reads: LogReads::default(),
             ops: OpIds::new(),
@@ -247,6 +254,7 @@ impl ReplicaCore {
             is_store_busy: false,
             stalls: Stalls::default(),
             unfit_epoch: None,
+            failed_elections: 0,
             is_closing: false,
             counters: Counters::default(),
             control,
@@ -342,7 +350,13 @@ impl ReplicaCore {
             }
             _ => None,
         };
-        let phase = self.phase.deadline(self.now, self.config.as_deref(), &self.options);
+        let phase = match &self.phase {
+            // A candidate dials nobody until its epoch is durable.
+            Phase::Electing(election) if !self.control_writer.is_persisted(election.generation) => {
+                None
+            }
+            phase => phase.deadline(self.now, self.config.as_deref(), &self.options),
+        };
         [report, config_retry, log, phase].into_iter().flatten().min()
     }
 
@@ -364,7 +378,8 @@ impl ReplicaCore {
             end: self.log.end(),
             hash: self.log.hash(),
             commit: self.commit,
-            durable_floor: self.commit.max(self.control.durable.lsn.min(self.log.end())),
+            followed_epoch: self.history_epoch(),
+            is_lost: self.control.is_lost,
         }
     }
 
@@ -382,6 +397,12 @@ impl ReplicaCore {
     /// becomes primary only if no other replica can.
     pub fn mark_store_corrupt(&mut self, reason: String) {
         self.store_corruption = Some(reason);
+    }
+
+    /// Returns whether the store was marked as corrupt.
+    #[must_use]
+    pub const fn is_store_corrupt(&self) -> bool {
+        self.store_corruption.is_some()
     }
 
     /// Returns where to add messages to other replicas. They carry the epoch, version and commit
@@ -487,7 +508,7 @@ impl ReplicaCore {
         // The order of these two does not matter: each acts in phases in which the other does not.
         self.poll_mirror(out);
         if !self.is_closing {
-            self.poll_promotion(out);
+            self.poll_election(out);
         }
 
         // ORDER: both may begin to truncate the log. Until that is done, no disk operation starts.
@@ -506,8 +527,7 @@ impl ReplicaCore {
 
             // S9: after a step-down nothing may change any more.
             if !self.phase.has_stepped_down() {
-                self.poll_joins(out);
-                self.poll_exits(out);
+                self.poll_recorded_set(out);
             }
         }
         self.poll_fitness(out);
@@ -544,7 +564,7 @@ impl ReplicaCore {
 
         let applied = self.apply_queue.applied();
         let is_replica_behind = self.slots.are_writes_paused()
-            || primary.peers.is_apply_behind(config, &self.options, applied);
+            || primary.peers.is_apply_behind(config, applied, self.options.max_apply_lag_bytes);
         let has_epoch_begun = self.log.durable() >= primary.first_block_end;
         is_replica_behind && has_epoch_begun && primary.switchover.is_none()
     }
@@ -595,7 +615,7 @@ impl ReplicaCore {
 
         primary.levels.poll(config, &mut primary.peers, own, &mut output);
         if is_serving {
-            primary.read_index.poll(config, &mut primary.peers, &mut output);
+            primary.read_index.poll(config, self.rules, &mut primary.peers, &mut output);
         }
     }
 

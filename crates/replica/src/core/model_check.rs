@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::ReplicaCore;
 use super::event::LinkId;
 use super::peers::Peers;
-use super::phase::{Phase, TailCollection};
+use super::phase::{Election, Phase};
 use super::switchover::Switchover;
 
 /// Timer that a model can let expire.
@@ -148,7 +148,7 @@ impl ReplicaCore {
         )
             .hash(into);
 
-        (self.history, self.is_closing).hash(into);
+        (self.history, self.is_log_compared, self.is_closing).hash(into);
         self.phase_fingerprint(into);
     }
 
@@ -162,7 +162,7 @@ impl ReplicaCore {
         let control = &self.control;
         (control.epoch, control.stepped_down_epoch, control.coordinator_epoch, control.version)
             .hash(into);
-        (control.durable, control.commit, control.in_sync).hash(into);
+        (control.durable, control.commit, control.has_joined, control.is_lost).hash(into);
         control
             .truncation
             .map(|truncation| (truncation.to, truncation.hash.map(|hash| hash.0)))
@@ -185,11 +185,7 @@ impl ReplicaCore {
                 }
             }
             Phase::ProposingEpoch(config) => config.hash(into),
-            Phase::CollectingTails(collection) => self.collection_fingerprint(collection, into),
-            Phase::Promoting(promotion) => {
-                (promotion.epoch, behind(promotion.generation), promotion.was_mirror).hash(into);
-                promotion.peers.fingerprint(into);
-            }
+            Phase::Electing(election) => self.election_fingerprint(election, into),
             Phase::Primary(primary) => {
                 (primary.epoch, primary.first_block_end, behind(primary.generation)).hash(into);
 
@@ -200,16 +196,16 @@ impl ReplicaCore {
         }
     }
 
-    fn collection_fingerprint<H: Hasher>(&self, collection: &TailCollection, into: &mut H) {
-        (collection.epoch, self.generations_behind(collection.generation)).hash(into);
-        collection.peers.fingerprint(into);
-        if let Some(adoption) = &collection.adoption {
+    fn election_fingerprint<H: Hasher>(&self, election: &Election, into: &mut H) {
+        (election.epoch, self.generations_behind(election.generation), election.origin).hash(into);
+        election.peers.fingerprint(into);
+        if let Some(adoption) = &election.adoption {
             let truncation = adoption
                 .truncation
                 .map(|marked| (marked.to, self.generations_behind(marked.generation)));
-            let link = collection.peers.get(adoption.from).and_then(|peer| peer.link());
+            let link = election.peers.get(adoption.from).and_then(|peer| peer.link());
             let is_connected = link == Some(adoption.link);
-            (adoption.from, is_connected, adoption.end, truncation, adoption.is_requested)
+            (adoption.from, is_connected, adoption.end, truncation, adoption.requested_to)
                 .hash(into);
         }
     }

@@ -15,19 +15,21 @@ pub struct CoreOptions {
     /// The log's options. The in-memory tail defaults to 32 MiB here, so that a mirror within its
     /// window is served from memory.
     pub log: LogOptions,
-    /// How long a disconnected replica stays in the in-sync set before the primary removes it (S2).
-    /// Default 200 ms.
+    /// How long a pair waits for its disconnected mirror before it goes on without it (S2), and a
+    /// restarted candidate for the answer of a member that it does not need. Default 200 ms.
     pub replica_grace: Duration,
     /// Minimum grace period after a restart of the primary, for replicas that have not connected
     /// since. They may have been started together with the primary. Default 3 s.
     pub startup_grace: Duration,
-    /// After this silence a connection counts as lost. Default 500 ms.
+    /// After this silence a connection counts as lost. A mirror counts as caught up while it lags
+    /// by no more than this. Default 500 ms.
     pub silence_timeout: Duration,
     /// How long a replica may leave a keepalive request unanswered before the primary tries its
     /// other addresses. The request is sent after `keepalive_interval` of silence. Default 200 ms.
     pub path_timeout: Duration,
-    /// How long an in-sync replica may stay connected without acknowledging anything new. Then its
-    /// connection is closed, and it leaves the in-sync set unless it catches up. Default 5 s.
+    /// How long a member may stay connected without acknowledging anything new, before its
+    /// connection is closed. With `step_down_after`, this also limits a stall of the primary's own
+    /// disk, and of an election. Default 5 s.
     pub replica_stall_timeout: Duration,
     /// Interval of messages on an otherwise quiet connection. Default 100 ms.
     pub keepalive_interval: Duration,
@@ -38,9 +40,6 @@ pub struct CoreOptions {
     /// Interval at which the replica persists and reports its durable LSN if nothing else does.
     /// Default 1 s.
     pub report_interval: Duration,
-    /// Maximum lag of a replica that begins to join the in-sync set (S4), in bytes of log space.
-    /// The lag is the distance of its durable LSN from the end of the log. Default 1 MiB.
-    pub join_lag_bytes: u64,
     /// Maximum unacknowledged stored bytes per replica. Default 24 MiB: a disk takes that much
     /// during a few syncs, and with 4 MiB it would idle between them. It must be less than the send
     /// buffer of a connection, or slow replicas are disconnected.
@@ -50,17 +49,12 @@ pub struct CoreOptions {
     /// Maximum log retained for a replica that is being rebuilt, in bytes of log space. Beyond it
     /// the rebuild must start again. Default 64 GiB.
     pub max_backup_retain_bytes: u64,
-    /// Limits of the log retained for replicas outside the in-sync set.
+    /// Limits of the log retained for replicas that commits do not need.
     pub slots: SlotBudget,
     /// Maximum stored bytes queued for the store. Default 2 MiB.
     pub apply_bytes: u64,
-    /// How long a mirror may delay commits that enough other replicas hold already, before the
-    /// primary removes it from an in-sync set whose minimum size is at least 2. Shorter delays add
-    /// up if each exceeds a tenth of this. Default 100 ms.
-    pub replica_lag: Duration,
-    /// How much less than its primary an in-sync mirror may have applied, in bytes of log space.
-    /// Beyond that it leaves the set, or writes wait if `min_in_sync` forbids that. Default: no
-    /// limit.
+    /// How much less than the primary a majority may have applied, in bytes of log space. Beyond
+    /// that writes wait, or a pair goes on without its mirror if it may. Default: no limit.
     pub max_apply_lag_bytes: u64,
     /// How long a primary may be unable to work while a mirror could take over, before it steps
     /// down. Default `None`: a coordinator judges the primary.
@@ -82,13 +76,11 @@ impl Default for CoreOptions {
             commit_notice_delay: Duration::from_millis(1),
             config_retry_interval: Duration::from_millis(200),
             report_interval: Duration::from_secs(1),
-            join_lag_bytes: 1 << 20,
             window_bytes: 24 << 20,
             retain_bytes: 1 << 30,
             max_backup_retain_bytes: 64 << 30,
             slots: SlotBudget::default(),
             apply_bytes: 2 << 20,
-            replica_lag: Duration::from_millis(100),
             max_apply_lag_bytes: u64::MAX,
             step_down_after: None,
         }

@@ -1,4 +1,4 @@
-//! The other replicas, as a primary sees them: connections, acknowledgements, in-sync set.
+//! The other replicas, as a primary sees them: connections, acknowledgements, the recorded set.
 //!
 //! [`Peers`] decides from its own state and the recorded configuration. It adds messages to the
 //! output and returns what only the core can do, such as reading the log.
@@ -6,21 +6,23 @@
 //! - `connections`: dialling, timeouts, disconnects; `address_failover`: replicas with several
 //!   addresses
 //! - `handshake`: messages of the replicas up to the start of streaming, and acknowledgements
+//! - `answers`: what they have told a candidate (S5)
 //! - `log_streams`: the blocks sent to them
-//! - `membership`: how replicas join and leave the in-sync set (S2, S4); `lag`: which of them are
-//!   too slow for it
-//! - `progress`: what the in-sync replicas hold together: commit LSN (S1), sync levels, reads
+//! - `membership`: how the recorded set changes (S2, S4); `pace`: which replicas keep up
+//! - `quorum`: what a majority has reached; `progress`: commit LSN (S1), sync levels, reads
 //! - `status`: the state of each stream, for administrators
 
 mod address_failover;
+mod answers;
 mod connections;
 mod handshake;
-mod lag;
 mod log_streams;
 mod membership;
 #[cfg(feature = "model")]
 mod model_check;
+mod pace;
 mod progress;
+mod quorum;
 mod status;
 
 use std::collections::BTreeMap;
@@ -31,9 +33,8 @@ use outrigger_net::{
 };
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-pub(super) use handshake::MostAdvanced;
 pub(super) use log_streams::SHIP_BYTES;
-pub(super) use membership::OwnProgress;
+pub(super) use membership::{LEFT, OwnProgress};
 pub use status::{StreamState, StreamStatus};
 
 use super::event::{Action, LinkId};
@@ -41,8 +42,8 @@ use super::levels::Levels;
 use super::links::Links;
 use super::output::Output;
 use crate::rules::{Rule, Rules};
-use lag::Lag;
-use membership::{ConfigChange, PendingJoin};
+use membership::SetChange;
+use pace::Pace;
 
 /// The other replicas of the shard.
 #[derive(Debug)]
@@ -51,10 +52,8 @@ pub(super) struct Peers {
     /// This replica itself. It has no entry.
     me: InstanceId,
     by_instance: BTreeMap<InstanceId, Peer>,
-    /// A restarted primary asks where their logs end. None of them streams yet (S5).
-    is_collecting: bool,
-    /// Change of the in-sync set that was requested and is not answered yet.
-    change: Option<ConfigChange>,
+    rules: Rules,
+    change: Option<SetChange>,
 }
 
 /// Another replica.
@@ -66,8 +65,8 @@ pub(super) struct Peer {
     spare_link: Option<LinkId>,
     /// When the connection was first tried, or first lost since the replica had caught up.
     lost_at: Micros,
-    /// Before this time the replica is not removed from the in-sync set. It may be starting, like
-    /// this process, and has not connected yet.
+    /// Before this time the replica does not count as absent. It may be starting, like this
+    /// process, and has not connected yet.
     grace_until: Micros,
     /// End of the log at `lost_at`. The grace period starts again only after the replica has
     /// reached it.
@@ -80,8 +79,6 @@ pub(super) struct Peer {
     observed_durable: Lsn,
     /// Number of the last linearizable read that it confirmed.
     confirmed_reads: u64,
-    /// Set while the replica joins the in-sync set (S4). Commits already wait for it.
-    join: Option<PendingJoin>,
     /// It is the deposed primary and unreachable, so it gets no grace period. Cleared when it
     /// streams.
     is_deposed: bool,
@@ -89,20 +86,31 @@ pub(super) struct Peer {
     was_silent: bool,
     /// Catch-up progress on earlier connections.
     earlier_streams: CatchUpProgress,
-    lag: Lag,
-    /// How long it has delayed writers that wait until it has applied their records.
-    apply_delay: Lag,
-    /// The LSN that it failed to apply in time for those writers. It must reach it before it joins.
-    overdue_applied: Option<Lsn>,
-    /// It has lost log or needs a base backup, so it leaves the in-sync set even if that falls
-    /// below its minimum size.
-    is_incomplete: bool,
-    /// `min_in_sync` may keep it in sync however long it is away, and this primary has yet to check
-    /// that it was not rolled back (S6).
-    is_unchecked: bool,
+    integrity: Integrity,
 }
 
-/// Log sent to a replica on broken connections before it was in sync.
+/// Whether a replica still holds everything that it has acknowledged (S6).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Integrity {
+    Intact,
+    /// It lacks log that it is known to have held, and has not persisted that yet.
+    LossFound,
+    /// It has persisted that it is lost.
+    Lost,
+}
+
+/// The exchange by which a replica that counts learns that it has caught up (S4, S6).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Admission {
+    /// It has not been told where to start.
+    NotStarted,
+    /// `Join` is sent when it holds the log up to this LSN.
+    DueAt(Lsn),
+    Sent,
+    Confirmed,
+}
+
+/// Log sent to a replica on broken connections before it was a member.
 #[derive(Clone, Copy, Default, Debug)]
 struct CatchUpProgress {
     /// Where streaming began on the first of them.
@@ -128,7 +136,8 @@ pub(super) struct ConnectedPeer {
     sender: Sender,
     /// The history of its log, from its `Welcome`.
     history: Option<History>,
-    is_start_sent: bool,
+    admission: Admission,
+    pace: Pace,
     /// Its applied LSN is unknown until it has acknowledged something.
     has_acked: bool,
     /// The received and applied LSNs that it was already asked to report.
@@ -144,27 +153,17 @@ pub(super) struct ConnectedPeer {
 
 impl Peers {
     /// Creates the state of all replicas except `me`. None of them is connected.
-    pub(super) fn new(me: InstanceId, config: &ShardConfig, now: Micros) -> Self {
-        let others = others(me, config).map(|replica| {
-            let is_unchecked = replica.in_sync && config.required_copies() > 1;
-            (replica.instance, Peer { is_unchecked, ..Peer::new(now) })
-        });
-        Self { me, by_instance: others.collect(), is_collecting: false, change: None }
+    pub(super) fn new(me: InstanceId, config: &ShardConfig, rules: Rules, now: Micros) -> Self {
+        let others = others(me, config).map(|replica| (replica.instance, Peer::new(now)));
+        Self { me, by_instance: others.collect(), rules, change: None }
     }
 
-    /// Creates the state for a restarted primary. No replica leaves the in-sync set before
-    /// `grace_until`, because all of them may have been started together.
-    pub(super) fn after_restart(
-        me: InstanceId,
-        config: &ShardConfig,
-        now: Micros,
-        grace_until: Micros,
-    ) -> Self {
-        let mut peers = Self::new(me, config, now);
-        for peer in peers.by_instance.values_mut() {
-            peer.grace_until = grace_until;
+    /// Lets no replica count as absent before this time, because all of them may have been started
+    /// together.
+    pub(super) fn extend_grace(&mut self, until: Micros) {
+        for peer in self.by_instance.values_mut() {
+            peer.grace_until = until;
         }
-        peers
     }
 
     /// Marks the replica whose primary role this one takes over. `was_silent`: its keepalive had
@@ -174,13 +173,6 @@ impl Peers {
             peer.is_deposed = true;
             peer.was_silent = was_silent;
         }
-    }
-
-    /// Sets whether a restarted primary asks where the logs of the replicas end. No change of the
-    /// in-sync set is pending afterwards.
-    pub(super) fn set_collecting(&mut self, is_collecting: bool) {
-        self.is_collecting = is_collecting;
-        self.change = None;
     }
 
     /// Starts the grace period of every replica.
@@ -212,20 +204,17 @@ impl Peers {
         peers.find(|(_, peer)| peer.link() == Some(link)).map(|(instance, peer)| (*instance, peer))
     }
 
-    /// `end` is the end of the log, and `is_collecting` what the replica's phase says.
-    pub(super) fn check_invariants(&self, rules: Rules, end: Lsn, is_collecting: bool) {
+    /// `end` is the end of the log, and `is_electing` what the replica's phase says.
+    pub(super) fn check_invariants(&self, end: Lsn, is_electing: bool) {
         assert!(!self.by_instance.contains_key(&self.me), "a replica is its own peer");
-        assert_eq!(self.is_collecting, is_collecting, "the peers disagree with the phase");
+        assert!(!is_electing || self.change.is_none(), "S5: a candidate changes the recorded set");
 
         for (instance, peer) in &self.by_instance {
-            if is_collecting {
+            if is_electing {
                 assert!(!peer.is_streaming(), "S5: {instance} streams before the log is complete");
             }
-            if rules.enforces(Rule::S1Session) && rules.enforces(Rule::S2Shrink) {
+            if self.rules.enforces(Rule::S1Session) {
                 assert!(peer.observed_durable <= end, "S1: {instance} counts for log it never got");
-            }
-            if let Some(join) = peer.join {
-                assert!(join.wait_from <= end, "S4: new commits would not wait for {instance}");
             }
         }
     }
@@ -256,15 +245,10 @@ impl Peer {
             failed_streams: 0,
             observed_durable: Lsn::ZERO,
             confirmed_reads: 0,
-            join: None,
             is_deposed: false,
             was_silent: false,
             earlier_streams: CatchUpProgress { from: None, shipped_bytes: 0 },
-            lag: Lag::default(),
-            apply_delay: Lag::default(),
-            overdue_applied: None,
-            is_incomplete: false,
-            is_unchecked: false,
+            integrity: Integrity::Intact,
         }
     }
 
@@ -314,9 +298,28 @@ impl Peer {
         })
     }
 
-    /// Returns whether the replica is joining the in-sync set. Commits already wait for it.
-    pub(super) const fn is_joining(&self) -> bool {
-        self.join.is_some()
+    /// Returns the history of the replica's log, if it has sent it on its current connection.
+    pub(super) fn answer(&self) -> Option<&History> {
+        self.connection()?.history.as_ref()
+    }
+
+    /// Returns whether the replica holds everything that it has acknowledged, as far as is known.
+    pub(super) fn is_intact(&self) -> bool {
+        self.integrity == Integrity::Intact
+    }
+
+    /// Returns whether the replica has persisted that it counts.
+    pub(super) fn has_joined(&self) -> bool {
+        self.connection().is_some_and(|connection| connection.admission == Admission::Confirmed)
+    }
+
+    fn pace(&self) -> Option<&Pace> {
+        self.connection().map(|connection| &connection.pace)
+    }
+
+    /// Returns whether the replica holds what was committed at most `limit` ago.
+    fn is_caught_up(&self, now: Micros, limit: Duration) -> bool {
+        self.pace().is_some_and(|pace| pace.is_caught_up(now, limit))
     }
 }
 
@@ -327,11 +330,6 @@ impl ConnectedPeer {
 
     pub(super) const fn stage(&self) -> SenderStage {
         self.sender.stage()
-    }
-
-    /// Returns the history of the replica's log, if it has sent it.
-    pub(super) const fn history(&self) -> Option<&History> {
-        self.history.as_ref()
     }
 
     /// Returns the LSN up to which the replica has reported to have applied records.

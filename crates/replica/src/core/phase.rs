@@ -39,10 +39,8 @@ pub(super) enum Phase {
     Mirror(MirrorState),
     /// A restarted primary has proposed a new epoch (S5).
     ProposingEpoch(ShardConfig),
-    /// The epoch is recorded. The primary asks the in-sync replicas where their logs end (S5).
-    CollectingTails(TailCollection),
-    /// It becomes primary once its log and the accepted epoch are durable.
-    Promoting(Promotion),
+    /// An epoch is recorded for it, and it looks for the best log among the members (S5).
+    Electing(Election),
     Primary(PrimaryState),
     /// It failed permanently.
     Failed,
@@ -55,9 +53,7 @@ impl Phase {
         match self {
             Self::Waiting => Role::Waiting,
             Self::Mirror(_) => Role::Mirror,
-            Self::ProposingEpoch(_) | Self::CollectingTails(_) | Self::Promoting(_) => {
-                Role::Promoting
-            }
+            Self::ProposingEpoch(_) | Self::Electing(_) => Role::Promoting,
             Self::Primary(_) => Role::Primary,
             Self::Failed | Self::Closed => Role::Down,
         }
@@ -94,8 +90,7 @@ impl Phase {
     /// Returns the other replicas, if this one is primary or is about to become it.
     pub(super) const fn peers(&self) -> Option<&Peers> {
         match self {
-            Self::CollectingTails(collection) => Some(&collection.peers),
-            Self::Promoting(promotion) => Some(&promotion.peers),
+            Self::Electing(election) => Some(&election.peers),
             Self::Primary(primary) => Some(&primary.peers),
             _ => None,
         }
@@ -103,8 +98,7 @@ impl Phase {
 
     pub(super) const fn peers_mut(&mut self) -> Option<&mut Peers> {
         match self {
-            Self::CollectingTails(collection) => Some(&mut collection.peers),
-            Self::Promoting(promotion) => Some(&mut promotion.peers),
+            Self::Electing(election) => Some(&mut election.peers),
             Self::Primary(primary) => Some(&mut primary.peers),
             _ => None,
         }
@@ -112,8 +106,7 @@ impl Phase {
 
     pub(super) fn into_peers(self) -> Option<Peers> {
         match self {
-            Self::CollectingTails(collection) => Some(collection.peers),
-            Self::Promoting(promotion) => Some(promotion.peers),
+            Self::Electing(election) => Some(election.peers),
             Self::Primary(primary) => Some(primary.peers),
             _ => None,
         }
@@ -133,7 +126,7 @@ impl Phase {
         self.stream_mut().filter(|stream| stream.link() == link)
     }
 
-    /// Returns when a connection, a change of the in-sync set or a step-down must be continued.
+    /// Returns when a connection, a change of the recorded set or a step-down must be continued.
     pub(super) fn deadline(
         &self,
         now: Micros,
@@ -142,9 +135,9 @@ impl Phase {
     ) -> Option<Micros> {
         match self {
             Self::Mirror(mirror) => mirror.forced_step_down.as_ref().map(ForcedStepDown::deadline),
-            Self::CollectingTails(collection) => {
+            Self::Electing(election) => {
                 let has_stepped_down = false;
-                collection.peers.deadline(now, config, options, has_stepped_down)
+                election.peers.deadline(now, config, options, has_stepped_down)
             }
             Self::Primary(primary) => {
                 let peers = &primary.peers;
@@ -173,19 +166,28 @@ pub(super) struct MirrorState {
     pub(super) forced_step_down: Option<ForcedStepDown>,
 }
 
-/// State of a restarted primary that asks the in-sync replicas where their logs end.
+/// State of a candidate: its epoch is recorded, and has not begun.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
-pub(super) struct TailCollection {
+pub(super) struct Election {
     pub(super) epoch: Epoch,
     /// Generation of the control file that holds the epoch.
     pub(super) generation: u64,
     pub(super) peers: Peers,
     /// The tail that is fetched from another replica.
     pub(super) adoption: Option<TailAdoption>,
+    pub(super) origin: Origin,
 }
 
-/// Log tail that a restarted primary takes over from another replica.
+/// What a candidate was before. That decides about grace periods and counters, not about safety.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) enum Origin {
+    Mirror,
+    /// It was the recorded primary, and has proposed the epoch itself.
+    Primary,
+}
+
+/// Log tail that a candidate takes over from another replica.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TailAdoption {
     pub(super) from: InstanceId,
@@ -193,7 +195,8 @@ pub(super) struct TailAdoption {
     pub(super) end: Lsn,
     /// Set while the local log has yet to be truncated where it diverges from that tail.
     pub(super) truncation: Option<MarkedTruncation>,
-    pub(super) is_requested: bool,
+    /// The end of the part that was requested last.
+    pub(super) requested_to: Option<Lsn>,
 }
 
 /// A truncation that may begin once its mark is durable (S7).
@@ -202,17 +205,6 @@ pub(super) struct MarkedTruncation {
     pub(super) to: Lsn,
     /// Generation of the control file that holds the mark.
     pub(super) generation: u64,
-}
-
-/// State of a replica that is about to become primary.
-#[derive(Debug)]
-#[cfg_attr(feature = "model", derive(Clone))]
-pub(super) struct Promotion {
-    pub(super) epoch: Epoch,
-    pub(super) generation: u64,
-    pub(super) peers: Peers,
-    /// True for a promoted mirror (S3), false for a restarted primary (S5).
-    pub(super) was_mirror: bool,
 }
 
 #[derive(Debug)]

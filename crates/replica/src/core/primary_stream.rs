@@ -50,7 +50,7 @@ pub(super) struct PrimaryStream {
     is_ack_due: bool,
     /// The primary wants to know when everything up to this LSN is applied.
     applied_requested: Lsn,
-    /// Rest of the log tail that a restarted primary requested: (next, end).
+    /// Rest of the log tail that a candidate requested: (next, end).
     tail_request: Option<(Lsn, Lsn)>,
 }
 
@@ -188,10 +188,10 @@ impl PrimaryStream {
         self.generation = generation;
     }
 
-    /// Confirms that this mirror has persisted that it is in sync, if that was asked for.
-    pub(super) fn answer_join(&mut self, durable: Lsn, output: &mut Output<'_>) {
+    /// Confirms that this mirror has persisted that it has joined, if that was asked for.
+    pub(super) fn answer_join(&mut self, output: &mut Output<'_>) {
         if std::mem::take(&mut self.is_joining) {
-            self.send(Message::Joined { durable }, output);
+            self.send(Message::Joined, output);
         }
     }
 
@@ -214,7 +214,7 @@ impl PrimaryStream {
         }
     }
 
-    /// Handles a restarted primary's request for the log from `from` to `to` (S5).
+    /// Handles a candidate's request for the blocks that begin from `from` up to `to` (S5).
     pub(super) const fn request_tail(&mut self, from: Lsn, to: Lsn) {
         self.tail_request = Some((from, to));
     }
@@ -232,7 +232,7 @@ impl PrimaryStream {
         output: &mut Output<'_>,
     ) {
         let Some((_, to)) = self.tail_request else { return };
-        blocks.retain(|block| block.end() <= to);
+        blocks.retain(|block| block.lsn() < to);
         let next = blocks.last().map_or(to, Block::end);
         self.tail_request = (next < to).then_some((next, to));
 

@@ -125,12 +125,21 @@ impl ReplicaCore {
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStatus> {
         let Some(primary) = self.phase.primary() else { return Vec::new() };
+        let Some(config) = &self.config else { return Vec::new() };
+
         let now = self.now;
         let end = self.log.end();
-        primary.peers.streams(|replica, peer| {
-            let in_sync = self.config.as_ref().is_some_and(|config| config.is_in_sync(replica));
-            (in_sync, self.slots.status(replica, in_sync, peer, &self.control, now, end))
+        primary.peers.streams(config, now, self.options.silence_timeout, |replica, peer| {
+            let is_needed = primary.peers.is_needed(config, replica);
+            self.slots.status(replica, is_needed, peer, &self.control, now, end)
         })
+    }
+
+    /// Returns how many members have caught up with this primary; 0 on any other replica.
+    #[must_use]
+    pub fn mirrors_in_sync(&self) -> usize {
+        let (Some(primary), Some(config)) = (self.phase.primary(), self.config()) else { return 0 };
+        primary.peers.count_in_sync(config, self.now, self.options.silence_timeout)
     }
 
     /// Returns the mirror with the most connections lost without progress, and their number. `None`

@@ -2,10 +2,9 @@
 //! ReadIndex).
 //!
 //! A deposed primary may not know that it is deposed, and then holds outdated rows. Its successor
-//! is a member of the in-sync set, or a replica that commits wait for (S4), and serves in a higher
-//! epoch. So the primary asks all of these replicas after a read has arrived. If each one answers
-//! in the current epoch, no later epoch had served when the read arrived. Then everything that was
-//! committed by that time is here.
+//! has the promise of some member of every majority (S5). So the primary asks the members after a
+//! read has arrived. If a majority answers in the current epoch, no later epoch had served when the
+//! read arrived. Then everything that was committed by that time is here.
 //!
 //! Reads are numbered. A request carries the number of the last read that had arrived, and its
 //! answer confirms no later one. Each replica has at most one request in flight; further reads
@@ -15,6 +14,7 @@ use outrigger_net::ShardConfig;
 
 use super::output::Output;
 use super::peers::Peers;
+use crate::rules::{Rule, Rules};
 
 /// Numbers of the linearizable reads in one epoch.
 #[derive(Clone, Copy, Default, Debug)]
@@ -34,13 +34,18 @@ impl ReadIndex {
         self.received = self.received.max(count);
     }
 
-    /// Sends due requests and counts the reads that all replicas have confirmed.
+    /// Sends due requests and counts the reads that a majority has confirmed.
     pub(super) fn poll(
         &mut self,
         config: &ShardConfig,
+        rules: Rules,
         peers: &mut Peers,
         output: &mut Output<'_>,
     ) {
+        if !rules.enforces(Rule::S1Read) {
+            self.confirmed = self.received;
+        }
+
         if self.received > self.confirmed {
             let confirmed = peers.confirmed_reads(config, self.received, output);
             self.confirmed = self.confirmed.max(confirmed);

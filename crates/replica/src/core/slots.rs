@@ -1,8 +1,8 @@
 //! Replication slots: log that a primary retains for replicas that lack it.
 //!
 //! The pure function [`exceeded_limit`] decides how long; docs/operating/settings.md shows its
-//! table. Log for a replica that commits wait for is always retained. For any other replica a
-//! budget limits it, so that an absent mirror cannot fill the primary's disk.
+//! table. Log for a member without which no majority streams is always retained. For any other
+//! replica a budget limits it, so that an absent mirror cannot fill the primary's disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -253,7 +253,7 @@ impl Slots {
         }
     }
 
-    /// Releases the log for the rebuild of a replica that is now in sync.
+    /// Releases the log for the rebuild of a replica that has caught up.
     pub(super) fn release_rebuild(&mut self, replica: InstanceId) {
         self.holds.release_rebuild(replica);
     }
@@ -308,7 +308,7 @@ impl Slots {
     fn need(
         &self,
         replica: InstanceId,
-        in_sync: bool,
+        blocks_commits: bool,
         peer: Option<&Peer>,
         control: &ControlFile,
         now: Micros,
@@ -317,7 +317,7 @@ impl Slots {
         let observed = peer.map(Peer::observed_durable).unwrap_or_default();
         let since = self.away_since.get(&replica).copied().unwrap_or(now);
         SlotNeed {
-            blocks_commits: in_sync || peer.is_some_and(Peer::is_joining),
+            blocks_commits,
             behind_bytes: end.since(observed.max(recorded_need(control, replica))),
             away: now.since(since),
         }
@@ -352,7 +352,8 @@ impl Slots {
             let instance = replica.instance;
             let peer = peers.get(replica.instance);
             let is_streaming = peer.is_some_and(Peer::is_streaming);
-            let need = self.need(instance, replica.in_sync, peer, control, now, end);
+            let is_needed = peers.is_needed(config, instance);
+            let need = self.need(instance, is_needed, peer, control, now, end);
 
             if is_streaming {
                 self.away_since.remove(&instance);
@@ -408,13 +409,13 @@ impl Slots {
     pub(super) fn status(
         &self,
         replica: InstanceId,
-        in_sync: bool,
+        blocks_commits: bool,
         peer: &Peer,
         control: &ControlFile,
         now: Micros,
         end: Lsn,
     ) -> SlotStatus {
-        let need = self.need(replica, in_sync, Some(peer), control, now, end);
+        let need = self.need(replica, blocks_commits, Some(peer), control, now, end);
         let dropped = self.dropped.get(&replica).copied();
         let rate = self.growth.bytes_per_second();
         let time_left = match dropped {

@@ -26,7 +26,7 @@ pub(super) const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// commits (S10).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SwitchoverRequest {
-    /// The replica that takes over. For a switchover it must be an in-sync mirror.
+    /// The replica that takes over. For a switchover it must be a member.
     pub to: InstanceId,
     /// Maximum pause of writes, at most one minute. If the switchover takes longer, it is abandoned
     /// and the primary continues.
@@ -372,8 +372,13 @@ fn check_successor(
     if !is_in_sync_mirror {
         return Err(format!("instance {to} is not an in-sync mirror"));
     }
-    if !peers.and_then(|peers| peers.get(to)).is_some_and(Peer::is_streaming) {
+
+    let peer = peers.and_then(|peers| peers.get(to));
+    if !peer.is_some_and(Peer::is_streaming) {
         return Err(format!("the primary does not stream to instance {to}"));
+    }
+    if !peer.is_some_and(Peer::is_intact) {
+        return Err(format!("instance {to} has lost log, and has not caught up yet"));
     }
     Ok(())
 }

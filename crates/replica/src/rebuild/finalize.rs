@@ -177,8 +177,8 @@ impl RebuildTarget {
         Ok(true)
     }
 
-    /// Returns the control file of the new replica: it has the log up to `log_end`, and is not in
-    /// sync.
+    /// Returns the control file of the new replica: it has the log up to `log_end`, and has yet to
+    /// join.
     fn new_control(&self, info: &SessionInfo) -> ControlFile {
         let old = self.old_control.as_ref();
         let epochs: Vec<_> =
@@ -187,6 +187,12 @@ impl RebuildTarget {
         // The durable mark covers the whole log, in the last epoch of its history (S6).
         let epoch = epochs.last().map_or(0, |entry| entry.epoch.number);
         let durable = DurableMark { epoch, lsn: info.log_end };
+
+        // S6: a replica that has merely fallen behind gives up nothing. It keeps its promise, since
+        // the source is not stale, and the grant covers all that it has acknowledged. It has to
+        // count, or the loss of the primary would now stop a set of three.
+        let was_only_behind = self.plan.is_only_behind && old.is_some_and(|old| !old.is_lost);
+
         ControlFile {
             stepped_down_epoch: outrigger_wal::Epoch::NONE,
             identity: Identity { segment_bytes: info.segment_bytes, ..self.plan.identity },
@@ -197,7 +203,8 @@ impl RebuildTarget {
             version: info.version,
             durable,
             commit: DurableMark { epoch, lsn: info.commit },
-            in_sync: false,
+            has_joined: false,
+            is_lost: !was_only_behind,
             truncation: None,
             slots: Vec::new(),
             retain_from: info.log_start,

@@ -44,6 +44,9 @@ pub struct RebuildPlan {
     /// Whether the old files stay in `set-aside/`. They also do if an interrupted attempt of the
     /// same rebuild was told to keep them. Default false.
     pub keep_old: bool,
+    /// Whether the old replica is intact, and only lacks log that the source has recycled. The new
+    /// one then counts in elections at once, and otherwise when it has caught up. Default false.
+    pub is_only_behind: bool,
 }
 
 impl RebuildPlan {
@@ -56,6 +59,7 @@ impl RebuildPlan {
             bytes_per_second: None,
             chunk_bytes: 256 << 10,
             keep_old: false,
+            is_only_behind: false,
         }
     }
 }

@@ -47,8 +47,8 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>) -> std::io::Result<()> {
 
 fn report_status(status: &Status, labels: &[Label]) {
     let labels = || labels.iter();
-    let in_sync = status.config.as_ref().map_or(0, |config| config.in_sync_set().count());
-    gauge!("outrigger_replica_in_sync_replicas", labels()).set(number(in_sync as u64));
+    let members = status.config.as_ref().map_or(0, |config| config.in_sync_set().count());
+    gauge!("outrigger_replica_members", labels()).set(number(members as u64));
     gauge!("outrigger_replica_epoch", labels()).set(number(status.epoch.number));
     let is_primary = status.role == Role::Primary;
     gauge!("outrigger_replica_primary", labels()).set(if is_primary { 1.0 } else { 0.0 });

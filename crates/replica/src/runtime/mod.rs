@@ -131,6 +131,11 @@ pub struct Status {
     pub epoch: Epoch,
     /// Number of the epoch whose history the log follows.
     pub history_epoch: u64,
+    /// Whether the replica may lack records that it has acknowledged. It counts in no election
+    /// until it has caught up with a primary.
+    pub is_lost: bool,
+    /// How many members have caught up with it, if it is the primary.
+    pub mirrors_in_sync: usize,
     /// The epoch in which this replica serves, if it does.
     pub serving_epoch: Option<Epoch>,
     /// What this replica does as primary.
@@ -195,6 +200,8 @@ pub struct BaseBackupNeed {
     pub reason: String,
     /// What replacing the mirror's data by that primary's would cost.
     pub risk: RebuildRisk,
+    /// Whether its own store is corrupt, so that it does not merely lack log.
+    pub is_store_corrupt: bool,
 }
 
 /// The newest configuration and coordinator that an instance has accepted.

@@ -4,7 +4,7 @@
 //! The primary repeats the decision until nothing is left to change. So an interrupted change is
 //! finished by repeating the request, also on another primary. One voter changes at a time.
 
-use outrigger_net::{Copies, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::{DurableMark, InstanceId};
 
 use super::{RegisterValue, VoterChange, VoterId};
@@ -51,11 +51,15 @@ pub enum MemberKind {
 }
 
 /// Decides the next step to make a node a member. Without `added`, only a node that replaces a
-/// member, or is one, is accepted. A learner gets its vote when it asks again after it was in sync.
+/// member, or is one, is accepted. The primary gives a learner its vote when it joins the set.
+///
+/// `setting` is the `min_in_sync` that the administrator has chosen, if any. Without one, a witness
+/// lets a pair go on without its mirror, since that is what a witness is for.
 pub fn admit_member(
     value: &RegisterValue,
     node: &NodeIdentity,
     added: Option<MemberKind>,
+    setting: Option<MinInSync>,
 ) -> MemberStep {
     let RegisterValue { config, voters } = value;
     if voters.is_changing() {
@@ -68,7 +72,18 @@ pub fn admit_member(
         |replica: &ReplicaInfo| is_here(&replica.addresses) && replica.instance != node.instance;
     let own = config.replica(node.instance);
     let replaced = config.replicas.iter().find(|replica| is_replaced(replica));
-    let kind = own.or(replaced).map(|replica| replica.kind);
+    let replaced_member =
+        config.replicas.iter().find(|replica| is_replaced(replica) && replica.in_sync);
+    let learner = ReplicaKind::Learner { vote: node.voter.0 };
+
+    // The place of a member is taken in one step, so that the set keeps its size.
+    let inherited = replaced_member.or(replaced).map(|old| match old.kind {
+        ReplicaKind::Learner { .. } => learner,
+        ReplicaKind::ReadReplica => ReplicaKind::ReadReplica,
+        _ if old.in_sync => ReplicaKind::Replacement { of: old.instance },
+        _ => ReplicaKind::Full,
+    });
+    let kind = own.map(|replica| replica.kind).or(inherited);
 
     let vote = voters.addresses(node.voter);
     let old_vote = voters
@@ -80,9 +95,9 @@ pub fn admit_member(
     // Only a new node proves that the old one at its address is gone. Two members may merely have
     // each other's disks.
     let votes_elsewhere = vote.is_some() && vote != Some(&addresses);
-    let is_member = own.is_some() || votes_elsewhere;
+    let is_elsewhere = own.is_some_and(|replica| replica.addresses != addresses) || votes_elsewhere;
     let displaces_voter = vote.is_some() && old_vote.is_some();
-    let displaces_replica = is_member && replaced.is_some();
+    let displaces_replica = is_elsewhere && replaced.is_some();
     if displaces_voter || displaces_replica {
         return MemberStep::Refuse(
             "another member has this address; move this node to a free one first",
@@ -101,7 +116,7 @@ pub fn admit_member(
         }
         (Some(MemberKind::ReadReplica), _) => Some(ReplicaKind::ReadReplica),
         (Some(MemberKind::Replica), None | Some(ReplicaKind::ReadReplica)) => {
-            Some(ReplicaKind::Learner)
+            Some(if has_vote { ReplicaKind::Full } else { learner })
         }
         _ => kind,
     };
@@ -111,12 +126,8 @@ pub fn admit_member(
         let remove = if vote.is_some() { Some(node.voter) } else { old_vote };
         return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
     }
-    if let Some(replaced) = replaced.filter(|replica| replica.in_sync) {
-        return release_member(config, replaced.instance);
-    }
 
     let mut new = config.clone();
-    new.replicas.retain(|replica| !is_replaced(replica));
     match (kind, new.replicas.iter_mut().find(|replica| replica.instance == node.instance)) {
         (Some(kind), Some(own)) => {
             own.addresses = addresses;
@@ -130,21 +141,27 @@ pub fn admit_member(
             kind,
             durable: DurableMark::NONE,
         }),
-        (None, _) if added.is_some() && new.min_in_sync.copies == Copies::Majority => {
-            new.min_in_sync.copies = Copies::MajorityUnlessPair;
-        }
+        (None, _) if added.is_some() => new.min_in_sync = setting.unwrap_or(MinInSync::One),
         (None, _) => {}
     }
 
+    for old in config.replicas.iter().filter(|replica| is_replaced(replica) && !replica.in_sync) {
+        new = new.without_replica(old.instance);
+    }
+    if new == *config && replaced_member.is_some() {
+        return MemberStep::Wait("it has not caught up, so its former replica is still a member");
+    }
     propose(config, new)
 }
 
 /// Decides the next step to remove the node at this address, whether it runs or not. It becomes a
-/// read replica first, so that it leaves the in-sync set and does not return. `answers` tells
+/// read replica first, so that it leaves the recorded set and does not return. `answers` tells
 /// whether a voter can be reached, because the others must be able to go on.
+/// `setting` is as for [`admit_member`].
 pub fn remove_member(
     value: &RegisterValue,
     address: &str,
+    setting: Option<MinInSync>,
     answers: impl Fn(VoterId) -> bool,
 ) -> MemberStep {
     let RegisterValue { config, voters } = value;
@@ -177,39 +194,22 @@ pub fn remove_member(
 
     let holds_data =
         |addresses: &[String]| config.replicas.iter().any(|replica| replica.addresses == addresses);
-    if new.min_in_sync.copies == Copies::MajorityUnlessPair
-        && staying.iter().all(|(_, addresses)| holds_data(addresses))
-    {
-        new.min_in_sync.copies = Copies::Majority;
-    }
-
-    if new.missing_copies() > config.missing_copies() {
-        return MemberStep::Wait("too few of the other replicas are in sync");
+    if staying.iter().all(|(_, addresses)| holds_data(addresses)) {
+        new.min_in_sync = setting.unwrap_or(MinInSync::Two);
     }
 
     if new == *config {
         if replica.is_some_and(|replica| replica.in_sync) {
-            return MemberStep::Wait("its replica is still in sync");
+            return MemberStep::Wait("too few of the other members have caught up");
         }
         if vote.is_some() {
             return MemberStep::Voters(VoterChange { remove: vote, add: None });
         }
-        new.replicas.retain(|replica| !is_here(&replica.addresses));
+        if let Some(replica) = replica {
+            new = new.without_replica(replica.instance);
+        }
     }
     propose(config, new)
-}
-
-/// Decides the next step to take a replica that has lost its data out of the in-sync set, in which
-/// `min_in_sync` may keep it.
-#[must_use]
-pub fn release_member(config: &ShardConfig, instance: InstanceId) -> MemberStep {
-    if !config.is_in_sync(instance) {
-        MemberStep::Done
-    } else if config.kind(instance) == Some(ReplicaKind::Full) && instance != config.primary {
-        propose(config, config.with_kind(instance, ReplicaKind::Incomplete))
-    } else {
-        MemberStep::Wait("its former replica still counts as in sync")
-    }
 }
 
 fn propose(current: &ShardConfig, new: ShardConfig) -> MemberStep {
@@ -221,7 +221,7 @@ fn propose(current: &ShardConfig, new: ShardConfig) -> MemberStep {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::{ConfigVersion, MinInSync};
+    use outrigger_net::ConfigVersion;
     use outrigger_wal::Epoch;
 
     use super::*;
@@ -243,8 +243,9 @@ mod tests {
             epoch: Epoch::NONE,
             primary: InstanceId(1),
             replicas: [(1, "a"), (2, "b")].map(replica).to_vec(),
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         };
 
         RegisterValue {
@@ -259,9 +260,32 @@ mod tests {
         NodeIdentity { address: address.to_owned(), instance, voter }
     }
 
-    /// Carries out all steps, as a primary that drops the silent `b` from the in-sync set.
+    fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKind>) -> MemberStep {
+        admit_member(value, node, added, None)
+    }
+
+    /// Changes the recorded set as a primary does when all replicas have caught up.
+    fn follow_kinds(config: &mut ShardConfig) {
+        for replica in config.clone().replicas {
+            let is_member = match replica.kind {
+                ReplicaKind::ReadReplica => false,
+                _ => config.may_join(replica.instance) || config.is_in_sync(replica.instance),
+            };
+            let displaced = config.displaced_by(replica.instance);
+            for other in &mut config.replicas {
+                if other.instance == replica.instance {
+                    other.in_sync = is_member;
+                } else if Some(other.instance) == displaced {
+                    other.in_sync = false;
+                }
+            }
+        }
+    }
+
+    /// Carries out all steps. No recorded set on the way may be smaller than `smallest`.
     fn carry_out(
         mut value: RegisterValue,
+        smallest: usize,
         decide: impl Fn(&RegisterValue) -> MemberStep,
     ) -> Result<RegisterValue, &'static str> {
         for _ in 0..10 {
@@ -269,14 +293,13 @@ mod tests {
                 MemberStep::Done => return Ok(value),
                 MemberStep::Refuse(text) => return Err(text),
                 MemberStep::SwitchOver => value.config.primary = InstanceId(2),
-                MemberStep::Wait(_) => value.config.replicas[1].in_sync = false,
+                MemberStep::Wait(_) => follow_kinds(&mut value.config),
                 MemberStep::Replicas(config) => value.config = config,
                 MemberStep::Voters(change) => {
-                    let pending = value.voters.change(change).unwrap();
-                    let voters = pending.iter().map(|(id, addresses)| (id, addresses.to_vec()));
-                    value.voters = VoterList::from_iter(voters);
+                    value.voters = value.voters.change(change).unwrap().changed();
                 }
             }
+            assert!(value.config.in_sync_set().count() >= smallest, "{value:?}");
         }
 
         Err("it never ends")
@@ -289,34 +312,32 @@ mod tests {
     #[test]
     fn a_member_that_lost_its_files_is_replaced_by_its_new_self() {
         let fresh = node("b", 9, 99);
-        let value = carry_out(group(), |value| admit_member(value, &fresh, None)).unwrap();
+        let value = carry_out(group(), 2, |value| admit(value, &fresh, None)).unwrap();
         assert_eq!(voters(&value), [(0, "a".into()), (2, "c".into()), (99, "b".into())]);
         let replicas: Vec<_> =
             value.config.replicas.iter().map(|replica| replica.instance.0).collect();
         assert_eq!(replicas, [1, 9]);
-        assert!(!value.config.is_in_sync(InstanceId(9)), "it has no data yet");
+        assert_eq!(value.config.kind(InstanceId(9)), Some(ReplicaKind::Full));
     }
 
     #[test]
     fn a_member_that_only_moved_keeps_its_vote_and_its_replica() {
-        let value =
-            carry_out(group(), |value| admit_member(value, &node("new", 2, 1), None)).unwrap();
+        let value = carry_out(group(), 2, |value| admit(value, &node("new", 2, 1), None)).unwrap();
         assert_eq!(voters(&value), [(0, "a".into()), (1, "new".into()), (2, "c".into())]);
         assert_eq!(value.config.replica(InstanceId(2)).unwrap().addresses, ["new"]);
     }
 
     #[test]
     fn a_member_at_the_address_of_another_one_does_not_evict_it() {
-        assert!(matches!(admit_member(&group(), &node("c", 2, 1), None), MemberStep::Refuse(_)));
+        assert!(matches!(admit(&group(), &node("c", 2, 1), None), MemberStep::Refuse(_)));
     }
 
     #[test]
     fn a_stranger_is_refused_until_somebody_adds_it() {
         let stranger = node("d", 9, 99);
-        assert!(matches!(admit_member(&group(), &stranger, None), MemberStep::Refuse(_)));
+        assert!(matches!(admit(&group(), &stranger, None), MemberStep::Refuse(_)));
         for kind in [MemberKind::Replica, MemberKind::ReadReplica, MemberKind::Witness] {
-            let value =
-                carry_out(group(), |value| admit_member(value, &stranger, Some(kind))).unwrap();
+            let value = carry_out(group(), 2, |value| admit(value, &stranger, Some(kind))).unwrap();
             let is_witness = kind == MemberKind::Witness;
             assert_eq!(value.voters.len(), if is_witness { 4 } else { 3 });
             assert_eq!(value.config.replica(InstanceId(9)).is_none(), is_witness);
@@ -324,26 +345,37 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_votes_and_raises_the_floor_only_after_it_has_caught_up() {
-        let mut value = group();
+    fn a_learner_is_recorded_with_the_vote_that_it_will_get() {
         let new = node("d", 9, 99);
-        value.config.min_in_sync.copies = Copies::MajorityUnlessPair;
-        value =
-            carry_out(value, |value| admit_member(value, &new, Some(MemberKind::Replica))).unwrap();
-        assert_eq!(admit_member(&value, &new, None), MemberStep::Done);
-        assert_eq!((value.voters.len(), value.config.required_copies()), (3, 1));
+        let added = Some(MemberKind::Replica);
+        let value = carry_out(group(), 2, |value| admit(value, &new, added)).unwrap();
+        assert_eq!(value.config.kind(InstanceId(9)), Some(ReplicaKind::Learner { vote: 99 }));
+        assert_eq!(value.voters.len(), 3);
+    }
 
-        value.config.replicas[2].kind = ReplicaKind::Full;
-        value = carry_out(value, |value| admit_member(value, &new, None)).unwrap();
-        assert_eq!((value.voters.len(), value.config.required_copies()), (4, 2));
+    #[test]
+    fn a_witness_lets_a_pair_shrink_unless_the_administrator_has_chosen_otherwise() {
+        let witness = node("d", 9, 99);
+        let min_in_sync = |setting| {
+            let mut value = group();
+            value.config.min_in_sync = MinInSync::Two;
+            let add = |value: &_| admit_member(value, &witness, Some(MemberKind::Witness), setting);
+            carry_out(value, 2, add).unwrap().config.min_in_sync
+        };
+        assert_eq!(min_in_sync(None), MinInSync::One);
+        assert_eq!(min_in_sync(Some(MinInSync::Two)), MinInSync::Two);
     }
 
     #[test]
     fn a_node_is_removed_unless_the_others_could_not_go_on() {
-        let value = carry_out(group(), |value| remove_member(value, "b", |_| true)).unwrap();
+        let value =
+            carry_out(group(), 1, |value| remove_member(value, "b", None, |_| true)).unwrap();
         assert_eq!(voters(&value), [(0, "a".into()), (2, "c".into())]);
         assert_eq!(value.config.replicas.len(), 1);
-        assert_eq!(remove_member(&group(), "a", |_| true), MemberStep::SwitchOver);
-        assert!(matches!(remove_member(&group(), "b", |voter| voter.0 < 2), MemberStep::Refuse(_)));
+        assert_eq!(remove_member(&group(), "a", None, |_| true), MemberStep::SwitchOver);
+        assert!(matches!(
+            remove_member(&group(), "b", None, |voter| voter.0 < 2),
+            MemberStep::Refuse(_)
+        ));
     }
 }

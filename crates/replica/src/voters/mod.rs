@@ -35,9 +35,7 @@ pub use acceptor::Acceptor;
 pub use event::{Action, Event, Input, QuorumOptions};
 pub use file::VoterFile;
 pub use list::{MAX_VOTERS, VoterChange, VoterChangeError, VoterId, VoterList};
-pub use membership::{
-    MemberKind, MemberStep, NodeIdentity, admit_member, release_member, remove_member,
-};
+pub use membership::{MemberKind, MemberStep, NodeIdentity, admit_member, remove_member};
 pub use message::{PaxosReply, PaxosRequest, RejectReason, VoterReply, VoterRequest};
 pub use outcome::{
     CatalogReplacement, ElectionOutcome, Ineligibility, ProposalError, ProposerAction,

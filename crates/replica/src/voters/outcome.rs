@@ -42,6 +42,8 @@ pub enum ProposerAction {
     Ineligible(Ineligibility),
     /// A voter has promised a higher or foreign epoch, so this epoch has ended.
     Preempted {
+        /// The epoch of this candidate.
+        own: Epoch,
         /// The epoch that the voter has promised.
         by: Epoch,
         /// The newest value of that voter, recorded or not.

@@ -1,14 +1,15 @@
 //! The position of a candidate's own replica, and whether its log reaches what the voters know to
 //! be committed (S6).
 //!
-//! Being in the in-sync set proves nothing about a disk that was rolled back, and such a replica
-//! cannot tell by itself. So the primary sends its commit LSN to the voters, and a candidate
-//! compares its log with the highest one that they return.
+//! Being a member proves nothing about a disk that was rolled back, and such a replica cannot tell
+//! by itself. So the primary sends its commit LSN to the voters, and a candidate compares its log
+//! with the highest one that they return. A member of a pair that lacks it has lost data. A member
+//! of a larger set may merely lag, and fetches what it lacks in its election.
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
-use crate::core::{Fitness, ReplicaCore};
+use crate::core::{Fitness, ReplicaCore, is_below_floor};
 use crate::runtime::Status;
 
 /// How far the log of a process's own replica has come.
@@ -18,6 +19,8 @@ pub struct ReplicaPosition {
     pub epoch: u64,
     /// End of the log.
     pub end: Lsn,
+    /// Whether the replica knows that it may lack records that it has acknowledged.
+    pub is_lost: bool,
     /// The commit LSN with its epoch while the replica serves as primary, otherwise
     /// [`DurableMark::NONE`].
     pub commit: DurableMark,
@@ -27,33 +30,26 @@ pub struct ReplicaPosition {
 }
 
 impl ReplicaPosition {
-    /// Returns a mark that the log of the replica `me` should reach, but does not: the commit LSN
-    /// that the voters know, or its durable floor in `config`.
+    /// Returns a mark that the replica `me` is known to have held, and that its log does not reach:
+    /// a commit that needed it, or its durable floor in `config`.
     pub(super) fn missing(
         self,
         me: InstanceId,
         config: &ShardConfig,
         commit: DurableMark,
     ) -> Option<DurableMark> {
-        let mut floor = config.replica(me)?.durable;
-
-        // A durable floor of a later epoch replaces the commit LSN, which may be that of a lost
-        // catalog.
-        if let Some(commit) = valid_commit(config, commit)
-            && floor.epoch <= commit.epoch
-            && (self.epoch < commit.epoch || self.end < commit.lsn)
-        {
+        let floor = config.replica(me)?.durable;
+        let commit = valid_commit(config, commit);
+        if has_held(config, me, commit) && self.lacks(commit) {
             return Some(commit);
         }
 
-        if let Some(end) = config.accepted_loss_end(me, floor.epoch) {
-            floor.lsn = floor.lsn.min(end);
-        }
+        let end = DurableMark { epoch: self.epoch, lsn: self.end };
+        is_below_floor(config, me, end).map(|lsn| DurableMark { lsn, ..floor })
+    }
 
-        // A durable floor may include records that were never committed, and a later epoch
-        // truncates those.
-        let is_below_floor = self.epoch <= floor.epoch && self.end < floor.lsn;
-        is_below_floor.then_some(floor)
+    pub(super) fn lacks(self, commit: DurableMark) -> bool {
+        self.epoch < commit.epoch || self.end < commit.lsn
     }
 }
 
@@ -62,6 +58,7 @@ impl From<&ReplicaCore> for ReplicaPosition {
         Self {
             epoch: core.history_epoch(),
             end: core.log().end(),
+            is_lost: core.control().is_lost,
             commit: served_commit(core.serving_epoch(), core.commit()),
             unapplied_bytes: core.commit().since(core.applied()),
             fitness: core.fitness(),
@@ -74,6 +71,7 @@ impl From<&Status> for ReplicaPosition {
         Self {
             epoch: status.history_epoch,
             end: status.end,
+            is_lost: status.is_lost,
             commit: served_commit(status.serving_epoch, status.commit),
             unapplied_bytes: status.commit.since(status.applied),
             fitness: status.fitness,
@@ -85,19 +83,31 @@ fn served_commit(serving: Option<Epoch>, lsn: Lsn) -> DurableMark {
     serving.map_or(DurableMark::NONE, |epoch| DurableMark { epoch: epoch.number, lsn })
 }
 
-/// Returns the commit LSN, unless an administrator has accepted a loss since.
-fn valid_commit(config: &ShardConfig, commit: DurableMark) -> Option<DurableMark> {
-    match config.accepted_loss {
-        Some(loss) if loss.epoch > commit.epoch => None,
-        _ => Some(commit),
-    }
+/// Returns the highest commit that the next primary must hold, given the one that the voters know.
+///
+/// An administrator may have accepted a loss since, or may have replaced a lost catalog by one
+/// that has a durable floor of a later epoch. The first state of a group, in epoch 0, is no catalog.
+pub(super) fn valid_commit(config: &ShardConfig, commit: DurableMark) -> DurableMark {
+    let commit = commit.max(config.commit);
+    let is_given_up = config.accepted_loss.is_some_and(|loss| loss.epoch > commit.epoch);
+    let is_replaced = commit.epoch > 0
+        && config.replicas.iter().any(|replica| replica.durable.epoch > commit.epoch);
+    if is_given_up || is_replaced { DurableMark::NONE } else { commit }
 }
 
-/// Raises the durable floor of every in-sync replica to the commit LSN, which each of them has held
-/// durably (S1). A restarted primary that was rolled back then waits for a complete replica.
-pub(super) fn raise_floors(config: &mut ShardConfig, commit: DurableMark) {
-    let Some(commit) = valid_commit(config, commit) else { return };
-    for replica in config.replicas.iter_mut().filter(|replica| replica.in_sync) {
+/// Returns whether a replica must have held this commit: it was the primary, or is one of a pair.
+fn has_held(config: &ShardConfig, instance: InstanceId, commit: DurableMark) -> bool {
+    (config.commits_on_all_members() && config.is_in_sync(instance))
+        || (config.primary == instance && config.epoch.number == commit.epoch)
+}
+
+/// Records a commit in `new`, which follows `old`: no epoch may begin without it, and it raises the
+/// durable floors of the replicas that have held it. One of these that was rolled back is then lost.
+pub(super) fn record_commit(old: &ShardConfig, new: &mut ShardConfig, commit: DurableMark) {
+    let commit = valid_commit(new, commit);
+    new.commit = commit;
+    for replica in new.replicas.iter_mut().filter(|replica| has_held(old, replica.instance, commit))
+    {
         replica.durable = replica.durable.max(commit);
     }
 }

@@ -30,10 +30,10 @@ use super::outcome::{
     CatalogReplacement, ElectionOutcome, Ineligibility, ProposalError, ProposerAction,
     ProposerIdentity, QuorumRead, RolledBack,
 };
-use super::position::{ReplicaPosition, raise_floors};
+use super::position::{ReplicaPosition, record_commit, valid_commit};
 use super::round::{Purpose, Stage, newest};
 use super::value::RegisterValue;
-use crate::config::register::{Conflict, Initiator, Register, let_primary_commit_alone};
+use crate::config::register::{Conflict, Initiator, Register};
 use crate::rules::{Rule, Rules};
 
 /// Distance that a forced round keeps from every epoch and version it has seen, so that values of
@@ -110,8 +110,8 @@ impl PaxosProposer {
         self.position
     }
 
-    /// S6: returns the evidence, if the candidate's log lacks what it must hold as an in-sync
-    /// replica of this configuration.
+    /// S6: returns the evidence, if the candidate's log lacks what it must hold as a member
+    /// of this configuration.
     pub(super) fn rolled_back(&self, config: &ShardConfig) -> Option<RolledBack> {
         if !self.rules.enforces(Rule::S6Voters) {
             return None;
@@ -120,6 +120,23 @@ impl PaxosProposer {
         let position = self.position?;
         let held = position.missing(self.identity.instance, config, self.commit)?;
         Some(RolledBack { end: DurableMark { epoch: position.epoch, lsn: position.end }, held })
+    }
+
+    /// Returns whether the candidate's log lacks a commit that the voters know.
+    pub(super) fn is_behind(&self, config: &ShardConfig) -> bool {
+        self.position.is_some_and(|position| position.lacks(valid_commit(config, self.commit)))
+    }
+
+    /// Returns whether the candidate is a member that holds all that it has acknowledged, as far as
+    /// it knows itself.
+    pub(super) fn is_intact_member(&self, config: &ShardConfig) -> bool {
+        config.is_in_sync(self.identity.instance)
+            && self.position.is_none_or(|position| !position.is_lost)
+    }
+
+    /// Returns the number of the last epoch in which the voters know a primary to have served.
+    pub(super) const fn served_epoch(&self) -> u64 {
+        self.commit.epoch
     }
 
     /// Reads the recorded value.
@@ -214,7 +231,13 @@ impl PaxosProposer {
 
         let register = Register::from_parts(Some(recorded.config.clone()), durable_marks.clone());
         let config = register.decide(seen, new, by, self.rules)?;
-        let voters = recorded.voters.clone();
+
+        // One value makes a learner a member and a voter. Otherwise a majority of the members could
+        // survive, and yet no majority of the voters.
+        let voters = match vote_of_new_member(&recorded.config, &config) {
+            Some(change) => recorded.voters.change(change)?,
+            None => recorded.voters.clone(),
+        };
         self.propose_next(RegisterValue { config, voters }, out);
         Ok(())
     }
@@ -492,6 +515,10 @@ impl PaxosProposer {
             // A replacement catalog has no predecessor to be in sync with.
             Purpose::Replace { .. } => true,
             Purpose::Activate { .. } if self.rolled_back(&newest).is_some() => false,
+            // A forced candidate hears no other member, and may lag unless it is one of a pair.
+            Purpose::Activate { force: true, .. } => {
+                self.is_intact_member(&newest) && newest.commits_on_all_members()
+            }
             _ => newest.is_in_sync(me),
         };
 
@@ -506,7 +533,7 @@ impl PaxosProposer {
         self.highest_version = ConfigVersion(self.highest_version.0.saturating_add(step));
 
         let mut config =
-            ShardConfig { version: self.highest_version, epoch, primary: me, ..newest };
+            ShardConfig { version: self.highest_version, epoch, primary: me, ..newest.clone() };
         if let (Purpose::Replace { .. }, Some(replica)) = (purpose, &self.sole_replica) {
             // This durable floor outranks the commit LSN of the lost catalog, which the voters
             // still know.
@@ -521,17 +548,23 @@ impl PaxosProposer {
                 Some(AcceptedDataLoss { instance: me, epoch: epoch.number, end });
         }
 
-        if outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. }) {
-            let_primary_commit_alone(&mut config);
-        }
+        record_commit(&newest, &mut config, self.commit);
 
-        raise_floors(&mut config, self.commit);
-
-        // A primary is in sync by definition; only a forced one was not before. One that was about
-        // to leave the set still has every commit, and counts as a copy again.
+        // A primary is a member by definition; only a forced one was none before. One that was
+        // about to leave the set stays.
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
             replica.in_sync = true;
-            replica.kind = ReplicaKind::Full;
+            replica.kind = replica.kind.as_member();
+        }
+
+        // S10: a forced primary commits alone, and the others join again. A pair gets there by
+        // itself if it may shrink.
+        let is_forced =
+            outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. });
+        if is_forced && !config.shrinks_on_failure() {
+            for replica in &mut config.replicas {
+                replica.in_sync = replica.instance == me;
+            }
         }
 
         // An interrupted forced round has made this replica in sync, which proves nothing.
@@ -606,8 +639,14 @@ impl PaxosProposer {
     fn preempted(&mut self, by: Epoch, newest: RegisterValue, out: &mut Vec<ProposerAction>) {
         self.highest_epoch = self.highest_epoch.max(by.number);
         self.learn(&newest);
+
+        let own = match &self.stage {
+            Stage::Preparing { epoch, .. } => *epoch,
+            Stage::Accepting { value, .. } => value.config.epoch,
+            Stage::Idle | Stage::Reading { .. } => Epoch::NONE,
+        };
         self.stop();
-        out.push(ProposerAction::Preempted { by, newest: newest.config });
+        out.push(ProposerAction::Preempted { own, by, newest: newest.config });
     }
 
     /// Returns why the newest value rules the candidate out.
@@ -626,7 +665,7 @@ impl PaxosProposer {
             Purpose::Start { .. } if newest.primary != me => {
                 Some(Ineligibility::Deposed(newest.clone()))
             }
-            Purpose::Activate { force: false, .. } if !newest.is_in_sync(me) => {
+            Purpose::Activate { force: false, .. } if !self.is_intact_member(newest) => {
                 Some(Ineligibility::NotInSync(newest.clone()))
             }
             Purpose::Activate { force: false, .. } => {
@@ -802,4 +841,15 @@ impl PaxosProposer {
     pub fn missing(&self) -> impl Iterator<Item = VoterId> + '_ {
         self.voter_ids().into_iter().filter(|voter| !self.stage.has_reply_from(*voter))
     }
+}
+
+/// Returns the change of the voters that gives a learner its vote, if it is a member in `new`.
+fn vote_of_new_member(old: &ShardConfig, new: &ShardConfig) -> Option<VoterChange> {
+    old.replicas.iter().find_map(|replica| match replica.kind {
+        ReplicaKind::Learner { vote } if new.is_in_sync(replica.instance) => Some(VoterChange {
+            remove: None,
+            add: Some((VoterId(vote), replica.addresses.clone())),
+        }),
+        _ => None,
+    })
 }

@@ -69,6 +69,14 @@ enum Hearing {
     Epoch(u64),
 }
 
+/// A primary's request to go on without its mirror.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+struct PendingExit {
+    seen: ConfigVersion,
+    new: ShardConfig,
+    since: Micros,
+}
+
 /// Limit of the factor by which slow voters prolong [`QuorumOptions::quorum_timeout`].
 const MAX_TIMEOUT_FACTOR: u32 = 8;
 /// Longest pause between two polls of the voters, before its random part.
@@ -76,7 +84,9 @@ const MAX_POLL_PAUSE: Duration = Duration::from_millis(100);
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(5);
 /// A candidate that gives way leaves its rival this many times the duration of the failed round.
 /// That round took two round trips, and the voters hear the rival again within about four.
-const GIVE_WAY_ROUNDS: u32 = 3;
+const GIVE_WAY_ROUNDS: u32 = 4;
+/// How often that wait can double while nobody serves.
+const MAX_GIVE_WAY_DOUBLINGS: u32 = 3;
 /// The longest silence that a voter can report. It also stands for a closed connection, so it
 /// counts as too long under any limit.
 const MAX_SILENCE: Duration = Duration::from_millis(u32::MAX as u64);
@@ -114,8 +124,14 @@ pub struct QuorumClient {
     heard: BTreeMap<VoterId, Hearing>,
     /// When the voters may be polled again.
     next_poll: Micros,
-    /// Until when this process leaves the takeover to a rival that has preempted it.
+    /// Until when this process leaves the takeover to others.
     give_way_until: Micros,
+    /// How often it was preempted since a primary last began to serve.
+    lost_duels: u32,
+    /// The last epoch whose succession it has left to better logs for a while.
+    deferred_epoch: Option<Epoch>,
+    /// The removal of a pair's mirror, while it waits for a majority to answer.
+    pending_exit: Option<PendingExit>,
     /// Only in a group.
     succession: Option<Succession>,
 }
@@ -157,6 +173,9 @@ impl QuorumClient {
             heard: BTreeMap::new(),
             next_poll: now,
             give_way_until: now,
+            lost_duels: 0,
+            deferred_epoch: None,
+            pending_exit: None,
             succession: options.is_group.then(Succession::default),
         }
     }
@@ -195,6 +214,7 @@ impl QuorumClient {
             Input::Tick => self.tick(&mut proposer_actions, out),
         }
         self.consider_takeover(&mut proposer_actions);
+        self.consider_exit(&mut proposer_actions, out);
         while !proposer_actions.is_empty() {
             for action in std::mem::take(&mut proposer_actions) {
                 self.perform(action, &mut proposer_actions, out);
@@ -272,7 +292,15 @@ impl QuorumClient {
             self.heard.insert(reply.voter, hearing);
         }
 
+        let served_epoch = self.proposer.served_epoch();
         self.proposer.receive(reply, proposer_actions);
+        if self.proposer.served_epoch() > served_epoch {
+            self.lost_duels = 0;
+            if let Some(succession) = &mut self.succession {
+                succession.on_primary_served();
+            }
+        }
+
         self.skip_unreachable(proposer_actions);
     }
 
@@ -300,22 +328,25 @@ impl QuorumClient {
             // `next_read_without_epoch` brings about. The replica repeats its request.
             let has_epoch_ended =
                 self.last_notified.as_ref().is_some_and(|last| last.epoch == new.epoch);
-            if is_own_start && !has_epoch_ended && self.goal.is_passive() {
+
+            // With distant voters, the next repetition comes before the read that tells a refused
+            // replica who has replaced it.
+            let may_start = self.goal.is_passive() && self.goal != Goal::ReadAfterRefusal;
+            if is_own_start && !has_epoch_ended && may_start {
                 self.pursue(Goal::Start(new.epoch), proposer_actions);
             }
             return;
         };
 
-        if new.epoch == recorded.epoch {
-            match self.proposer.change(seen, new, by, &self.durable_marks, proposer_actions) {
-                Ok(()) => {}
-                // The replica learns when the pending change is recorded, and proposes again.
-                Err(ProposalError::ChangePending { .. }) => {}
-                Err(error) => {
-                    out.push(Action::Event(Event::Refused { text: error.to_string() }));
-                    self.notify(recorded, out);
-                }
+        let is_exit = recorded.shrinks_on_failure()
+            && recorded.in_sync_set().any(|member| !new.is_in_sync(member));
+        if new.epoch == recorded.epoch && is_exit && self.succession.is_some() {
+            if self.pending_exit.as_ref().is_none_or(|exit| exit.seen != seen) {
+                self.pending_exit = Some(PendingExit { seen, new: new.clone(), since: self.now });
+                self.proposer.watch(self.is_at_work(), proposer_actions);
             }
+        } else if new.epoch == recorded.epoch {
+            self.change(seen, new, by, proposer_actions, out);
         } else if new.epoch.nonce == recorded.epoch.nonce
             || !is_own_start
             || seen != recorded.version
@@ -323,6 +354,48 @@ impl QuorumClient {
             self.notify(recorded, out);
         } else {
             self.pursue(Goal::Start(new.epoch), proposer_actions);
+        }
+    }
+
+    /// Proposes a change within the recorded epoch.
+    fn change(
+        &mut self,
+        seen: ConfigVersion,
+        new: &ShardConfig,
+        by: Initiator,
+        proposer_actions: &mut Vec<ProposerAction>,
+        out: &mut Vec<Action>,
+    ) {
+        match self.proposer.change(seen, new, by, &self.durable_marks, proposer_actions) {
+            Ok(()) => {}
+            // The replica learns when the pending change is recorded, and proposes again.
+            Err(ProposalError::ChangePending { .. }) => {}
+            Err(error) => {
+                out.push(Action::Event(Event::Refused { text: error.to_string() }));
+                if let Some(recorded) = self.proposer.recorded().cloned() {
+                    self.notify(recorded, out);
+                }
+            }
+        }
+    }
+
+    /// Proposes the removal of a pair's mirror once a majority has answered since it was requested.
+    ///
+    /// A primary that has lost its mirror may be the one that is cut off. If a minority accepted the
+    /// removal, the mirror could find that value, and would have to take itself for removed.
+    fn consider_exit(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
+        let Some(succession) = &self.succession else { return };
+        let Some(exit) = &self.pending_exit else { return };
+
+        let is_current =
+            self.proposer.recorded().is_some_and(|recorded| recorded.epoch == exit.new.epoch);
+        let may_propose = self.proposer.is_forced()
+            || self.proposer.is_majority(&succession.answering_after(exit.since));
+        if !is_current {
+            self.pending_exit = None;
+        } else if may_propose && let Some(exit) = self.pending_exit.take() {
+            let by = Initiator::Instance(self.identity.instance);
+            self.change(exit.seen, &exit.new, by, proposer_actions, out);
         }
     }
 
@@ -410,7 +483,7 @@ impl QuorumClient {
             ProposerAction::Ineligible(reason) => {
                 self.on_ineligible(&reason, proposer_actions, out)
             }
-            ProposerAction::Preempted { by, .. } => self.on_preempted(by, out),
+            ProposerAction::Preempted { own, by, .. } => self.on_preempted(own, by, out),
             ProposerAction::Misdirected { voter, text } => {
                 out.push(Action::Event(Event::Misdirected { voter, text }))
             }
@@ -482,11 +555,16 @@ impl QuorumClient {
         let rival = if newest.primary == me { &config } else { &newest };
 
         let suspects_primary = goal == Goal::PollSilence || knows_no_primary;
-        let is_in_sync = config.is_in_sync(me) || newest.is_in_sync(me);
-        let is_giving_way = self.now < self.give_way_until;
-        if suspects_primary && is_in_sync && self.is_unheard(rival) && !is_giving_way {
+        let is_member =
+            self.proposer.is_intact_member(&config) || self.proposer.is_intact_member(&newest);
+        if suspects_primary && is_member && self.is_unheard(rival) && !self.is_giving_way() {
             if let Some(evidence) = self.proposer.rolled_back(&newest) {
                 self.log_rollback(evidence, out);
+            } else if self.proposer.is_behind(&newest) && self.deferred_epoch != Some(newest.epoch)
+            {
+                // A member with a better log has nothing to fetch, so it gets the first chance.
+                self.deferred_epoch = Some(newest.epoch);
+                self.give_way_until = self.now.plus(self.options.takeover.unwrap_or_default());
             } else {
                 out.push(Action::Event(Event::TakeoverStarted { from: rival.primary }));
                 return self.take_over(proposer_actions);
@@ -504,17 +582,22 @@ impl QuorumClient {
             out.push(Action::Event(Event::Undecided));
         }
 
-        let may_start = goal != Goal::ReadAfterRefusal
-            && !self
-                .succession
-                .as_ref()
-                .is_some_and(|succession| succession.is_holding_off(self.now));
+        let may_start = goal != Goal::ReadAfterRefusal && !self.is_holding_off();
         if newest.primary == me && !is_restart && may_start {
             // The value lacks a majority, or got one after its round was given up. A new epoch has
             // it accepted again, and lets this proposer record the changes that follow.
             let epoch = Epoch { number: 0, nonce: self.next_random() };
             self.pursue(Goal::Start(epoch), proposer_actions);
         }
+    }
+
+    fn is_holding_off(&self) -> bool {
+        self.succession.as_ref().is_some_and(|succession| succession.is_holding_off(self.now))
+    }
+
+    fn is_giving_way(&self) -> bool {
+        (self.now < self.give_way_until && self.rules.enforces(Rule::S8GiveWay))
+            || self.is_holding_off()
     }
 
     /// Returns whether the replica has begun this epoch of its own in an earlier process. It cannot
@@ -579,12 +662,13 @@ impl QuorumClient {
     }
 
     /// S8: a preempted candidate takes a new epoch if it is still the primary.
-    fn on_preempted(&mut self, by: Epoch, out: &mut Vec<Action>) {
+    fn on_preempted(&mut self, own: Epoch, by: Epoch, out: &mut Vec<Action>) {
         out.push(Action::Event(Event::Preempted { by }));
         match self.goal {
-            Goal::Activate { op, nonce, attempts_left: 0 | 1, .. } => {
+            Goal::Activate { op, attempts_left: 0 | 1, .. } => {
                 // After a tie both candidates know both nonces, so they agree on who gives way.
-                if op == TAKEOVER_OP && nonce < by.nonce {
+                let has_won_tie = own.number == by.number && own.nonce > by.nonce;
+                if op == TAKEOVER_OP && !has_won_tie {
                     self.give_way();
                 }
                 self.goal = Goal::Idle;
@@ -607,6 +691,7 @@ impl QuorumClient {
 
     /// Leaves the next attempt to a rival. The wait follows the duration of the failed round,
     /// because on a long link any fixed pause runs out during a round, and both would tie again.
+    /// It doubles until somebody serves.
     ///
     /// Polls continue meanwhile, since they tell the voters that this candidate has given up.
     fn give_way(&mut self) {
@@ -614,7 +699,11 @@ impl QuorumClient {
         let round = self.now.since(self.goal_since).min(longest_round);
         let takeover = self.options.takeover.unwrap_or_default();
 
-        self.give_way_until = self.now.plus(takeover).plus(round.saturating_mul(GIVE_WAY_ROUNDS));
+        let first_wait = takeover.max(round.saturating_mul(GIVE_WAY_ROUNDS));
+        let wait = first_wait.saturating_mul(1 << self.lost_duels.min(MAX_GIVE_WAY_DOUBLINGS));
+
+        self.lost_duels = self.lost_duels.saturating_add(1);
+        self.give_way_until = self.after_random_pause(wait);
     }
 
     fn tick(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
@@ -776,7 +865,7 @@ impl QuorumClient {
         }
     }
 
-    /// Activates the process's own replica. The voters refuse that unless it is in sync.
+    /// Activates the process's own replica. The voters refuse that unless it is a member.
     fn take_over(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
         let op = TAKEOVER_OP;
         let nonce = self.next_random();

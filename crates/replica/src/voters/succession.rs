@@ -22,6 +22,8 @@ const DELAY_PER_DOUBLING: Duration = Duration::from_millis(40);
 const HOLD_OFF_FACTOR: u32 = 4;
 /// How often a primary's wait for a majority can double.
 const MAX_DOUBLINGS: u32 = 5;
+/// How often a hold-off can double. Every node may be holding off when the fault ends.
+const MAX_HOLD_OFF_DOUBLINGS: u32 = 2;
 
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub(super) struct Succession {
@@ -31,6 +33,8 @@ pub(super) struct Succession {
     /// Since when its replica has taken the primary for lost.
     orphaned_at: Option<Micros>,
     hold_off_until: Micros,
+    /// Hold-offs since a primary last began to serve.
+    hold_offs: u32,
     /// Epochs that this process has let go of since its replica last worked.
     pub(super) step_downs: u32,
 }
@@ -55,8 +59,21 @@ impl Succession {
         1 << self.step_downs.min(MAX_DOUBLINGS)
     }
 
-    pub(super) const fn hold_off(&mut self, now: Micros, takeover: Duration) {
-        self.hold_off_until = now.plus(takeover.saturating_mul(HOLD_OFF_FACTOR));
+    /// Leaves the next epoch to the others, for twice as long as the last time.
+    pub(super) fn hold_off(&mut self, now: Micros, takeover: Duration) {
+        let factor = HOLD_OFF_FACTOR << self.hold_offs.min(MAX_HOLD_OFF_DOUBLINGS);
+        self.hold_off_until = now.plus(takeover.saturating_mul(factor));
+        self.hold_offs = self.hold_offs.saturating_add(1);
+    }
+
+    pub(super) const fn on_primary_served(&mut self) {
+        self.hold_offs = 0;
+    }
+
+    /// Returns the voters that have answered after this time.
+    pub(super) fn answering_after(&self, since: Micros) -> BTreeSet<VoterId> {
+        let later = self.answered_at.iter().filter(|(_, answered_at)| **answered_at > since);
+        later.map(|(voter, _)| *voter).collect()
     }
 
     /// Returns whether this process leaves the next epoch to the others.

@@ -35,8 +35,9 @@ pub(crate) fn pair() -> ShardConfig {
         epoch: epoch(1),
         primary: A,
         replicas: vec![in_sync_replica(A, 100), in_sync_replica(B, 90)],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     }
 }
 

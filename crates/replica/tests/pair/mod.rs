@@ -147,8 +147,9 @@ impl Pair {
             epoch: Epoch::NONE,
             primary: instance(A),
             replicas: vec![replica(A), replica(B)],
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         };
 
         let mut pair = Self {

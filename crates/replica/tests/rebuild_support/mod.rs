@@ -314,7 +314,7 @@ impl Directory {
             version: ConfigVersion(4),
             durable: mark,
             commit: mark,
-            in_sync: true,
+            has_joined: true,
             epochs: primary.log.epochs().to_vec(),
             ..ControlFile::default()
         };
@@ -543,7 +543,7 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
     assert!(report.is_sound(), "{report:?}");
     assert!(report.tail.is_none(), "{report:?}");
     let (_, mut control) = ControlFile::open(&mut disk.blocking()).unwrap();
-    assert!(!control.in_sync);
+    assert!(!control.has_joined);
     assert!(control.truncation.is_none());
     assert_eq!(control.identity, identity(REPLICA));
     let found = recover_log(&mut disk, &mut control, at, Rules::all(), None).unwrap().unwrap();

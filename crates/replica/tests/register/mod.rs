@@ -52,8 +52,9 @@ impl Register {
                 kind: ReplicaKind::Full,
                 durable: DurableMark::NONE,
             }],
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         });
         self.push();
     }

@@ -170,8 +170,9 @@ fn first() -> ShardConfig {
         epoch: Epoch::NONE,
         primary: NODES[0],
         replicas: NODES.map(replica).to_vec(),
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     }
 }
 

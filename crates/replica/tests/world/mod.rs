@@ -64,7 +64,7 @@ impl World {
 
         let identity =
             Identity { cluster: CLUSTER, shard: SHARD, instance: ME, log: LOG, segment_bytes };
-        let control = ControlFile { identity, in_sync: true, ..ControlFile::default() };
+        let control = ControlFile { identity, has_joined: true, ..ControlFile::default() };
         control.create(&mut disk.blocking()).unwrap();
         Self::opened(disk, tail_bytes)
     }
@@ -116,8 +116,9 @@ impl World {
             epoch: Epoch::NONE,
             primary: ME,
             replicas: vec![replica(ME), replica(PEER)],
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         };
         self.give(Input::Config { config, coordinator_epoch: 1 });
 

@@ -178,6 +178,7 @@ fn group_warnings(state: &GroupState) -> Vec<String> {
     let voting = state.reports().filter(|node| members.contains(&node.address)).count();
     let reports = members.iter().filter_map(|address| state.nodes.get(address)?.as_ref().ok());
     let emptied = reports.filter(|node| node.group().is_none()).count();
+    let is_alone = state.newest.is_primary && state.newest.is_short_of_copies && min_in_sync == 1;
 
     if state.newest.group().is_none() {
         let advice = "if they are new, found a group with `outrigger group init`";
@@ -188,7 +189,7 @@ fn group_warnings(state: &GroupState) -> Vec<String> {
              disks, or run `outrigger group force-primary` for a node that has the data",
             members.len()
         ));
-    } else if voting <= members.len() / 2 && state.newest.is_forced && state.newest.is_primary {
+    } else if voting <= members.len() / 2 && is_alone {
         let advice = "remove the lost nodes, and add new ones";
         warnings.push(format!("the forced primary has no majority; {advice}"));
     } else if voting <= members.len() / 2 {
@@ -204,11 +205,8 @@ fn group_warnings(state: &GroupState) -> Vec<String> {
 
     let is_in_sync = |node: &NodeReport| state.newest.replicas.get(&node.address) == Some(&true);
     let copies = state.reports().filter(|node| is_in_sync(node)).count();
-    if state.newest.is_forced {
-        warnings.push(format!(
-            "the primary was forced, so writes need only one disk until {min_in_sync} replicas \
-             are in sync"
-        ));
+    if is_alone {
+        warnings.push("writes need only one disk until another replica has caught up".to_owned());
     } else if copies < min_in_sync {
         warnings.push(format!(
             "writes wait, because they need {min_in_sync} replicas in sync and have {copies}"
@@ -255,7 +253,7 @@ fn problem(
             "is half removed; finish that with `remove-node`, or undo it with `add-node`".into(),
         ),
         Ok(_) if is_out_of_sync && !is_read_replica => {
-            Some("is not in sync, so it cannot take over; it catches up by itself".to_owned())
+            Some("is not in sync; it catches up by itself".to_owned())
         }
         Ok(node) => {
             node.snapshot_refused.as_ref().map(|reason| format!("recycles no log: {reason}"))

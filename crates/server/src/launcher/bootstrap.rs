@@ -315,8 +315,9 @@ impl<'a> ClusterCreation<'a> {
             epoch: Epoch::NONE,
             primary: self.instance(coordinator),
             replicas,
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         })
     }
 

@@ -74,6 +74,7 @@ impl ClusterSim {
                 Some(_) => InstancePhase::Waiting,
             },
             progress: core.map(|core| ReplicaProgress {
+                is_lost: core.control().is_lost,
                 epoch: core.epoch(),
                 version: core.config().map_or(ConfigVersion(0), |config| config.version),
                 durable: core.log().durable(),

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_cluster::{AgentInput, Dbid, DesiredState, ExitCause, InstanceSpec};
-use outrigger_replica::Input as CoreInput;
+use outrigger_replica::{ControlFile, Input as CoreInput};
 use outrigger_wal::Micros;
+use outrigger_wal::disk::FileId;
 
 use super::coordinator_links::CoordinatorLink;
 use super::coordinator_runtime::CoordinatorRuntime;
 use super::rows::key_value_store;
 use super::{Bug, CATALOG_NODES, ClusterSim};
-use crate::checker::Shadow;
 use crate::disk::{SimDisk, SimDiskOptions};
 use crate::world::{Exit, NodeState, OpenError, Store, instance};
 
@@ -150,8 +150,8 @@ impl ClusterSim {
         }
     }
 
-    /// Returns `false` if no primary grants a base backup. It refuses while commits wait for this
-    /// replica, which then stays unchanged.
+    /// Returns `false` if no primary grants a base backup. It refuses a mirror that has yet to leave
+    /// its pair, which then stays unchanged.
     fn start_rebuild(&mut self, node: usize, run: u64) -> bool {
         let agent = self.control.hosts[self.nodes[node].host].life;
         if self.control.instances[node].executed_rebuilds.insert(run, agent) == Some(agent) {
@@ -164,7 +164,8 @@ impl ClusterSim {
             return false;
         }
 
-        if self.is_in_sync(node) && !self.control.has_lost_catalog_records {
+        let may_rebuild = self.shard_of(node).config.may_rebuild(instance(node));
+        if !may_rebuild && !self.control.has_lost_catalog_records {
             self.record_violation(format!("n{node} is rebuilt although it is in sync"));
         }
 
@@ -190,15 +191,32 @@ impl ClusterSim {
             Err(error) => return self.record_violation(error),
         }
 
-        self.nodes[node].shadow = Shadow::default();
+        // A primary may still count what a member has acknowledged before its rebuild.
+        let old = std::mem::take(&mut self.nodes[node].shadow);
+        if self.is_in_sync(node) {
+            self.stats.rebuilt_members += 1;
+            self.nodes[node].shadow.rolled_back_from = old.durable.max(old.rolled_back_from);
+        }
+
         self.replace_disk(node);
-        // A rebuilt replica has to catch up before it joins the in-sync set.
-        let in_sync = false;
-        self.create_files(node, in_sync);
+        let has_joined = false;
+        self.create_files(node, has_joined);
+        self.mark_files_lost(node);
+
         let rebuilt = &mut self.control.instances[node];
         rebuilt.is_rebuilding = false;
         rebuilt.is_partly_rebuilt = false;
         self.exit(node, Exit::Completed);
+    }
+
+    /// Lets a rebuilt replica count in no election until it has caught up, as a real rebuild does.
+    fn mark_files_lost(&mut self, node: usize) {
+        let rebuilt = &mut self.nodes[node];
+        let identity = rebuilt.identity;
+        let control = ControlFile { identity, is_lost: true, ..ControlFile::default() };
+        for slot in 0..2 {
+            rebuilt.disk.set_file(FileId::Control(slot), &control.encode(1));
+        }
     }
 
     pub(super) fn stop_process(&mut self, node: usize) {

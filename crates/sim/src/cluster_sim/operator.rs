@@ -13,6 +13,7 @@ use outrigger_cluster::admin::{
 use outrigger_cluster::{
     AgentRequest, CATALOG, ClusterRunState, Dbid, DesiredState, Host, Input, Instance, placement,
 };
+use outrigger_net::MinInSync;
 use outrigger_net::rpc::{Call, Encoding};
 use outrigger_net::{Capabilities, ConfigVersion, Envelope, History, Message, Role, SessionId};
 use outrigger_replica::voters::{self, ElectionOutcome};
@@ -117,6 +118,14 @@ impl ClusterSim {
                 _ => RecoverMode::Auto,
             };
             self.submit_task(Task::Recover(mode));
+
+            // A move whose old mirror has become primary asks for a switchover.
+            let stuck = self.shards.iter().find(|shard| {
+                shard.config.displaced_by(instance(SPARE_NODE)) == Some(shard.config.primary)
+            });
+            if let Some(shard) = stuck.map(|shard| shard.id) {
+                self.submit_task(Task::Switchover(shard));
+            }
         }
 
         if !self.healed {
@@ -259,13 +268,15 @@ impl ClusterSim {
 
         let rows = (0..nodes).map(|node| (dbid(node), self.instance_row(node)));
         let rejoin = self.control.plan.auto_rejoin_millis;
-        let settings = rejoin.map(|millis| ("auto_rejoin".to_owned(), millis));
+        let rejoin = rejoin.map(|millis| ("auto_rejoin".to_owned(), millis));
+        let is_strict = self.plan.min_in_sync == MinInSync::Two;
+        let min_in_sync = is_strict.then(|| ("min_in_sync".to_owned(), 2));
         ClusterSpec {
             name: "simulated".to_owned(),
             hosts: hosts.collect(),
             rows: rows.collect(),
             segment_bytes: SEGMENT_BYTES,
-            settings: settings.into_iter().collect(),
+            settings: rejoin.into_iter().chain(min_in_sync).collect(),
         }
     }
 

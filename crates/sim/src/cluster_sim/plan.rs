@@ -6,6 +6,8 @@ use std::time::Duration;
 use outrigger_replica::Rules;
 use outrigger_wal::Micros;
 
+use outrigger_net::MinInSync;
+
 use crate::rng::Rng;
 use crate::world::{Faults, Plan};
 
@@ -177,6 +179,10 @@ impl ClusterPlan {
             forced_at: None,
             bug: None,
         };
+
+        if Rng::new(seed).fork("min_in_sync").chance_per_mille(200) {
+            plan.world.min_in_sync = MinInSync::Two;
+        }
 
         // The scenarios have no periodic faults, which would end them early.
         if rng.chance_per_mille(70) {

@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
+use outrigger_net::ShardConfig;
 use outrigger_node::ErrorKind;
 use outrigger_node::node_core::{Input, StateHash};
 use outrigger_wal::Lsn;
 
 use super::GroupSim;
 use super::process::GroupNode;
-use crate::world::instance;
+use crate::world::{NodeState, instance};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Damage {
@@ -101,18 +102,27 @@ impl GroupSim {
         let config = &self.shards[0].config;
         match self.control.nodes[node].damage {
             Some(Damage::Unreadable(_)) => true,
-            Some(Damage::WrongState) => config.copies() >= 3,
+            Some(Damage::WrongState) => config.in_sync_set().count() >= 3,
             None => false,
         }
     }
 
-    /// Returns whether another replica in sync is intact, so that a node may lose its files.
+    /// Returns whether the other members can elect a primary, so that a node may lose its files.
     pub(super) fn is_redundant(&self, node: usize) -> bool {
-        let is_intact = |other: usize| self.control.nodes[other].damage.is_none();
-        let is_in_sync = |other: usize| {
-            self.is_in_sync(other) && self.newest_config().is_in_sync(instance(other))
+        let can_elect = |config: &ShardConfig| {
+            let members = config.in_sync_set().filter_map(|member| self.node_of(member));
+            let others = members.filter(|other| *other != node && self.is_intact(*other));
+            let sound = others.filter(|other| self.control.nodes[*other].damage.is_none());
+            sound.count() >= config.election_quorum()
         };
-        self.present_nodes().any(|other| other != node && is_in_sync(other) && is_intact(other))
+        can_elect(&self.shards[0].config) && can_elect(self.newest_config())
+    }
+
+    /// Returns whether a node can open a log with all that it has acknowledged.
+    pub(super) fn is_intact(&self, node: usize) -> bool {
+        self.nodes[node].state != NodeState::Absent
+            && !self.nodes[node].shadow.is_damaged
+            && !matches!(self.control.nodes[node].damage, Some(Damage::Unreadable(_)))
     }
 
     pub(super) fn has_damaged_node(&self) -> bool {

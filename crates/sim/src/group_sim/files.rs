@@ -109,17 +109,17 @@ impl GroupSim {
     }
 
     /// Replaces the files of a replica once the primary grants that. The primary keeps its whole
-    /// log, so an empty replica stands for its state.
+    /// log, so an empty replica stands for its state, and no replica is merely behind.
     fn fetch(&mut self, node: usize, from: Vec<String>, attempts_left: u32) {
         let source = self.node_at(&from).filter(|source| self.reaches(node, *source));
         let source = source.filter(|source| !self.is_paused(*source));
         let grant = source.and_then(|source| self.core(source)?.grant_backup(instance(node)).ok());
 
-        if grant.is_some() {
+        if let Some(grant) = grant {
             self.trace(|| format!("n{node} is rebuilt"));
             self.stats.rebuilds += 1;
             self.stats.healed_nodes += u64::from(self.control.nodes[node].damage.take().is_some());
-            self.empty_replica(node);
+            self.empty_replica(node, &grant);
             return self.finish_job(node, Ok(()));
         }
 

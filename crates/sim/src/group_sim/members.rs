@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_node::node_core::{self, Request};
+use outrigger_node::node_core::{self, FoundingTerms, Request};
 use outrigger_replica::Role;
 use outrigger_replica::voters::{MemberKind, MemberStep, NodeIdentity, admit_member};
 
@@ -172,7 +172,15 @@ impl GroupSim {
             voter: self.control.nodes[node].acceptor()?.id(),
         };
 
-        let is_learning = config.kind(identity.instance) == Some(ReplicaKind::Learner);
-        Some(admit_member(&value, &identity, added) == MemberStep::Done && !is_learning)
+        let is_learning =
+            matches!(config.kind(identity.instance), Some(ReplicaKind::Learner { .. }));
+        let terms = FoundingTerms {
+            min_in_sync: self.control.plan.min_in_sync,
+            ..FoundingTerms::default()
+        };
+        Some(
+            admit_member(&value, &identity, added, terms.pair_setting()) == MemberStep::Done
+                && !is_learning,
+        )
     }
 }

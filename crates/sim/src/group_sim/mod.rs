@@ -6,6 +6,7 @@
 //! and the work on their files.
 
 mod damage;
+mod distant_failover;
 mod files;
 mod lasting_faults;
 mod members;
@@ -15,14 +16,13 @@ mod rollback;
 
 use std::time::Duration;
 
-use outrigger_net::{Copies, ReplicaKind, ShardConfig};
+use outrigger_net::{MinInSync, ReplicaKind, ShardConfig};
 use outrigger_node::NodeRole;
 use outrigger_node::node_core::{Input, NodeCore, RebuildNeed, Request};
 use outrigger_replica::voters::{self, RegisterValue, Voter, VoterId};
 use outrigger_replica::{ConfigError, Event, ReplicaCore, Role};
 use outrigger_wal::Lsn;
 
-use self::damage::Damage;
 use self::members::MemberChange;
 use self::process::{GroupNode, THREAD_HOP};
 use self::questions::Caller;
@@ -36,6 +36,10 @@ use crate::world::{
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of nodes that can be added to a group in one run.
 const SPARE_NODES: usize = 3;
+
+/// The defaults of a node. A shorter takeover time does not suit distant hosts.
+const DEFAULT_TAKEOVER: Duration = Duration::from_millis(700);
+const DISK_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The parameters of a run of a group.
 #[derive(Clone, Debug)]
@@ -79,11 +83,15 @@ impl GroupPlan {
 
         let founders = [3, 3, 3, 4, 5][rng.index(5)];
         let takeover = Duration::from_millis([150, 300, 1_000][rng.index(3)]);
+        let takeover = if world.terrain.remote_hosts == 0 { takeover } else { DEFAULT_TAKEOVER };
         world.core.step_down_after = Some(takeover);
-        let mut min_in_sync = match world.min_in_sync.copies {
-            Copies::Count(count) => Some(count),
-            _ => None,
-        };
+        world.core.replica_stall_timeout = DISK_PROBE_TIMEOUT;
+
+        world.replicas = world.replicas.min(founders);
+        let mut min_in_sync = Some(match world.min_in_sync {
+            MinInSync::One => 1,
+            MinInSync::Two => 2,
+        });
         if rng.fork("floor").chance_per_mille(600) {
             world.replicas = founders;
             min_in_sync = None;
@@ -123,6 +131,9 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
     world.converge();
     world.stats.lost_groups += u64::from(!Group::must_converge(&world));
 
+    if world.violation.is_none() && Group::must_converge(&world) {
+        world.survive_distant_failover();
+    }
     if world.violation.is_none() && Group::must_converge(&world) && !has_rollback {
         world.survive_lasting_fault();
     }
@@ -177,14 +188,17 @@ impl ControlPlane for Group {
     }
 
     fn must_progress(world: &GroupSim, _shard: usize) -> bool {
-        // A damaged replica counts as a copy, because it has to heal, but it cannot be the primary.
+        // A damaged member counts for commits, because it has to heal, but not for the election.
         let config = world.newest_config();
-        let can_take_over = |node: usize| {
-            let is_unreadable =
-                matches!(world.control.nodes[node].damage, Some(Damage::Unreadable(_)));
-            config.is_in_sync(instance(node)) && !is_unreadable && !world.dead.contains(&node)
-        };
-        world.has_live_replicas(config) && world.present_nodes().any(can_take_over)
+        let members = config.in_sync_set().filter_map(|member| world.node_of(member));
+        let live = members.filter(|node| {
+            world.nodes[*node].state != NodeState::Absent
+                && !world.dead.contains(node)
+                && !Self::may_lag(world, *node)
+        });
+
+        let intact = live.clone().filter(|node| world.is_intact(*node));
+        intact.count() >= config.election_quorum() && live.count() >= config.required_copies()
     }
 
     fn can_record(world: &GroupSim, primary: usize) -> bool {
@@ -215,7 +229,12 @@ impl ControlPlane for Group {
         if let Event::NeedsBaseBackup { text, risk } = event
             && let Some(core) = world.core(node).filter(|core| core.role() == Role::Mirror)
         {
-            let need = RebuildNeed { epoch: core.epoch(), reason: text.clone(), risk: *risk };
+            let need = RebuildNeed {
+                epoch: core.epoch(),
+                reason: text.clone(),
+                risk: *risk,
+                is_store_corrupt: core.is_store_corrupt(),
+            };
             if let Some(process) = &mut world.control.nodes[node].process {
                 process.rebuild_need = Some(need);
             }

@@ -15,9 +15,9 @@ use outrigger_replica::voters::{self, Acceptor, Voter, VoterFile, VoterId, Voter
 use outrigger_replica::{ConfigError, FailureCause, MemorySlots, SwitchoverRequest};
 use outrigger_wal::Micros;
 
-use super::GroupSim;
 use super::damage::Damage;
 use super::questions::Caller;
+use super::{DISK_PROBE_TIMEOUT, GroupSim};
 use crate::world::{CLUSTER, Exit, NodeState, RecordedConfig, SEGMENT_BYTES, instance};
 
 /// The time that a message takes from one thread of a process to another.
@@ -281,10 +281,11 @@ impl GroupSim {
             instance: instance(node),
             replica_group: None,
             terms,
+            waits_for_apply: false,
             init: false,
             takeover: self.control.plan.takeover,
             write_timeout: WRITE_TIMEOUT,
-            disk_probe_timeout: Duration::from_secs(2),
+            disk_probe_timeout: DISK_PROBE_TIMEOUT,
             draws,
             rules: self.plan.rules,
         }
@@ -305,6 +306,7 @@ impl GroupSim {
             commit: core.commit(),
             applied: core.applied(),
             primary_heard_ago: core.primary_heard_at().map(|at| now.since(at)),
+            mirrors_in_sync: core.mirrors_in_sync(),
             rebuild_need: process.rebuild_need.clone(),
             disk_full: None,
             snapshot_refused: None,

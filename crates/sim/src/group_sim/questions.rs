@@ -12,6 +12,9 @@ use super::GroupSim;
 use super::process::NodeId;
 use crate::world::instance;
 
+/// A request travels after two round trips, which open its connection and greet the other node.
+const REQUEST_TRIPS: u32 = 5;
+
 /// Who waits for the response to a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Caller {
@@ -36,7 +39,6 @@ impl GroupSim {
         }
         self.answer_after(limit, from, id, None);
 
-        let delay = self.network.delay() + self.network.datagram_delay();
         let is_meant =
             |host: &usize| to.instance == InstanceId::default() || to.instance == instance(*host);
         let host = self.node_at(&to.addresses).filter(is_meant);
@@ -44,6 +46,8 @@ impl GroupSim {
             return;
         }
 
+        let distance = host.map_or(Duration::ZERO, |host| self.travel_time(node, host));
+        let delay = self.network.delay() + self.network.datagram_delay() + distance * REQUEST_TRIPS;
         match host.and_then(|host| self.running(host)) {
             Some(host) if !self.happens(self.control.plan.io_error_per_mille) => {
                 self.after_in_node(delay, host, move |world| {
@@ -68,7 +72,7 @@ impl GroupSim {
     pub(super) fn respond(&mut self, node: usize, caller: Caller, response: Option<Response>) {
         match caller {
             Caller::Peer { from, question } if !self.is_blocked(node, from.node) => {
-                let delay = self.network.delay();
+                let delay = self.network.delay() + self.travel_time(node, from.node);
                 self.answer_after(delay, from, question, response);
             }
             Caller::Administrator => self.trace(|| format!("n{node} responds: {response:?}")),
@@ -100,6 +104,10 @@ impl GroupSim {
             self.present_nodes().find(|node| self.control.nodes[*node].address == *address)
         });
         nodes.min_by_key(|node| !self.is_up(*node))
+    }
+
+    fn travel_time(&self, from: usize, to: usize) -> Duration {
+        self.plan.terrain.travel_time(self.nodes[from].host, self.nodes[to].host)
     }
 
     /// Answers a question after a delay, unless it has an answer by then.

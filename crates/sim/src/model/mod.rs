@@ -14,6 +14,7 @@ mod world;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use outrigger_net::MinInSync;
 use outrigger_replica::Rules;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -58,10 +59,12 @@ pub enum StartState {
     Cold,
     /// The first replica serves as primary, and the second one is its mirror.
     Serving,
-    /// The same with two mirrors, and a `min_in_sync` of 2.
+    /// The same with a `min_in_sync` of 2, so that the mirror may not leave.
+    StrictPair,
+    /// The first replica serves as primary, and two others are its mirrors.
     ThreeServing,
-    /// The same after the last mirror has crashed and left, so that no other may leave.
-    AtMinInSync,
+    /// The same after the last mirror has crashed, and a write was committed without it.
+    OneBehind,
 }
 
 /// The result of an exploration.
@@ -94,8 +97,12 @@ pub fn explore(
     steps: usize,
 ) -> Exploration {
     let coverage = Arc::new(Coverage::default());
-    let nodes = if matches!(start, StartState::Cold | StartState::Serving) { 2 } else { 3 };
-    let mut world = World::cold(rules, nodes, Arc::clone(&coverage));
+    let (nodes, min_in_sync) = match start {
+        StartState::Cold | StartState::Serving => (2, MinInSync::One),
+        StartState::StrictPair => (2, MinInSync::Two),
+        StartState::ThreeServing | StartState::OneBehind => (3, MinInSync::One),
+    };
+    let mut world = World::cold(rules, nodes, min_in_sync, Arc::clone(&coverage));
     if start != StartState::Cold {
         for node in 0..nodes {
             world.start(node);
@@ -103,8 +110,9 @@ pub fn explore(
         world.settle();
     }
 
-    if start == StartState::AtMinInSync {
+    if start == StartState::OneBehind {
         world.crash(2, node::WriteKinds { blocks: true, control: true });
+        world.write(0);
         world.settle();
     }
 

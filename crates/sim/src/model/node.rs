@@ -118,7 +118,8 @@ impl Node {
             segment_bytes: SEGMENT_BYTES,
         };
 
-        let control = ControlFile { identity, in_sync: true, ..ControlFile::default() }.encode(1);
+        let control =
+            ControlFile { identity, has_joined: true, ..ControlFile::default() }.encode(1);
         Self {
             core: None,
             durable: DurableState { control, control_fingerprint: 0, blocks: Vec::new() },

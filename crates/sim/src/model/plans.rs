@@ -44,7 +44,7 @@ const fn plan(name: &'static str, bounds: Bounds, steps: usize) -> ModelPlan {
 }
 
 /// The explorations with all rules.
-pub const MODEL_PLANS: [ModelPlan; 11] = [
+pub const MODEL_PLANS: [ModelPlan; 12] = [
     plan(
         "every order, to a limited depth",
         Bounds { delays: EVERY_ORDER, crashes: 1, failovers: 1, ..NO_FAULTS },
@@ -100,13 +100,21 @@ pub const MODEL_PLANS: [ModelPlan; 11] = [
         bounds: Bounds { versions: 6, crashes: 2, failovers: 1, ..NO_FAULTS },
         steps: 600_000,
     },
-    AT_MIN_IN_SYNC,
+    ONE_BEHIND,
+    STRICT_PAIR,
 ];
 
-const AT_MIN_IN_SYNC: ModelPlan = ModelPlan {
-    name: "three replicas: two crashes and a failover at min_in_sync",
-    start: StartState::AtMinInSync,
-    bounds: Bounds { versions: 7, crashes: 2, failovers: 1, ..NO_FAULTS },
+const ONE_BEHIND: ModelPlan = ModelPlan {
+    name: "three replicas, one of them behind: a crash and two failovers",
+    start: StartState::OneBehind,
+    bounds: Bounds { versions: 6, crashes: 1, failovers: 2, ..NO_FAULTS },
+    steps: 600_000,
+};
+
+const STRICT_PAIR: ModelPlan = ModelPlan {
+    name: "a pair that may not shrink: rolled back disk and failover",
+    start: StartState::StrictPair,
+    bounds: Bounds { crashes: 2, failovers: 1, reports: 1, rollbacks: 1, ..NO_FAULTS },
     steps: 600_000,
 };
 
@@ -124,7 +132,12 @@ pub const fn without_rule(rule: Rule) -> Option<ModelPlan> {
         Rule::S0Epoch | Rule::S2Shrink => {
             Bounds { delays: EVERY_ORDER, crashes: 1, failovers: 1, ..NO_FAULTS }
         }
-        Rule::S2MinInSync => return Some(AT_MIN_IN_SYNC),
+        Rule::S2MinInSync => return Some(STRICT_PAIR),
+        Rule::S1Majority | Rule::S5Adopt => return Some(ONE_BEHIND),
+        Rule::S5Hear => {
+            let bounds = Bounds { crashes: 2, failovers: 1, writes: 0, ..NO_FAULTS };
+            return Some(ModelPlan { bounds, steps, ..ONE_BEHIND });
+        }
         Rule::S5Epoch => Bounds { crashes: 1, failovers: 1, ..NO_FAULTS },
         Rule::S1Session => {
             Bounds { versions: 6, cuts: 1, failovers: 2, stale_messages: 1, ..NO_FAULTS }
@@ -140,7 +153,9 @@ pub const fn without_rule(rule: Rule) -> Option<ModelPlan> {
         Rule::S5Drain => {
             Bounds { delays: Some(1), versions: 4, cuts: 1, crashes: 1, failovers: 1, ..NO_FAULTS }
         }
-        Rule::S6Floor => Bounds { crashes: 1, failovers: 1, reports: 1, rollbacks: 1, ..NO_FAULTS },
+        Rule::S6Floor | Rule::S6Lost => {
+            Bounds { crashes: 1, failovers: 1, reports: 1, rollbacks: 1, ..NO_FAULTS }
+        }
         Rule::S9StepDown => Bounds { switchovers: 1, ..NO_FAULTS },
         _ => return None,
     };

@@ -343,6 +343,18 @@ impl World {
         (world.fingerprint != self.fingerprint).then_some(world)
     }
 
+    /// Appends a record that differs from all others. Returns whether the replica has accepted it.
+    pub(super) fn write(&mut self, node: usize) -> bool {
+        let record = [self.used.writes, u8::try_from(node).unwrap_or(0)];
+        let Some(core) = &self.node(node).core else { return false };
+        if core.appender().append(&record).is_err() {
+            return false;
+        }
+
+        self.step(node, Input::Tick);
+        true
+    }
+
     fn apply_step(&mut self, step: Step) -> bool {
         match step {
             Step::Deliver(index, side) => self.deliver(index, side, Delivery::Once),
@@ -410,12 +422,7 @@ impl World {
             }
             Step::Write(node) => {
                 self.used.writes += 1;
-                let record = [self.used.writes, u8::try_from(node).unwrap_or(0)];
-                let Some(core) = &self.node(node).core else { return false };
-                if core.appender().append(&record).is_err() {
-                    return false;
-                }
-                self.step(node, Input::Tick);
+                return self.write(node);
             }
             Step::ReplaceCoordinator => {
                 self.used.coordinators += 1;

@@ -8,9 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outrigger_net::{
-    ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, SessionId, ShardConfig,
-};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, SessionId, ShardConfig};
 use outrigger_replica::{
     Action, DurableReport, Event, Initiator, Input, Register, ReplicaCore, Role, Rules,
 };
@@ -169,10 +167,14 @@ impl PartialEq for World {
 }
 
 impl World {
-    /// Creates a new shard: empty logs, all replicas in sync, no process running. `min_in_sync` is
-    /// 1 for two replicas, and 2 for three.
+    /// Creates a new shard: empty logs, all replicas members, no process running.
     #[must_use]
-    pub(super) fn cold(rules: Rules, nodes: usize, coverage: Arc<Coverage>) -> Self {
+    pub(super) fn cold(
+        rules: Rules,
+        nodes: usize,
+        min_in_sync: MinInSync,
+        coverage: Arc<Coverage>,
+    ) -> Self {
         let replicas = (0..nodes).map(|node| ReplicaInfo {
             instance: instance(node),
             addresses: Vec::new(),
@@ -187,8 +189,9 @@ impl World {
             epoch: Epoch::NONE,
             primary: instance(0),
             replicas: replicas.collect(),
-            min_in_sync: MinInSync::new(Copies::MajorityUnlessPair),
+            min_in_sync,
             accepted_loss: None,
+            commit: DurableMark::NONE,
         };
 
         let mut register = Register::default();
@@ -385,6 +388,13 @@ impl World {
                     ));
                 }
             }
+            // A candidate that is overtaken may begin its epoch late, and then commits nothing.
+            Event::BecamePrimary { epoch, .. } if epoch == self.config().epoch => {
+                let (end, hash) = self.committed.last().copied().unwrap_or_default();
+                if end > Lsn::ZERO && self.nodes[node].hash_at(end) != Some(hash) {
+                    self.record_violation(format!("n{node} begins an epoch without commit {end}"));
+                }
+            }
             Event::JoinedInSync { .. } => count(&self.coverage.in_sync_rejoins),
             Event::LogTruncated(_) => count(&self.coverage.truncations),
             Event::NeedsBaseBackup { .. } => count(&self.coverage.base_backups_needed),
@@ -526,7 +536,11 @@ impl World {
         let holds =
             |other: &&Arc<Node>| other.durable_end() >= commit && other.hash_at(commit) == hash;
         let copies = self.nodes.iter().filter(holds).count();
-        if copies + usize::from(self.used.rollbacks) < self.config().required_copies() {
+        let promised = match self.config().min_in_sync {
+            MinInSync::One => self.config().write_quorum(),
+            MinInSync::Two => 2,
+        };
+        if copies + usize::from(self.used.rollbacks) < promised {
             self.record_violation(format!("n{node} commits {commit} on {copies} disks"));
         }
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_net::{ConfigVersion, ReplicaKind, ShardConfig};
 use outrigger_replica::{DurableReport, Initiator, Register, Rules};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
@@ -152,6 +152,12 @@ impl ConfigStore {
             replica.excluded = excluded;
         }
         self.propose(new, Initiator::Operator);
+    }
+
+    /// Changes the kind of a replica on behalf of an operator.
+    pub(super) fn set_kind(&mut self, instance: InstanceId, kind: ReplicaKind) {
+        let new = self.config.with_kind(instance, kind);
+        self.propose(ShardConfig { version: new.version.next(), ..new }, Initiator::Operator);
     }
 
     /// Records an accepted loss on behalf of an operator (S10).

@@ -11,12 +11,12 @@ mod coordinator;
 mod operator;
 mod script;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::{Action, SwitchoverRequest};
+use outrigger_replica::{Action, Event as CoreEvent, SwitchoverRequest};
 use outrigger_wal::{Lsn, Micros};
 
 use self::config_store::{ConfigStore, DurableRegister};
@@ -43,6 +43,8 @@ pub struct ScriptedCoordinator {
     last_served: Micros,
     /// By node: the snapshot to which its disk may be rolled back.
     snapshots: BTreeMap<usize, DiskSnapshot>,
+    /// The nodes that were told that they need a base backup, which this world cannot give them.
+    turned_away: BTreeSet<usize>,
 }
 
 impl ControlPlane for ScriptedCoordinator {
@@ -80,9 +82,18 @@ impl ControlPlane for ScriptedCoordinator {
             .is_some_and(|primary| world.nodes[primary].shadow.corrupt_block.is_some());
         let may_need_base_backup =
             shadow.rolled_back_from > Lsn::ZERO || has_lost_commits || is_primary_corrupt;
+
+        // A member that does not leave the set is excused only once it has been turned away.
+        let is_out = !world.is_in_sync(node) || world.control.turned_away.contains(&node);
         shadow.corrupt_block.is_some()
             || world.nodes[node].state == NodeState::Corrupt
-            || (may_need_base_backup && !world.is_in_sync(node))
+            || (may_need_base_backup && is_out)
+    }
+
+    fn on_core_event(world: &mut ShardSim, node: usize, event: &CoreEvent) {
+        if matches!(event, CoreEvent::NeedsBaseBackup { .. }) && world.primary(0) != Some(node) {
+            world.control.turned_away.insert(node);
+        }
     }
 
     fn on_exit(world: &mut ShardSim, node: usize, exit: Exit) {
@@ -108,6 +119,7 @@ impl ShardSim {
             pending_step_down: None,
             last_served: Micros(0),
             snapshots: BTreeMap::new(),
+            turned_away: BTreeSet::new(),
         };
 
         let mut world = Self::empty(plan, replicas + 1, control);
@@ -148,6 +160,13 @@ impl ShardSim {
         }
     }
 
+    /// Cuts the power of a node, whose disk then forgets its log since [`Self::snapshot_disk`].
+    pub fn forget_last_writes(&mut self, node: usize) {
+        if let Some(snapshot) = self.control.snapshots.remove(&node) {
+            self.forget_since(snapshot);
+        }
+    }
+
     /// Rolls a disk back to its snapshot, if the configuration store knows everything that the
     /// replica has reported as durable since. Without that knowledge no rule can prevent a loss.
     fn maybe_roll_back(&mut self, node: usize) {
@@ -165,6 +184,7 @@ impl ShardSim {
         if is_known
             && snapshot.shadow.durable < shadow.durable
             && !self.healed
+            && self.stats.rollbacks == 0
             && let Some(snapshot) = std::mem::take(&mut self.control.snapshots).remove(&node)
         {
             self.roll_back(snapshot);

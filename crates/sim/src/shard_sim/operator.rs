@@ -1,8 +1,9 @@
 //! The decisions that a failure detector or an operator would take: promotions, switchovers,
-//! excluded replicas and accepted losses.
+//! changes of the members, excluded replicas and accepted losses.
 
 use std::time::Duration;
 
+use outrigger_net::ReplicaKind;
 use outrigger_replica::{Input, Rule, SwitchoverRequest};
 use outrigger_wal::Epoch;
 
@@ -35,6 +36,38 @@ impl ShardSim {
         if self.happens(faults.promote_alive) {
             self.promote_while_alive();
         }
+
+        if self.happens(faults.reshape) {
+            self.reshape();
+        }
+    }
+
+    /// Lets a member leave the recorded set, or another replica join it or replace a member.
+    fn reshape(&mut self) {
+        let Some(node) = self.pick_node(|world, node| world.primary(0) != Some(node)) else {
+            return;
+        };
+
+        let replaced = self.pick_node(Self::is_in_sync_mirror);
+        let kind = match replaced {
+            _ if self.is_in_sync(node) && self.faults.chance_per_mille(600) => {
+                ReplicaKind::ReadReplica
+            }
+            Some(old) if !self.is_in_sync(node) && self.faults.chance_per_mille(400) => {
+                ReplicaKind::Replacement { of: instance(old) }
+            }
+            _ => ReplicaKind::Full,
+        };
+        self.set_kind(node, kind);
+    }
+
+    /// Tells the primary whether a replica belongs in the recorded set.
+    pub fn set_kind(&mut self, node: usize, kind: ReplicaKind) {
+        if !self.control.is_down {
+            self.trace(|| format!("n{node} becomes {kind:?}"));
+            self.control.store.set_kind(instance(node), kind);
+            self.await_decision();
+        }
     }
 
     /// Promotes another replica if the primary does not serve, or sometimes if it is only stalled.
@@ -44,6 +77,9 @@ impl ShardSim {
         for node in 0..self.nodes.len() {
             if self.healed && self.config().is_excluded(instance(node)) {
                 self.set_excluded(node, false);
+            }
+            if self.healed && self.config().kind(instance(node)) != Some(ReplicaKind::Full) {
+                self.set_kind(node, ReplicaKind::Full);
             }
         }
 

@@ -22,7 +22,9 @@ impl<C: ControlPlane> World<C> {
                     self.stats.unresolved_dials += 1;
                 }
 
-                let round_trip = self.network.delay() + self.network.delay();
+                let distance =
+                    self.plan.terrain.travel_time(self.nodes[node].host, self.nodes[to].host);
+                let round_trip = self.network.delay() + self.network.delay() + 2 * distance;
                 self.after_if_alive(round_trip, self.process_id(node), move |world| {
                     let is_open = resolves && world.accept(node, link, to);
                     let input = if is_open { Input::Connected(link) } else { Input::Closed(link) };
@@ -31,6 +33,7 @@ impl<C: ControlPlane> World<C> {
             }
             Action::Hangup(link) => self.hang_up(node, link),
             Action::Send { link, envelope, message, body } => {
+                self.note_recovery(node, &message);
                 let is_welcome = matches!(message, Message::Welcome { .. });
                 if self.send(node, link, envelope, message, &body) && is_welcome {
                     let answered = &mut self.nodes[node].shadow.answered_epoch;
@@ -52,6 +55,18 @@ impl<C: ControlPlane> World<C> {
                 C::on_core_event(self, node, &event);
             }
             Action::Closed => self.exit(node, Exit::Completed),
+        }
+    }
+
+    /// Tells the checker what a message proves about a replica that has lost data.
+    fn note_recovery(&mut self, node: usize, message: &Message) {
+        let is_lost = self.core(node).is_some_and(|core| core.control().is_lost);
+        let shadow = &mut self.nodes[node].shadow;
+        match message {
+            Message::Joined => shadow.on_caught_up(),
+            // These are sent only when the mark is durable, so the loss is detected for good.
+            Message::Welcome { .. } | Message::Ready { .. } if is_lost => shadow.forgotten = None,
+            _ => {}
         }
     }
 
@@ -202,6 +217,7 @@ impl<C: ControlPlane> World<C> {
                 let applied = self.nodes[node].store.applied();
                 self.check(node, |checker, _| checker.check_visible(node, epoch, applied));
             }
+            CoreEvent::ReplicaLost { .. } => self.stats.lost_members += 1,
             CoreEvent::Rerouted { .. } => self.stats.rerouted += 1,
             CoreEvent::Failed { cause, .. } => {
                 self.stats.disk_failures += 1;

@@ -164,8 +164,11 @@ impl<C: ControlPlane> World<C> {
 
         let delay = self.clients[number].rng.micros(self.plan.think_micros.clone());
         self.after(delay, move |world| world.run_client(number));
-        let client = &mut self.clients[number];
+        if self.clients[number].rng.chance_per_mille(100) {
+            self.begin_read(self.clients[number].target);
+        }
 
+        let client = &mut self.clients[number];
         if client.in_flight >= MAX_IN_FLIGHT {
             return;
         }

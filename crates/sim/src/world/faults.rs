@@ -221,6 +221,10 @@ impl<C: ControlPlane> World<C> {
             let node = self.random_node();
             self.corrupt_block(node);
         }
+
+        if faults.forget > 0 && self.happens(faults.forget) {
+            self.forget_soon();
+        }
     }
 
     fn fail_random_disk(&mut self, rates: FaultRates, duration: Duration) {
@@ -239,11 +243,18 @@ impl<C: ControlPlane> World<C> {
         self.stats.slow_disks += 1;
         let latency = Latency { sync_micros, slow_per_mille: 50, ..Latency::default() };
         self.nodes[node].disk.set_latency(latency);
-        self.end_disk_fault(node, duration, |disk| disk.set_latency(Latency::default()));
+
+        let usual = self.plan.terrain.disk_latency(self.nodes[node].host);
+        self.end_disk_fault(node, duration, move |disk| disk.set_latency(usual));
     }
 
     /// Schedules the end of a fault. Once the faults are healed, a slow disk is meant to stay slow.
-    fn end_disk_fault(&mut self, node: usize, duration: Duration, end: fn(&SimDisk)) {
+    fn end_disk_fault(
+        &mut self,
+        node: usize,
+        duration: Duration,
+        end: impl FnOnce(&SimDisk) + 'static,
+    ) {
         self.after(duration, move |world| {
             if !world.healed {
                 end(&world.nodes[node].disk);
@@ -261,7 +272,7 @@ impl<C: ControlPlane> World<C> {
         let disk = source.disk.duplicate(self.faults.next_u64());
         let shadow = source.shadow.clone();
         let report = disk.power_cut();
-        heal_disk(&disk);
+        self.heal_disk(&disk, self.nodes[node].host);
         self.mix_into_hash(node, report.in_flight);
         Some(DiskSnapshot { node, disk, store, shadow })
     }
@@ -275,6 +286,7 @@ impl<C: ControlPlane> World<C> {
 
         let node = &mut self.nodes[node];
         shadow.rolled_back_from = node.shadow.durable;
+        shadow.is_damaged = true;
 
         // The old disk also contains what was accepted as lost since the snapshot.
         shadow.holds_lost_commits |= node.shadow.holds_lost_commits;
@@ -283,7 +295,7 @@ impl<C: ControlPlane> World<C> {
         node.shadow = shadow;
     }
 
-    /// Ends all faults, and brings back the nodes that are not to stay dead.
+    /// Ends all faults, and brings back the nodes that are not to stay dead. The terrain stays.
     pub(crate) fn heal(&mut self) {
         self.healed = true;
         self.trace(|| "all faults end".to_owned());
@@ -303,16 +315,16 @@ impl<C: ControlPlane> World<C> {
         }
 
         for node in 0..self.nodes.len() {
-            heal_disk(&self.nodes[node].disk);
+            self.heal_disk(&self.nodes[node].disk, self.nodes[node].host);
             self.nodes[node].clock.set_drift(self.now, 0);
             self.resume(node);
         }
         C::heal(self);
     }
-}
 
-fn heal_disk(disk: &SimDisk) {
-    disk.set_faults(FaultRates::default());
-    disk.set_latency(Latency::default());
-    disk.set_capacity(None);
+    fn heal_disk(&self, disk: &SimDisk, host: usize) {
+        disk.set_faults(FaultRates::default());
+        disk.set_latency(self.plan.terrain.disk_latency(host));
+        disk.set_capacity(None);
+    }
 }

@@ -125,6 +125,8 @@ pub(super) struct Direction {
     in_flight: VecDeque<Packet>,
     /// When the last packet in flight arrives.
     last_arrival: Micros,
+    /// When the last packet has left the sender, at the bandwidth of the terrain.
+    busy_until: Micros,
     stalled_until: Micros,
     is_cut: bool,
     pub(super) stale: StaleFrames,
@@ -293,6 +295,7 @@ impl<C: ControlPlane> World<C> {
                 from: Endpoint { process: self.process_id(node), link, closed: false },
                 in_flight: VecDeque::new(),
                 last_arrival: self.now,
+                busy_until: self.now,
                 stalled_until: self.now,
                 is_cut: false,
                 stale: StaleFrames::default(),
@@ -323,11 +326,17 @@ impl<C: ControlPlane> World<C> {
             self.network.last_acks.insert(self.network.nodes(direction), packet.clone());
         }
 
-        let arrival = self.now.plus(self.network.delay());
+        let (from, to) = self.network.nodes(direction);
+        let (from, to) = (self.nodes[from].host, self.nodes[to].host);
+        let delay = self.network.delay() + self.plan.terrain.travel_time(from, to);
         let sending = &mut self.network.directions[direction];
         if sending.is_cut {
             return self.keep_stale(direction, packet);
         }
+
+        let sending_time = self.plan.terrain.sending_time(from, to, packet.body.len());
+        sending.busy_until = sending.busy_until.max(self.now).plus(sending_time);
+        let arrival = sending.busy_until.plus(delay);
 
         sending.in_flight.push_back(packet);
         let arrival = arrival.max(sending.last_arrival);

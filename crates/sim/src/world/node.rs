@@ -8,17 +8,18 @@ use outrigger_replica::{
 };
 use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOutput, OpId};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RecoverOptions, RecoveredLog,
-    RunningHash, ShardId, create, recover,
+    ClusterId, CreateOptions, Epoch, Error, InstanceId, LogId, Lsn, Micros, RecoverOptions,
+    RecoveredLog, RunningHash, ShardId, create, recover,
 };
 
 use super::clients::PendingWrite;
 use super::plan::Plan;
+use super::reads::PendingRead;
 use super::rows::LibraryRows;
 use super::store::Store;
 use crate::checker::{Shadow, Verdict};
 use crate::clock::NodeClock;
-use crate::disk::{SimDisk, SimDiskOptions};
+use crate::disk::{FaultRates, SimDisk, SimDiskOptions};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xC1);
 /// The shard of a world that has only one.
@@ -76,6 +77,7 @@ pub(crate) struct Process {
     pub(super) writes: VecDeque<PendingWrite>,
     /// Committed writes that are not applied yet.
     pub(super) committed: VecDeque<PendingWrite>,
+    pub(super) reads: VecDeque<PendingRead>,
 }
 
 impl Process {
@@ -89,6 +91,7 @@ impl Process {
             last_incoming: 0,
             writes: VecDeque::new(),
             committed: VecDeque::new(),
+            reads: VecDeque::new(),
         }
     }
 
@@ -160,17 +163,30 @@ impl Node {
         }
     }
 
-    pub(super) fn create_files(&mut self, in_sync: bool) -> Verdict {
+    pub(super) fn create_files(&mut self, has_joined: bool) -> Verdict {
+        let control = ControlFile { identity: self.identity, has_joined, ..ControlFile::default() };
+        self.create_files_with(&control)
+    }
+
+    pub(super) fn create_files_with(&mut self, control: &ControlFile) -> Verdict {
         let disk = &mut self.disk;
         disk.set_immediate(true);
         let Identity { shard, log, segment_bytes, .. } = self.identity;
         create(disk, &CreateOptions { log, shard, segment_bytes })
             .map_err(|error| error.to_string())?;
 
-        let control = ControlFile { identity: self.identity, in_sync, ..ControlFile::default() };
         control.create(&mut disk.blocking()).map_err(|error| error.to_string())?;
         self.disk.set_immediate(false);
         Ok(())
+    }
+
+    /// Reads the promise from the control file of a disk that is about to be discarded.
+    pub(super) fn promised_epoch(&mut self) -> Epoch {
+        self.disk = self.disk.reopen();
+        self.disk.set_faults(FaultRates::default());
+        self.disk.set_immediate(true);
+        let control = ControlFile::open(&mut self.disk.blocking());
+        control.map_or(Epoch::NONE, |(_, control)| control.accepted_epoch())
     }
 
     /// Recovers the log. Returns the new core, and whether a torn tail was truncated.

@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_wal::Lsn;
 
 use super::node::NodeState;
 use super::{ControlPlane, World};
@@ -116,8 +115,10 @@ impl<C: ControlPlane> World<C> {
         let Some(primary) = self.primary(shard).filter(|primary| self.is_serving(*primary)) else {
             return Some("the recorded primary does not serve");
         };
-        if self.dead.iter().any(|node| self.nodes[*node].shard == shard && self.is_in_sync(*node)) {
-            return Some("a dead replica is still in sync");
+
+        let is_member = |node: &usize| self.nodes[*node].shard == shard && self.is_in_sync(*node);
+        if self.shards[shard].config.shrinks_on_failure() && self.dead.iter().any(is_member) {
+            return Some("a dead mirror has not left its pair");
         }
         if !C::can_record(self, primary) {
             return Some("the primary cannot record changes in its epoch");
@@ -125,22 +126,17 @@ impl<C: ControlPlane> World<C> {
         None
     }
 
-    /// Returns whether enough replicas are alive to satisfy `min_in_sync`, one of them in the
-    /// in-sync set. If `min_in_sync` is a majority, the first implies the second.
+    /// Returns whether enough intact members are alive to elect a primary and to commit.
     pub(crate) fn has_live_replicas(&self, config: &ShardConfig) -> bool {
         let is_intact = |number: usize| {
             let node = &self.nodes[number];
             matches!(node.state, NodeState::Up | NodeState::Down)
                 && !C::may_lag(self, number)
-                && node.shadow.rolled_back_from == Lsn::ZERO
+                && !node.shadow.is_damaged
                 && !self.dead.contains(&number)
         };
 
-        let live = config
-            .replicas
-            .iter()
-            .filter(|replica| self.node_of(replica.instance).is_some_and(is_intact));
-        live.clone().any(|replica| replica.in_sync)
-            && live.filter(|replica| !replica.kind.is_learner()).count() >= config.required_copies()
+        let members = config.in_sync_set().filter_map(|member| self.node_of(member));
+        members.filter(|node| is_intact(*node)).count() >= config.required_copies()
     }
 }

@@ -7,10 +7,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_net::{Copies, MinInSync};
+use outrigger_net::MinInSync;
 use outrigger_replica::{CoreOptions, Rules};
 
 use super::network::NetworkConditions;
+use super::terrain::Terrain;
 use crate::rng::Rng;
 
 /// Fault rates in a thousand, for each tick unless a field names another occasion.
@@ -54,6 +55,8 @@ pub struct Faults {
     pub control_bit_flip: u32,
 
     // Only in a world of one shard.
+    /// Lets a disk forget its last writes in a power cut, once per run.
+    pub forget: u32,
     /// Sends an old configuration again.
     pub stale_config: u32,
     /// Requests a switchover, at the primary or through the mirror.
@@ -68,6 +71,8 @@ pub struct Faults {
     pub promote_stalled: u32,
     /// Excludes a replica, or includes it again.
     pub exclude: u32,
+    /// Removes a member from the recorded set, adds one, or replaces one.
+    pub reshape: u32,
     /// Makes the primary step down for a replica that is not in sync. At most one loss per run is
     /// accepted.
     pub forced_step_down: u32,
@@ -82,11 +87,13 @@ pub struct Plan {
     pub seed: u64,
     /// The number of replicas of a shard.
     pub replicas: usize,
-    /// The smallest size of its in-sync set.
+    /// What a pair does when its mirror fails.
     pub min_in_sync: MinInSync,
     /// The number of addresses of each replica. A stalled connection is replaced by one to another
     /// address.
     pub networks: usize,
+    /// What stays slow when the faults have ended.
+    pub terrain: Terrain,
     /// How long faults are injected; zero in a scripted run.
     pub fault_phase: Duration,
     /// The mean time between two draws of faults, in microseconds.
@@ -122,14 +129,14 @@ impl Plan {
         core.log.max_pending_bytes = 1 << 20;
         core.log.max_writes_in_flight = 4;
         core.log.tail_bytes = 256 << 10;
-        core.join_lag_bytes = 128 << 10;
         core.window_bytes = 512 << 10;
         core.apply_bytes = 256 << 10;
         Self {
             seed,
             replicas,
-            min_in_sync: MinInSync::ONE,
+            min_in_sync: MinInSync::One,
             networks: 1,
+            terrain: Terrain::default(),
             fault_phase: Duration::ZERO,
             tick_micros: 50_000,
             faults: Faults::default(),
@@ -159,7 +166,8 @@ impl Plan {
     #[must_use]
     pub fn swarm(seed: u64) -> Self {
         let rng = &mut Rng::new(seed).fork("plan");
-        let mut plan = Self::quiet(seed, if rng.chance_per_mille(600) { 2 } else { 3 });
+        let mut plan = Self::quiet(seed, [2, 2, 2, 2, 2, 3, 3, 3, 4, 5][rng.index(10)]);
+        plan.terrain = Terrain::draw(&mut rng.fork("terrain"), plan.replicas);
         plan.fault_phase = rng.micros(4_000_000..12_000_000);
         plan.clients = 1 + rng.index(4);
         plan.think_micros = 500..rng.range(4_000..60_000);
@@ -179,6 +187,8 @@ impl Plan {
             promote_alive: rng.rate(400, 3..25),
             bit_flip: rng.rate(260, 5..40),
             rollback: rng.rate(150, 5..30),
+            forget: rng.rate(300, 10..60),
+            reshape: rng.rate(500, 20..200),
             ..Faults::default()
         };
 
@@ -223,8 +233,8 @@ impl Plan {
         }
 
         plan.networks = 1 + rng.index(2);
-        if plan.replicas == 3 && rng.chance_per_mille(500) {
-            plan.min_in_sync = MinInSync::new(Copies::Majority);
+        if rng.chance_per_mille(250) {
+            plan.min_in_sync = MinInSync::Two;
         }
         plan
     }
@@ -248,7 +258,7 @@ impl Plan {
         self.think_micros = 500..rng.range(60_000..300_000);
     }
 
-    /// Replaces all faults by those that make mirrors leave and rejoin the in-sync set constantly,
+    /// Replaces all faults by those that make mirrors leave and rejoin the recorded set constantly,
     /// so that promotions often hit a replica that has just joined.
     fn use_rejoins_only(&mut self, rng: &mut Rng) {
         self.replicas = 3;
@@ -263,6 +273,7 @@ impl Plan {
             stall: 100,
             disk_slow: 200,
             promote_alive: 100,
+            reshape: 400,
             ..Faults::default()
         };
     }

@@ -4,7 +4,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_replica::{Action, Event as CoreEvent, Input, ReplicaCore, Role};
+use outrigger_replica::{
+    Action, BackupGrant, ControlFile, Event as CoreEvent, Input, ReplicaCore, Role,
+};
 use outrigger_wal::disk::Disk as _;
 use outrigger_wal::{Epoch, Lsn};
 
@@ -65,18 +67,33 @@ impl<C: ControlPlane> World<C> {
         self.record_verdict(created.map_err(|error| format!("node {node}: {error}")));
     }
 
-    /// Replaces the disk and the store of a stopped replica by empty ones.
-    pub(crate) fn empty_replica(&mut self, node: usize) {
+    /// Replaces the disk and the store of a stopped replica by empty ones. As after a rebuild, it
+    /// keeps its promise, and is lost until it has caught up.
+    pub(crate) fn empty_replica(&mut self, node: usize, grant: &BackupGrant) {
         let Node { identity, shard, host, .. } = self.nodes[node];
+        let promised = self.nodes[node].promised_epoch();
+        let epoch = if promised.number > grant.epoch.number { promised } else { grant.epoch };
+
         let Node { disk, store, shadow, .. } =
             Node::new(identity, shard, host, self.rng.next_u64());
+        disk.set_latency(self.plan.terrain.disk_latency(host));
         let emptied = &mut self.nodes[node];
+        let answered_epoch = emptied.shadow.answered_epoch;
+        let held = emptied.shadow.durable.max(emptied.shadow.rolled_back_from);
         emptied.disk = disk;
         emptied.store = store;
         emptied.shadow = shadow;
+        emptied.shadow.answered_epoch = answered_epoch;
+        emptied.shadow.epoch = epoch.number;
+        emptied.shadow.is_damaged = true;
 
-        let in_sync = false;
-        self.create_files(node, in_sync);
+        // The primary may still count what the replica has acknowledged, as far as a real backup
+        // would contain it.
+        emptied.shadow.rolled_back_from = held.min(grant.log_end);
+
+        let control = ControlFile { identity, epoch, is_lost: true, ..ControlFile::default() };
+        let created = emptied.create_files_with(&control);
+        self.record_verdict(created.map_err(|error| format!("node {node}: {error}")));
     }
 
     /// Recovers the log of a node and starts its core, unless a crash interrupts that.
@@ -172,7 +189,10 @@ impl<C: ControlPlane> World<C> {
 
         // The checker must know a new primary before it examines the commits of the same step.
         for action in &actions {
-            if let Action::Event(CoreEvent::BecamePrimary { epoch, from }) = action {
+            if let Action::Event(CoreEvent::BecamePrimary { epoch, from, heard }) = action {
+                if self.relies_on_forgetful_disk(node, *from, heard) {
+                    self.end_at_limit();
+                }
                 self.check_new_primary(node, *epoch, *from);
             }
         }
@@ -186,6 +206,7 @@ impl<C: ControlPlane> World<C> {
         }
 
         self.acknowledge_committed(node);
+        self.check_confirmed_reads(node);
         self.schedule_wakeups(node);
     }
 
@@ -206,6 +227,7 @@ impl<C: ControlPlane> World<C> {
             self.nodes[node].shadow.holds_lost_commits = false;
         }
 
+        self.nodes[node].shadow.on_caught_up();
         if has_longer_log {
             self.stats.longer_logs += 1;
         }
@@ -217,7 +239,6 @@ impl<C: ControlPlane> World<C> {
         let commit = core.commit();
         let serving = core.serving_epoch();
         let primary_epoch = (core.role() == Role::Primary).then(|| core.epoch());
-        let min_copies = core.config().map_or(1, |config| config.required_copies());
 
         self.check(node, |checker, _| checker.check_serving_epoch(node, serving));
         let shadow = &mut self.nodes[node].shadow;
@@ -228,7 +249,7 @@ impl<C: ControlPlane> World<C> {
             ));
         } else if commit > before && (primary_epoch.is_some() || !shadow.holds_lost_commits) {
             self.trace(|| format!("n{node} commits {commit}"));
-            let in_sync: Vec<usize> = self
+            let members: Vec<usize> = self
                 .shard_of(node)
                 .nodes
                 .clone()
@@ -237,9 +258,7 @@ impl<C: ControlPlane> World<C> {
 
             let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();
             let checker = &mut self.shards[self.nodes[node].shard].checker;
-            let verdict = checker.check_copies(node, commit, &shadows, min_copies);
-            let verdict =
-                verdict.and(checker.check_commit(node, commit, primary_epoch, &shadows, &in_sync));
+            let verdict = checker.check_commit(node, commit, primary_epoch, &shadows, &members);
             self.record_verdict(verdict);
         }
     }

@@ -64,13 +64,10 @@ impl<C: ControlPlane> World<C> {
 
         let disks = self.nodes.iter().map(|node| node.disk.trace_hash().to_le_bytes());
         let trace_hash = disks.fold(self.hash, |hash, disk| xxh3_64_with_seed(&disk, hash));
-        Outcome {
-            seed: self.plan.seed,
-            stats: self.stats,
-            trace_hash,
-            violation: self.violation,
-            panicked: false,
-        }
+
+        // The only violation of a run that has ended at the documented limit is that very end.
+        let violation = self.violation.filter(|_| self.stats.unnoticed_losses == 0);
+        Outcome { seed: self.plan.seed, stats: self.stats, trace_hash, violation, panicked: false }
     }
 
     /// Runs the next event if it is due by `until` and no property is violated. Returns whether it

@@ -54,9 +54,25 @@ pub(crate) fn first_config(
         epoch: Epoch::NONE,
         primary: instance(0),
         replicas: replicas.collect(),
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     }
+}
+
+/// Returns whether a member may be missing from the next configuration: the pair shrinks, or an
+/// administrator has removed it, replaced it, or forced another one.
+fn may_leave(before: &ShardConfig, after: &ShardConfig, member: InstanceId) -> bool {
+    let is_pair = before.in_sync_set().count() == 2;
+
+    // The checker may never see a value that was recorded between the two.
+    let is_next = after.version == before.version.next();
+
+    (is_pair && before.min_in_sync == MinInSync::One)
+        || before.kind(member) == Some(ReplicaKind::ReadReplica)
+        || after.in_sync_set().any(|other| before.displaced_by(other) == Some(member))
+        || after.epoch != before.epoch
+        || !is_next
 }
 
 impl<C: ControlPlane> World<C> {
@@ -72,7 +88,9 @@ impl<C: ControlPlane> World<C> {
                 segment_bytes: SEGMENT_BYTES,
             };
             let disk_seed = self.rng.fork("disk").next_u64() ^ (node as u64 + 1);
-            self.nodes.push(Node::new(identity, self.shards.len(), host, disk_seed));
+            let node = Node::new(identity, self.shards.len(), host, disk_seed);
+            node.disk.set_latency(self.plan.terrain.disk_latency(host));
+            self.nodes.push(node);
         }
 
         let version = ConfigVersion(0);
@@ -154,6 +172,9 @@ impl<C: ControlPlane> World<C> {
             let was_in_sync = before.is_in_sync(replica.instance);
             if !replica.in_sync && was_in_sync {
                 self.stats.in_sync_exits += 1;
+                if !may_leave(&before, &config, replica.instance) {
+                    self.record_violation(format!("a failure shrinks {}", format_config(&before)));
+                }
             }
 
             if let Some(node) = self.node_of(replica.instance)

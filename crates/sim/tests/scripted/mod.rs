@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use outrigger_net::ReplicaKind;
 use outrigger_replica::Rules;
 use outrigger_sim::{Plan, ShardSim};
 
@@ -49,6 +50,12 @@ pub(crate) fn serving(mut plan: Plan) -> ShardSim {
     shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(0));
     shard.run_for(Duration::from_millis(200));
     shard
+}
+
+/// Removes a member from the recorded set, as an operator does.
+pub(crate) fn remove_member(shard: &mut ShardSim, node: usize) {
+    shard.set_kind(node, ReplicaKind::ReadReplica);
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(node));
 }
 
 /// Appends records at a node, one after the other.

@@ -129,6 +129,7 @@ pub struct Log {
     durable: Lsn,
     durable_hash: RunningHash,
     commit: Lsn,
+    sealed_commit_limit: Lsn,
 
     /// Blocks that wait for a write slot, or for their segment.
     waiting: VecDeque<Block>,
@@ -186,6 +187,7 @@ impl Log {
             durable: recovered.end,
             durable_hash: recovered.hash,
             commit: recovered.commit,
+            sealed_commit_limit: Lsn(u64::MAX),
             waiting: VecDeque::new(),
             unwritten_bytes: 0,
             in_flight: VecDeque::new(),
@@ -348,9 +350,23 @@ impl Log {
         self.commit
     }
 
-    /// Sets the commit LSN that the next sealed header carries. It never moves back.
+    /// Sets the commit LSN, which later headers carry. It never moves back.
     pub fn set_commit(&mut self, commit: Lsn) {
         self.commit = self.commit.max(commit);
+    }
+
+    /// Lets the next sealed headers carry a commit LSN of at most `limit`. By default there is none.
+    ///
+    /// Recovery takes that LSN as proof of what was durable on the disk that it reads, and a
+    /// majority may have committed records that a mirror has never held.
+    pub const fn limit_sealed_commit(&mut self, limit: Lsn) {
+        self.sealed_commit_limit = limit;
+    }
+
+    /// Returns the commit LSN that the next sealed header carries.
+    #[must_use]
+    pub fn sealed_commit(&self) -> Lsn {
+        self.commit.min(self.sealed_commit_limit)
     }
 
     /// Sets whether the open block stays open until it is full, although it could be written. An

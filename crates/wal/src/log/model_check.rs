@@ -18,6 +18,7 @@ impl Log {
     pub fn fingerprint<H: Hasher>(&self, into: &mut H) {
         let Self { end, hash, durable, commit, epoch, is_sealing, .. } = self;
         (end, hash.0, durable, commit, epoch.number, epoch.nonce, is_sealing).hash(into);
+        self.sealed_commit().hash(into);
         self.next_epoch.is_some().hash(into);
         self.busy_since.is_some().hash(into);
 

@@ -134,7 +134,7 @@ impl Log {
             durable: self.durable,
             // A replica may know of commits that it never held. Its headers claim no more than the
             // log holds.
-            commit: self.commit.min(lsn),
+            commit: self.sealed_commit().min(lsn),
             sealed_micros: self.wall_micros,
         }
     }

@@ -4,7 +4,8 @@
 //! - A durable mark counts at most up to the start of the next epoch, and up to a pending
 //!   truncation.
 //! - A durable LSN in a block counts only for its sealer, and until that accepts a later epoch.
-//! - A commit LSN counts only while this replica was in sync.
+//! - A commit LSN counts only while this replica was in sync. A primary seals the commit LSN that
+//!   all such replicas hold, which may be lower than the one that a majority holds.
 
 use super::tail::{TailScan, WatermarksByEpoch};
 use crate::format::EpochEntry;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::{CodecError, Copies, ShardConfig, join_address};
+use outrigger_net::{CodecError, MinInSync, ShardConfig, join_address};
 use outrigger_replica::{Identity, Register};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
 
@@ -305,7 +305,7 @@ impl StateBuilder<'_> {
 
         // The replicas know the `min_in_sync` in force, whereas the backup may be older.
         let mut configs = state.shards.values().filter_map(|row| row.register.config());
-        if configs.all(|config| config.min_in_sync.copies == Copies::Count(2)) {
+        if configs.all(|config| config.min_in_sync == MinInSync::Two) {
             state.settings.insert("min_in_sync".to_owned(), 2);
         } else {
             state.settings.remove("min_in_sync");

@@ -82,7 +82,7 @@ impl Coordinator {
     ) -> Result<(), String> {
         let shard = primary.shard;
         let elapsed = self.now.since(turn.since);
-        if shard != CATALOG && config.copies() == 1 {
+        if shard != CATALOG && config.in_sync_set().count() == 1 {
             self.readmit_old_primary(shard, config, turn);
         }
 

@@ -1,6 +1,7 @@
 //! The steps that bring replicas in sync and remove them. Each replica advances by itself, so that
 //! one lost host holds up no other.
 
+use outrigger_net::ReplicaKind;
 use outrigger_wal::InstanceId;
 
 use super::Turn;
@@ -73,6 +74,11 @@ impl Coordinator {
             _ if has_new_loss && (!in_sync || recovery.replaces.is_some()) => {
                 return Err("data loss was accepted since, so its content is left alone");
             }
+            // An interrupted move has got as far as replacing it, so there is no place to return to.
+            _ if config.is_some_and(|config| config.is_replaced(instance)) => {
+                self.retire(Some(instance), turn);
+                return Ok(None);
+            }
             // ORDER: a process that still ran when it was readmitted would join with its old data.
             RecoveryStage::Hung { .. } | RecoveryStage::Planned if must_stop => {
                 if row.desired_state.should_run() {
@@ -87,6 +93,11 @@ impl Coordinator {
             }
             RecoveryStage::Started if !in_sync => self.readmit(recovery, dbid, row, turn),
             _ if is_excluded => return Err("it has failed again; see `outrigger state -e`"),
+            _ if config
+                .is_some_and(|config| config.displaced_by(instance) == Some(config.primary)) =>
+            {
+                self.redirect_replacement(recovery, row, turn)?;
+            }
             // Its primary may still be asking to remove it for its earlier absence. A new version
             // of the configuration makes that request fail, and the primary decides again.
             RecoveryStage::Started if row.shard != CATALOG && self.is_verified(row.shard) => {
@@ -167,6 +178,33 @@ impl Coordinator {
         }
     }
 
+    /// Handles a new replica that cannot join, because the one that it replaces has become primary.
+    /// It takes the place of the former primary instead, if the administrator has asked for that or
+    /// if that one has left the set.
+    fn redirect_replacement(
+        &self,
+        recovery: &Recovery,
+        row: &Instance,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), &'static str> {
+        let Some(config) = self.catalog.config_in(turn.state, row.shard) else { return Ok(()) };
+        let mut instances = config.replicas.iter().map(|replica| replica.instance);
+        let former = instances.find(|other| *other != config.primary && *other != row.instance);
+        let Some(former) = former else { return Ok(()) };
+
+        if config.is_in_sync(former) && recovery.replaces != Some(former) {
+            // A former primary that has failed is about to leave.
+            if self.detection.is_up(former) {
+                return Err("the replica that it replaces is primary now; switch over, and run \
+                            `outrigger recover`");
+            }
+        } else if self.is_verified(row.shard) {
+            let new = config.with_kind(row.instance, ReplicaKind::Replacement { of: former });
+            turn.changes.push(set_replicas(row.shard, config, new.replicas));
+        }
+        Ok(())
+    }
+
     /// Removes a replica whose replacement is in sync at this moment.
     fn retire(&self, old: Option<InstanceId>, turn: &mut Turn<'_>) {
         let Some((dbid, row)) = old.and_then(|old| turn.state.row_of(old)) else { return };
@@ -234,7 +272,13 @@ impl Coordinator {
                 .is_some_and(|heartbeat| heartbeat.stream_age_micros.is_some());
             observation.last_heard >= Some(turn.since) && (has_stream || self.is_primary(row))
         });
-        self.is_in_sync(turn.state, row) && self.is_alive(row) && (row.shard == CATALOG || is_heard)
+        let is_built = !matches!(row.desired_state, DesiredState::Rebuild(_));
+
+        self.is_in_sync(turn.state, row)
+            && is_built
+            && !self.detection.is_lost(row.instance)
+            && self.is_alive(row)
+            && (row.shard == CATALOG || is_heard)
     }
 
     /// Returns why a replica cannot be trusted, even if it counts as in sync.
@@ -292,7 +336,9 @@ impl Coordinator {
             state.shards.get(&row.shard).map(|entry| entry.register.durable_floor(row.instance));
         let predates_loss = floor.map(|floor| floor.epoch) < self.loss_epoch(row);
         let objection = self.objection(state, self.catalog.dbid_of(row.instance));
-        !self.is_in_sync(state, row) && (predates_loss || objection.is_some())
+        let config = self.catalog.config_in(state, row.shard);
+        config.is_none_or(|config| config.may_rebuild(row.instance))
+            && (predates_loss || objection.is_some())
     }
 
     pub(super) fn loss_epoch(&self, row: &Instance) -> Option<u64> {

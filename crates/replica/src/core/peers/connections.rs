@@ -7,13 +7,14 @@ use outrigger_net::{
 };
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use super::membership::reaches_durable_floor;
-use super::{ConnectedPeer, Peer, PeerConnection, Peers, may_connect};
+use super::pace::Pace;
+use super::{Admission, ConnectedPeer, Peer, PeerConnection, Peers, may_connect};
 use crate::core::event::{Action, LinkId};
 use crate::core::levels::Levels;
 use crate::core::links::Links;
 use crate::core::options::CoreOptions;
 use crate::core::output::Output;
+use crate::rules::Rule;
 
 /// Connections that need something from the core.
 #[derive(Default, Debug)]
@@ -42,7 +43,8 @@ impl Peers {
             session,
             sender: Sender::new(instance, session, window, now),
             history: None,
-            is_start_sent: false,
+            admission: Admission::NotStarted,
+            pace: Pace::default(),
             has_acked: false,
             requested_levels: Levels::default(),
             supports_read_index: false,
@@ -55,8 +57,6 @@ impl Peers {
 
     /// Records that a connection has closed, and schedules the next attempt. `end` is the end of
     /// the log, and `jitter` a random number. Returns the replica.
-    ///
-    /// `may_forget_join` disables rule S4 in tests.
     pub(in crate::core) fn on_closed(
         &mut self,
         link: LinkId,
@@ -64,15 +64,8 @@ impl Peers {
         end: Lsn,
         now: Micros,
         jitter: u64,
-        may_forget_join: bool,
     ) -> Option<InstanceId> {
         let (instance, peer) = self.by_link(link)?;
-        if peer
-            .connection()
-            .is_some_and(|connection| connection.stage() == SenderStage::NeedsBaseBackup)
-        {
-            peer.is_incomplete = true;
-        }
         if peer.is_streaming() {
             let is_in_sync = config.is_none_or(|config| config.is_in_sync(instance));
             peer.on_stream_lost(now, end, is_in_sync);
@@ -82,11 +75,12 @@ impl Peers {
         peer.connection =
             PeerConnection::Down(now.plus(redial_delay(peer.failed_attempts, jitter)));
 
-        // S4: a join that was not requested yet is abandoned. After the request, commits keep
-        // waiting for the replica.
-        if may_forget_join || !peer.join.is_some_and(|join| join.is_requested()) {
-            peer.join = None;
-        }
+        // S4: a join that was not requested yet is given up. After the request, the replica goes on
+        // counting.
+        let may_give_up = !self.rules.enforces(Rule::S4Abandon);
+        self.change.take_if(|change| {
+            change.joins == Some(instance) && (change.request.is_none() || may_give_up)
+        });
         Some(instance)
     }
 
@@ -102,7 +96,7 @@ impl Peers {
     ) -> Option<LinkId> {
         let peer = self.by_instance.get(&instance)?;
         let connection = peer.connection()?;
-        let is_behind = peer.blocks_commits(config, instance) && peer.observed_durable < end;
+        let is_behind = self.counts(config, instance) && peer.observed_durable < end;
         if !is_behind {
             return None;
         }
@@ -114,7 +108,7 @@ impl Peers {
         Some(connection.link)
     }
 
-    /// Lets a disconnected replica leave the in-sync set at once.
+    /// Lets a disconnected replica count as absent at once.
     pub(in crate::core) fn end_grace(&mut self, instance: InstanceId) {
         if let Some(peer) = self.by_instance.get_mut(&instance) {
             peer.lost_at = Micros(0);
@@ -124,14 +118,15 @@ impl Peers {
 
     /// Returns whether a replica waits to hear where streaming starts.
     pub(in crate::core) fn is_start_due(&self) -> bool {
-        let is_due =
-            |connection: &ConnectedPeer| !connection.is_start_sent && connection.history.is_some();
-        !self.is_collecting && self.by_instance.values().filter_map(Peer::connection).any(is_due)
+        let is_due = |connection: &ConnectedPeer| {
+            connection.admission == Admission::NotStarted && connection.history.is_some()
+        };
+        self.by_instance.values().filter_map(Peer::connection).any(is_due)
     }
 
     /// Dials replicas, finds silent and stalled connections, and determines where streaming starts.
     ///
-    /// `own_history` is needed only if [`Peers::is_start_due`].
+    /// Streaming starts only with `own_history`, which a primary passes if [`Peers::is_start_due`].
     pub(in crate::core) fn poll_connections(
         &mut self,
         config: &ShardConfig,
@@ -147,8 +142,10 @@ impl Peers {
         let mut stalled = Vec::new();
         let mut start = Vec::new();
 
+        let joining = self.joining();
         for (instance, peer) in &mut self.by_instance {
-            let is_behind = peer.blocks_commits(config, *instance) && peer.observed_durable < end;
+            let counts = config.is_in_sync(*instance) || joining == Some(*instance);
+            let is_behind = counts && peer.observed_durable < end;
             let connection = match &mut peer.connection {
                 PeerConnection::Connected(connection) => connection,
                 PeerConnection::Down(at) if now >= *at && may_connect(config, *instance) => {
@@ -165,31 +162,17 @@ impl Peers {
                 connection.last_progress = now;
             } else if now.since(connection.last_progress) >= options.replica_stall_timeout {
                 // The replica is alive but takes nothing, for example because its disk hangs.
-                // Commits wait for it.
                 stalled.push((connection.link, "the replica acknowledges nothing new"));
                 continue;
             }
 
             if now.since(connection.sender.last_received_at()) >= options.silence_timeout {
                 lost.push((connection.link, "the replica does not answer"));
-            } else if !connection.is_start_sent
+            } else if connection.admission == Admission::NotStarted
                 && let Some(mine) = own_history
                 && let Some(theirs) = &connection.history
             {
-                // S6: a replica that was rolled back must not follow while it is in sync, because
-                // its first report in this epoch would replace the durable floor that keeps it from
-                // being promoted.
-                if peer.is_unchecked && !reaches_durable_floor(config, *instance, theirs) {
-                    peer.is_incomplete = true;
-                    lost.push((
-                        connection.link,
-                        "the log of the replica ends below its durable floor",
-                    ));
-                    continue;
-                }
-
-                connection.is_start_sent = true;
-                peer.is_unchecked = false;
+                connection.admission = Admission::DueAt(end);
                 match connection.sender.on_welcome(mine, theirs) {
                     WelcomeOutcome::Start(at) => start.push((connection.link, at)),
                     WelcomeOutcome::NeedsBaseBackup { text, risk } => {
@@ -212,7 +195,7 @@ impl Peers {
     }
 
     /// Returns when the next connection attempt, timeout or repeated request is due.
-    /// `has_stepped_down`: no change of the in-sync set is requested any more.
+    /// `has_stepped_down`: no change of the recorded set is requested any more.
     pub(in crate::core) fn deadline(
         &self,
         now: Micros,
@@ -221,7 +204,8 @@ impl Peers {
         has_stepped_down: bool,
     ) -> Option<Micros> {
         let change = if has_stepped_down { None } else { self.change.as_ref() };
-        let retry = change.map(|change| change.requested_at.plus(options.config_retry_interval));
+        let request = change.and_then(|change| change.request.as_ref());
+        let retry = request.map(|request| request.sent_at.plus(options.config_retry_interval));
 
         let peer_deadlines = self.by_instance.iter().flat_map(|(instance, peer)| {
             let may_dial = || config.is_some_and(|config| may_connect(config, *instance));
@@ -231,19 +215,11 @@ impl Peers {
                 PeerConnection::Connected(connection) => connection.deadline(now, options),
             };
 
-            let blocks_commits =
-                config.is_some_and(|config| config.is_in_sync(*instance)) || peer.is_joining();
-            let grace_end = if blocks_commits && peer.connection().is_none() && change.is_none() {
-                Some(peer.lost_at.plus(options.replica_grace).max(peer.grace_until))
-            } else {
-                None
-            };
-            let overdue_at = peer.lag.overdue_at(options.replica_lag);
-
-            // A replica that cannot leave stays overdue, which must not make the driver spin.
-            let removals =
-                [grace_end, overdue_at].into_iter().flatten().filter(move |at| *at > now);
-            removals.chain(connection_due)
+            // A member that cannot leave stays absent, which must not make the driver spin.
+            let is_member = config.is_some_and(|config| config.is_in_sync(*instance));
+            let grace_end = Some(peer.grace_end(options))
+                .filter(|at| is_member && peer.connection().is_none() && *at > now);
+            grace_end.into_iter().chain(connection_due)
         });
         peer_deadlines.chain(retry).min()
     }

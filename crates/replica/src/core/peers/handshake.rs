@@ -4,60 +4,23 @@
 //! core checks session and epoch before it calls these methods.
 
 use outrigger_net::{Capabilities, History, Message, RebuildRisk, SessionId, ShardConfig};
-use outrigger_wal::{Error, InstanceId, Lsn, Micros, RunningHash};
+use outrigger_wal::{DurableMark, Error, InstanceId, Lsn, Micros, RunningHash};
 
-use super::membership::reaches_durable_floor;
-use super::{ConnectedPeer, Peer, Peers};
+use super::{Admission, ConnectedPeer, Integrity, Peer, Peers};
+use crate::core::durable_floor::is_below_floor;
 use crate::core::event::LinkId;
 use crate::core::output::Output;
+use crate::rules::{Rule, Rules};
 
-/// The in-sync replica with the most advanced log: the highest last epoch, then the highest end.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::core) enum MostAdvanced {
-    /// Answers are missing.
-    Unknown,
-    /// This replica itself.
-    Own,
-    Peer(InstanceId),
+/// A replica that lacks log which it is known to have held.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct LostLog {
+    pub(in crate::core) replica: InstanceId,
+    /// Where its log ends now.
+    pub(in crate::core) end: Lsn,
 }
 
 impl Peers {
-    /// Compares the logs of the in-sync replicas with the last epoch and the end of the own log
-    /// (S5).
-    pub(in crate::core) fn most_advanced(
-        &self,
-        config: &ShardConfig,
-        own: (u64, Lsn),
-        skipped: &[InstanceId],
-        checks_floors: bool,
-    ) -> MostAdvanced {
-        let mut best = own;
-        let mut most_advanced = MostAdvanced::Own;
-        for (instance, peer) in &self.by_instance {
-            if !config.is_in_sync(*instance) || skipped.contains(instance) {
-                continue;
-            }
-
-            let Some(history) = peer.connection().and_then(ConnectedPeer::history) else {
-                return MostAdvanced::Unknown;
-            };
-
-            // A replica whose log ends below its durable floor does not count. Like one that does
-            // not answer, it leaves the in-sync set (S2).
-            if checks_floors && !reaches_durable_floor(config, *instance, history) {
-                return MostAdvanced::Unknown;
-            }
-
-            let last_epoch = history.epochs.last().map_or(0, |entry| entry.epoch.number);
-            if (last_epoch, history.end) > best {
-                best = (last_epoch, history.end);
-                most_advanced = MostAdvanced::Peer(*instance);
-            }
-        }
-
-        most_advanced
-    }
-
     /// Sends `Start` with the LSN where the two logs part, and the running hash there. The replica
     /// checks the hash before it truncates its log or continues.
     pub(in crate::core) fn send_start(
@@ -68,13 +31,13 @@ impl Peers {
         config: Option<&ShardConfig>,
         output: &mut Output<'_>,
     ) {
+        let joining = self.joining();
         let Some((instance, peer)) = self.by_link(link) else { return };
 
-        // A requested configuration may be recorded already (S4). The replica must know that
-        // commits wait for it. Otherwise it would mistake corruption of acknowledged records for an
-        // incomplete write.
-        let in_sync = config.is_some_and(|config| config.is_in_sync(instance))
-            || peer.join.is_some_and(|join| join.is_requested());
+        // A requested configuration may be recorded already (S4). The replica must not forget that
+        // it counts, or it would mistake corruption of acknowledged records for an incomplete write.
+        let in_sync =
+            config.is_some_and(|config| config.is_in_sync(instance)) || joining == Some(instance);
         if let Some(connection) = peer.connected() {
             connection.send(Message::Start { from, hash, in_sync }, output);
         }
@@ -113,6 +76,43 @@ impl Peers {
         output.send_needs_base_backup(link, connection.session, text, risk);
     }
 
+    /// Handles the history that a replica has sent, and tells the replica if it has lost log (S6).
+    pub(in crate::core) fn on_welcome(
+        &mut self,
+        link: LinkId,
+        history: History,
+        capabilities: &Capabilities,
+        config: &ShardConfig,
+        output: &mut Output<'_>,
+    ) -> Option<LostLog> {
+        let rules = self.rules;
+        let joining = self.joining();
+        let (instance, peer) = self.by_link(link)?;
+        let counts = config.is_in_sync(instance) || joining == Some(instance);
+
+        let mut lost_log = None;
+        if history.is_lost {
+            peer.integrity = Integrity::Lost;
+        } else if counts && peer.has_lost_log(instance, &history, config, rules) {
+            peer.integrity = Integrity::LossFound;
+            lost_log = Some(LostLog { replica: instance, end: history.end });
+        } else if peer.integrity == Integrity::Lost {
+            peer.integrity = Integrity::Intact;
+        }
+
+        if !counts || !peer.is_intact() {
+            peer.observed_durable = Lsn::ZERO;
+        }
+
+        let is_unmarked = peer.integrity == Integrity::LossFound;
+        let connection = peer.connected()?;
+        connection.on_welcome(history, capabilities);
+        if is_unmarked {
+            connection.send(Message::Lost, output);
+        }
+        lost_log
+    }
+
     /// Counts an acknowledgement of a closed session. Only tests without rule S1 do that.
     pub(in crate::core) fn count_stale_ack(&mut self, peer: InstanceId, durable: Lsn) {
         if let Some(peer) = self.by_instance.get_mut(&peer) {
@@ -122,9 +122,18 @@ impl Peers {
 }
 
 impl Peer {
-    /// Returns whether commits wait for this replica, which `instance` serves.
-    pub(super) fn blocks_commits(&self, config: &ShardConfig, instance: InstanceId) -> bool {
-        config.is_in_sync(instance) || self.join.is_some()
+    /// Returns whether this history lacks what the replica has acknowledged in this epoch, or ends
+    /// below its durable floor.
+    fn has_lost_log(
+        &self,
+        instance: InstanceId,
+        history: &History,
+        config: &ShardConfig,
+        rules: Rules,
+    ) -> bool {
+        let end = DurableMark { epoch: history.followed_epoch, lsn: history.end };
+        (history.end < self.observed_durable && rules.enforces(Rule::S1Session))
+            || (is_below_floor(config, instance, end).is_some() && rules.enforces(Rule::S6Floor))
     }
 
     /// Processes one of the answers that this module handles. `is_checked` is false only in tests
@@ -136,35 +145,16 @@ impl Peer {
         &mut self,
         instance: InstanceId,
         message: Message,
-        in_sync: bool,
         is_checked: bool,
         now: Micros,
     ) -> Result<(), String> {
         let observed = self.observed_durable;
-        let blocks_commits = in_sync || self.join.is_some();
         let Some(connection) = self.connected() else { return Ok(()) };
 
         match message {
-            Message::Welcome { history, capabilities, .. } => {
-                if history.end < observed && is_checked && blocks_commits {
-                    // It lost records that it had acknowledged. It must leave the in-sync set
-                    // before it counts again (S2).
-                    self.is_incomplete = true;
-                    return Err(format!(
-                        "replica {instance} acknowledged records up to {observed}, but its log \
-                         now ends at {}",
-                        history.end
-                    ));
-                }
-
-                connection.on_welcome(history, &capabilities);
-                if !blocks_commits {
-                    self.observed_durable = Lsn::ZERO;
-                }
-            }
             // S1: it acknowledged more in this epoch, so its log has been replaced since.
-            Message::Ready { at } if is_checked && blocks_commits && at < observed => {
-                self.is_incomplete = true;
+            Message::Ready { at } if is_checked && at < observed => {
+                self.integrity = Integrity::LossFound;
                 return Err(format!(
                     "replica {instance} acknowledged records up to {observed}, but its log was \
                      truncated to {at}"
@@ -176,8 +166,12 @@ impl Peer {
                 // It is reachable again. The next time it disconnects, it gets the usual grace
                 // period.
                 self.is_deposed = false;
-                self.is_incomplete = false;
                 self.grace_until = Micros(0);
+
+                // A replica persists that it is lost before it is ready.
+                if self.integrity == Integrity::LossFound {
+                    self.integrity = Integrity::Lost;
+                }
             }
             Message::Ack { received, durable, hash, applied } => {
                 let result = connection.sender.on_ack(received, durable, hash, applied, is_checked);
@@ -188,10 +182,9 @@ impl Peer {
                 }
                 self.observed_durable = observed.max(durable);
             }
-            Message::Joined { durable } => {
-                if let Some(join) = self.join.as_mut() {
-                    join.on_joined(durable);
-                }
+            Message::Joined if connection.admission == Admission::Sent => {
+                connection.admission = Admission::Confirmed;
+                self.integrity = Integrity::Intact;
             }
             // Ignore answers to a request of an earlier connection.
             Message::ReadIndexAck { last_read }

@@ -5,7 +5,7 @@ use std::hash::{Hash, Hasher};
 use outrigger_net::{SenderStage, SessionId, ShardConfig};
 use outrigger_wal::Micros;
 
-use super::{ConnectedPeer, Peer, PeerConnection, Peers};
+use super::{Admission, ConnectedPeer, Peer, PeerConnection, Peers};
 use crate::core::event::LinkId;
 use crate::core::model_check::EXPIRED;
 
@@ -14,8 +14,6 @@ impl Peers {
     pub(in crate::core) fn expire_redials(&mut self, now: Micros) -> bool {
         let mut any = false;
         for peer in self.by_instance.values_mut() {
-            // The model's network decides when a replica returns, which covers every such delay.
-            peer.lag.end_rejoin_delay();
             if let PeerConnection::Down(at) = &mut peer.connection
                 && *at > now
             {
@@ -31,13 +29,12 @@ impl Peers {
     pub(in crate::core) fn expire_grace(&mut self, config: Option<&ShardConfig>) -> bool {
         let mut any = false;
         for (instance, peer) in &mut self.by_instance {
-            let blocks_commits =
-                peer.join.is_some() || config.is_some_and(|config| config.is_in_sync(*instance));
+            let is_member = config.is_some_and(|config| config.is_in_sync(*instance));
             let is_connected = peer
                 .connection()
                 .is_some_and(|connection| connection.stage() != SenderStage::NeedsBaseBackup);
 
-            if blocks_commits && !is_connected && peer.lost_at > EXPIRED {
+            if is_member && !is_connected && peer.lost_at > EXPIRED {
                 peer.lost_at = EXPIRED;
                 peer.grace_until = EXPIRED;
                 any = true;
@@ -50,9 +47,9 @@ impl Peers {
     /// Lets the next repetition of a request to the configuration store become due. Returns false
     /// if nothing was requested.
     pub(in crate::core) fn expire_change(&mut self) -> bool {
-        match &mut self.change {
-            Some(change) if change.requested_at > EXPIRED => {
-                change.requested_at = EXPIRED;
+        match self.change.as_mut().and_then(|change| change.request.as_mut()) {
+            Some(request) if request.sent_at > EXPIRED => {
+                request.sent_at = EXPIRED;
                 true
             }
             _ => false,
@@ -83,8 +80,11 @@ impl Peers {
             instance.hash(into);
             peer.fingerprint(into);
         }
+
         let change = self.change.as_ref();
-        change.map(|change| (change.base, &change.new, change.requested_at > EXPIRED)).hash(into);
+        change.map(|change| (change.joins, change.leaves, change.awaits_newcomer)).hash(into);
+        let request = change.and_then(|change| change.request.as_ref());
+        request.map(|request| (request.base, &request.new, request.sent_at > EXPIRED)).hash(into);
     }
 }
 
@@ -96,29 +96,26 @@ impl Peer {
             self.failed_attempts > 0,
             self.observed_durable,
             self.is_deposed,
-            self.is_incomplete,
-            self.is_unchecked,
+            self.integrity,
         )
             .hash(into);
 
         (self.observed_durable < self.catch_up_target).hash(into);
-        self.join
-            .map(|join| (join.wait_from, join.is_join_sent, join.is_join_acked, join.requested_on))
-            .hash(into);
 
         match &self.connection {
             PeerConnection::Down(at) => (0u8, *at > EXPIRED).hash(into),
             PeerConnection::Dialling(_) => 1u8.hash(into),
             PeerConnection::Connected(connection) => {
-                (2u8, connection.session, connection.is_start_sent).hash(into);
+                (2u8, connection.session, connection.admission).hash(into);
+                connection.pace.fingerprint().hash(into);
                 connection.sender.fingerprint(into);
-                if !connection.is_start_sent
+                if connection.admission == Admission::NotStarted
                     && let Some(history) = &connection.history
                 {
                     let start = history.start;
                     let end = history.end;
                     let hash = history.hash.0;
-                    (start, end, hash, history.commit, history.durable_floor).hash(into);
+                    (start, end, hash, history.commit, history.followed_epoch).hash(into);
                     for entry in &history.epochs {
                         (entry.epoch, entry.start).hash(into);
                     }

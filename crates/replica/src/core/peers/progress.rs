@@ -2,74 +2,60 @@
 
 use std::time::Duration;
 
-use outrigger_net::{Message, SenderStage, ShardConfig};
-use outrigger_wal::Lsn;
+use outrigger_net::{Message, ReplicaKind, SenderStage, ShardConfig};
+use outrigger_wal::{InstanceId, Lsn};
 
-use super::membership::{is_copy, may_join};
-use super::{ConnectedPeer, Peer, Peers, others};
+use super::{ConnectedPeer, Peer, Peers};
 use crate::core::levels::Levels;
 use crate::core::output::Output;
-use crate::rules::{Rule, Rules};
 
 impl Peers {
-    /// Returns the LSN up to which every replica that counts holds the log durably (S1). `own` is
-    /// the durable LSN of this replica.
-    pub(in crate::core) fn durable_on_in_sync_set(
-        &self,
-        config: &ShardConfig,
-        rules: Rules,
-        own: Lsn,
-    ) -> Lsn {
-        if config.missing_copies() > 0 && rules.enforces(Rule::S2MinInSync) {
-            return Lsn::ZERO;
-        }
-
-        let mut durable = own;
-        for replica in others(self.me, config) {
-            let peer = self.by_instance.get(&replica.instance);
-            let observed = peer.map_or(Lsn::ZERO, |peer| peer.observed_durable);
-            if replica.in_sync {
-                durable = durable.min(observed);
-            } else if let Some(join) = peer.and_then(|peer| peer.join)
-                && rules.enforces(Rule::S4Wait)
-            {
-                durable = durable.min(observed.max(join.wait_from));
-            }
-        }
-
-        durable
+    /// Returns the LSN up to which a majority holds the log durably (S1). `own` is the durable LSN
+    /// of this replica.
+    pub(in crate::core) fn durable_on_majority(&self, config: &ShardConfig, own: Lsn) -> Lsn {
+        self.reached(config, own, |_, peer| peer.observed_durable)
     }
 
-    /// Returns whether the in-sync set has reached its minimum size, and all replicas that commits
-    /// wait for are answering.
+    /// Returns the LSN up to which every replica that counts holds the log durably.
+    pub(in crate::core) fn durable_on_all(&self, config: &ShardConfig, own: Lsn) -> Lsn {
+        self.counted(config).map(|(_, peer)| peer.observed_durable).fold(own, Lsn::min)
+    }
+
+    fn counted(&self, config: &ShardConfig) -> impl Iterator<Item = (InstanceId, &Peer)> {
+        let peers = self.by_instance.iter().map(|(instance, peer)| (*instance, peer));
+        peers.filter(|(instance, _)| self.counts(config, *instance))
+    }
+
+    /// Returns whether enough members are answering for a commit.
     pub(in crate::core) fn can_commit(&self, config: &ShardConfig) -> bool {
-        if config.missing_copies() > 0 {
-            return false;
-        }
-
-        self.by_instance.iter().all(|(instance, peer)| {
-            let has_answered =
-                peer.connection().is_some_and(|connection| connection.history.is_some());
-            let keeps_up = has_answered && !peer.is_apply_overdue();
-            keeps_up || !peer.blocks_commits(config, *instance)
-        })
+        self.reached(config, true, |_, peer| peer.answer().is_some())
     }
 
-    /// Returns whether a mirror for which `is_better` holds could take over.
-    pub(in crate::core) fn has_successor(
+    /// Returns whether writes have to wait until a majority has applied more. `applied` is the LSN
+    /// up to which this replica has.
+    pub(in crate::core) fn is_apply_behind(
         &self,
         config: &ShardConfig,
-        is_better: impl Fn(&Peer) -> bool,
+        applied: Lsn,
+        max_bytes: u64,
     ) -> bool {
-        let mut streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
-        streaming.any(|(instance, peer)| is_better(peer) && is_copy(config, *instance))
+        let is_behind = |peer: &Peer| peer.exceeds_apply_lag(applied, max_bytes);
+        self.counted(config).any(|(_, peer)| is_behind(peer))
+            && !self.reached(config, true, |_, peer| peer.is_streaming() && !is_behind(peer))
     }
 
-    /// Returns whether the mirrors could take over and satisfy `min_in_sync` without this replica.
+    /// Returns the members that stream, and could become primary.
+    pub(in crate::core) fn successors(&self, config: &ShardConfig) -> impl Iterator<Item = &Peer> {
+        let is_staying = |instance| {
+            config.is_in_sync(instance) && config.kind(instance) != Some(ReplicaKind::ReadReplica)
+        };
+        let members = self.by_instance.iter().filter(move |(instance, _)| is_staying(**instance));
+        members.map(|(_, peer)| peer).filter(|peer| peer.is_streaming() && peer.is_intact())
+    }
+
+    /// Returns whether the mirrors could take over and commit without this replica.
     pub(in crate::core) fn can_commit_without_me(&self, config: &ShardConfig) -> bool {
-        let streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
-        let mirrors = streaming.filter(|(instance, _)| may_join(config, **instance)).count();
-        mirrors >= config.promised_copies() && self.has_successor(config, |_| true)
+        self.successors(config).count() >= config.required_copies()
     }
 
     /// Announces the commit LSN to replicas that have not learned it within `delay`, and to those
@@ -85,8 +71,8 @@ impl Peers {
         }
     }
 
-    /// Returns how far every in-sync replica has come at each sync level, and asks those that have
-    /// not reported what writers await. `own` is the progress of this replica.
+    /// Returns how far a majority has come at each sync level, and asks the replicas that have not
+    /// reported what writers await. `own` is the progress of this replica.
     pub(in crate::core) fn reached_levels(
         &mut self,
         config: &ShardConfig,
@@ -94,53 +80,30 @@ impl Peers {
         own: Levels,
         output: &mut Output<'_>,
     ) -> Levels {
-        let mut reached = own;
-        if config.missing_copies() > 0 {
-            reached.received = Lsn::ZERO;
+        for (_, connection) in self.counted_connections(config) {
+            connection.request_levels(awaited, output);
         }
 
-        for replica in others(self.me, config).filter(|replica| replica.in_sync) {
-            let mut received = Lsn::ZERO;
-            let mut applied = Lsn::ZERO;
-            if let Some(peer) = self.by_instance.get_mut(&replica.instance) {
-                received = peer.observed_durable;
-                if let Some(connection) = peer.connected() {
-                    connection.request_levels(awaited, output);
-                    received = received.max(connection.sender.received());
-                    applied = connection.applied();
-                }
-            }
-
-            reached.received = reached.received.min(received);
-            reached.applied = reached.applied.min(applied);
-        }
-
-        reached
+        let received = self.reached(config, own.received, |_, peer| {
+            let reported = peer.connection().map(|connection| connection.sender.received());
+            reported.unwrap_or_default().max(peer.observed_durable)
+        });
+        let applied = self.reached(config, own.applied, |_, peer| {
+            peer.connection().map_or(Lsn::ZERO, ConnectedPeer::applied)
+        });
+        Levels { local: own.local, received, applied }
     }
 
-    /// Returns the number of the last linearizable read that all replicas have confirmed, if
-    /// commits wait for them. Asks those that have not confirmed the last one, `received`.
+    /// Returns the number of the last linearizable read that a majority has confirmed. Asks the
+    /// replicas that have not confirmed the last one, `received`.
     pub(in crate::core) fn confirmed_reads(
         &mut self,
         config: &ShardConfig,
         received: u64,
         output: &mut Output<'_>,
     ) -> u64 {
-        let mut confirmed_by_all = received;
-        for replica in others(self.me, config) {
-            let Some(peer) = self.by_instance.get_mut(&replica.instance) else {
-                if replica.in_sync {
-                    confirmed_by_all = 0;
-                }
-                continue;
-            };
-            if !replica.in_sync && peer.join.is_none() {
-                continue;
-            }
-
-            confirmed_by_all = confirmed_by_all.min(peer.confirmed_reads);
-            if peer.confirmed_reads < received
-                && let Some(connection) = peer.connected()
+        for (confirmed, connection) in self.counted_connections(config) {
+            if confirmed < received
                 && connection.stage() == SenderStage::Streaming
                 && connection.supports_read_index
                 && connection.pending_read_index.is_none()
@@ -150,7 +113,20 @@ impl Peers {
             }
         }
 
-        confirmed_by_all
+        self.reached(config, received, |_, peer| peer.confirmed_reads)
+    }
+
+    /// Returns the connections of the replicas that count, each with the number of the last read
+    /// that its replica has confirmed.
+    fn counted_connections(
+        &mut self,
+        config: &ShardConfig,
+    ) -> impl Iterator<Item = (u64, &mut ConnectedPeer)> {
+        let joining = self.joining();
+        let counted = self.by_instance.iter_mut().filter(move |(instance, _)| {
+            config.is_in_sync(**instance) || joining == Some(**instance)
+        });
+        counted.filter_map(|(_, peer)| Some((peer.confirmed_reads, peer.connected()?)))
     }
 }
 

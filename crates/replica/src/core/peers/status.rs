@@ -1,8 +1,10 @@
 //! Replication status: the state of a primary's stream to each mirror, like PostgreSQL's
 //! `pg_stat_replication`.
 
-use outrigger_net::SenderStage;
-use outrigger_wal::{InstanceId, Lsn};
+use std::time::Duration;
+
+use outrigger_net::{SenderStage, ShardConfig};
+use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::{Peer, PeerConnection, Peers};
 use crate::core::slots::SlotStatus;
@@ -15,9 +17,9 @@ pub enum StreamState {
     Down,
     /// The handshake is under way, or the mirror truncates its log.
     Startup,
-    /// The mirror receives log that it missed. Commits do not wait for it.
+    /// The mirror receives log, but is no member, lags, or has yet to regain log that it has lost.
     Catchup,
-    /// Commits wait for the mirror.
+    /// The mirror is a member, and holds what was committed a moment ago.
     InSync,
     /// The mirror cannot continue from its log and needs a base backup.
     NeedsBaseBackup,
@@ -50,18 +52,45 @@ impl Peers {
         failed.filter(|(_, streams)| *streams > 0).max_by_key(|(_, streams)| *streams)
     }
 
-    /// Returns the status of all streams. `describe` tells whether a replica is in sync, and the
-    /// status of its slot.
+    /// Returns the status of all streams. A member is in sync if it lags by at most `max_lag`.
     pub(in crate::core) fn streams(
         &self,
-        describe: impl Fn(InstanceId, &Peer) -> (bool, SlotStatus),
+        config: &ShardConfig,
+        now: Micros,
+        max_lag: Duration,
+        slot_of: impl Fn(InstanceId, &Peer) -> SlotStatus,
     ) -> Vec<StreamStatus> {
         let status = |(replica, peer): (&InstanceId, &Peer)| {
-            let (in_sync, slot) = describe(*replica, peer);
-            stream_status(*replica, peer, in_sync, slot)
+            let in_sync = is_in_sync(config, *replica, peer, now, max_lag);
+            stream_status(*replica, peer, in_sync, slot_of(*replica, peer))
         };
         self.by_instance.iter().map(status).collect()
     }
+
+    /// Returns how many streams are [`StreamState::InSync`].
+    pub(in crate::core) fn count_in_sync(
+        &self,
+        config: &ShardConfig,
+        now: Micros,
+        max_lag: Duration,
+    ) -> usize {
+        let counts = |(replica, peer): &(&InstanceId, &Peer)| {
+            let stage = peer.connection().map(|connection| connection.sender.stage());
+            stage == Some(SenderStage::Streaming)
+                && is_in_sync(config, **replica, peer, now, max_lag)
+        };
+        self.by_instance.iter().filter(counts).count()
+    }
+}
+
+fn is_in_sync(
+    config: &ShardConfig,
+    replica: InstanceId,
+    peer: &Peer,
+    now: Micros,
+    max_lag: Duration,
+) -> bool {
+    config.is_in_sync(replica) && peer.is_intact() && peer.is_caught_up(now, max_lag)
 }
 
 fn stream_status(

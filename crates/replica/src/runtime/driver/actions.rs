@@ -193,7 +193,8 @@ impl Shared {
                 if state.core.role() == Role::Mirror {
                     let epoch = state.core.epoch();
                     let reason = text.clone();
-                    let need = BaseBackupNeed { epoch, reason, risk: *risk };
+                    let is_store_corrupt = state.core.is_store_corrupt();
+                    let need = BaseBackupNeed { epoch, reason, risk: *risk, is_store_corrupt };
                     self.status.lock().needs_base_backup = Some(need);
                 }
 
@@ -247,8 +248,16 @@ fn log_event(shard: ShardId, event: &Event) {
         ),
         Event::BelowDurableFloor { end, floor } => tracing::warn!(
             %shard, %end, %floor,
-            "this replica has lost log that was durable, so it cannot be the primary; start \
-             another replica that was in sync"
+            "this replica has lost log that was durable, so it cannot be the primary without the \
+             logs of other members; start them"
+        ),
+        Event::ElectionFailed { epoch, reason } => {
+            tracing::warn!(%shard, %epoch, reason, "this replica cannot become the primary");
+        }
+        Event::ReplicaLost { replica, end } => tracing::warn!(
+            %shard, %replica, %end,
+            "a replica has lost log that was durable, and gets it again; check whether its disk \
+             was rolled back, or ignores syncs"
         ),
         Event::ForeignNonce { ours, theirs } => outrigger_net::limited!(tracing::warn!(
             %shard, %ours, %theirs,

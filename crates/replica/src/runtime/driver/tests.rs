@@ -89,8 +89,9 @@ fn open_with_service(
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(2),
         replicas: vec![replica],
-        min_in_sync: MinInSync::ONE,
+        min_in_sync: MinInSync::One,
         accepted_loss: None,
+        commit: DurableMark::NONE,
     };
 
     let config_store = Arc::new(MemoryConfigStore(Mutex::new((config, None))));

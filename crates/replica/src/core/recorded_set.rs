@@ -1,4 +1,4 @@
-//! The primary's in-sync set, and how the primary steps down.
+//! The primary's recorded set, and how the primary steps down.
 //!
 //! `peers` decides which replicas join and leave (S2, S4). This module supplies what that depends
 //! on, and acts on the recorded changes.
@@ -7,9 +7,8 @@ use outrigger_net::ShardConfig;
 
 use super::ReplicaCore;
 use super::event::{Action, Event};
-use super::peers::OwnProgress;
+use super::peers::{LEFT, OwnProgress};
 use super::phase::Phase;
-use crate::rules::Rule;
 
 impl ReplicaCore {
     /// Ends the epoch, or the attempt to become primary. Nothing more is sealed, counted or served.
@@ -31,48 +30,24 @@ impl ReplicaCore {
         }
     }
 
-    /// S4: lets replicas that have nearly caught up join the in-sync set.
-    pub(super) fn poll_joins(&mut self, out: &mut Vec<Action>) {
-        let own = self.own_progress();
+    /// Changes the recorded set if that is due, and tells members that they have caught up.
+    pub(super) fn poll_recorded_set(&mut self, out: &mut Vec<Action>) {
         let mut output = self.output(out);
-        let Some(peers) = self.phase.peers_mut() else { return };
+        let Phase::Primary(primary) = &mut self.phase else { return };
         let Some(config) = &self.config else { return };
 
-        peers.poll_joins(config, &self.options, self.rules, own, &mut output);
-        for link in peers.poll_lag(config, &self.options, own, self.now) {
-            self.drop_connection(link, "the replica is too slow to join the in-sync set", out);
-        }
-    }
-
-    /// S2: removes lost and slow replicas from the in-sync set.
-    pub(super) fn poll_exits(&mut self, out: &mut Vec<Action>) {
-        let own = self.own_progress();
-        let mut output = self.output(out);
-        if let Some(peers) = self.phase.peers_mut()
-            && let Some(config) = &self.config
-        {
-            peers.poll_exits(config, &self.options, self.rules, own, &mut output);
-        }
-    }
-
-    pub(super) fn own_progress(&self) -> OwnProgress {
-        let end = self.log.end();
-        let durable = self.log.durable();
-        let is_complete = match &self.phase {
-            // S3: no replica, such as the deposed primary, leaves before the epoch's first block is
-            // durable here.
-            Phase::Primary(primary) => durable >= primary.first_block_end,
-            _ => {
-                !self.rules.enforces(Rule::S6Floor)
-                    || self.config.as_ref().is_some_and(|config| end >= self.recorded_floor(config))
-            }
+        let own = OwnProgress {
+            durable: self.history.durable_mark(self.log.durable()),
+            applied: self.apply_queue.applied(),
+            committed: self.commit.max(primary.first_block_end),
+            sealed_commit: self.log.sealed_commit(),
         };
+        let outdated = primary.peers.poll_set_change(config, &self.options, own, &mut output);
+        primary.peers.poll_admissions(config, own, &mut output);
 
-        let durable = self.history.durable_mark(durable);
-        let applied = self.apply_queue.applied();
-        let awaited = self.phase.primary().map(|primary| primary.levels.awaited().applied);
-        let awaited_applied = awaited.unwrap_or_default().min(applied);
-        OwnProgress { end, durable, applied, awaited_applied, is_complete }
+        if let Some(link) = outdated {
+            self.drop_connection(link, LEFT, out);
+        }
     }
 
     /// Acts on a configuration change within this epoch.
@@ -84,9 +59,6 @@ impl ReplicaCore {
     ) {
         let Some(peers) = self.phase.peers_mut() else { return };
         let changes = peers.on_config_changed(previous, config, self.now, out);
-        for replica in &changes.joined {
-            self.slots.release_rebuild(*replica);
-        }
 
         let joins = changes.joined.len() as u64;
         let exits = changes.left.len() as u64;
