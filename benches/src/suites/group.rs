@@ -1,7 +1,8 @@
 //! `outrigger-bench group`: writes through `Node`, next to bare records through `Replica`.
 //!
 //! For that comparison both are durable on two replicas, and everything runs in this process. The
-//! faults hit a group with the defaults, two of whose three nodes are processes of their own.
+//! faults hit a group with the defaults, two of whose three nodes are processes of their own. Options
+//! add cases in which nodes are far away, or one has a slow disk.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::comparison::median;
+use super::distance::relay;
 use super::latency::{LatencyStats, Measurement};
 use super::row::{Aim, ResultTable, Row};
 use super::{InterruptFlag, ScratchDir};
@@ -35,14 +37,22 @@ const VALUE_BYTES: usize = 4 << 10;
 const ACCOUNTS: u64 = 1_000;
 const STUTTER_TIME: Duration = Duration::from_secs(10);
 
-/// The name of a row, and its aim in milliseconds.
-type PauseRow = (&'static str, f64);
+/// Writes around a fault. A signal takes a moment to stop all threads.
+const WRITES_PER_PAUSE: usize = 20;
+/// A node behind a relay listens this many ports above its address.
+const PRIVATE_PORT_OFFSET: u16 = 100;
 
-const PAUSES: [(NodeRole, Signal, PauseRow, PauseRow); 4] = [
-    (Primary, Signal::KILL, ("killed primary, p50", 100.0), ("killed primary, longest", 400.0)),
-    (Primary, Signal::STOP, ("silent primary, p50", 1e3), ("silent primary, longest", 1e3)),
-    (Mirror, Signal::KILL, ("killed mirror, p50", 50.0), ("killed mirror, longest", 50.0)),
-    (Mirror, Signal::STOP, ("silent mirror, p50", 250.0), ("silent mirror, longest", 250.0)),
+/// A fault, and the names of the rows for its median and its longest pause.
+type FaultRows = (Signal, [&'static str; 2]);
+
+/// The faults of the primary, with the aims of both rows in milliseconds.
+const PRIMARY_FAULTS: [(FaultRows, [f64; 2]); 2] = [
+    ((Signal::KILL, ["killed primary, p50", "killed primary, longest"]), [50.0, 400.0]),
+    ((Signal::STOP, ["silent primary, p50", "silent primary, longest"]), [1e3, 1e3]),
+];
+const MIRROR_FAULTS: [FaultRows; 2] = [
+    (Signal::KILL, ["killed mirror, p50", "killed mirror, longest"]),
+    (Signal::STOP, ["silent mirror, p50", "silent mirror, longest"]),
 ];
 
 #[derive(Debug, Args)]
@@ -59,6 +69,13 @@ pub(crate) struct Options {
     /// Seconds of full load in which no failover may happen
     #[arg(long, value_name = "S", default_value_t = 600.0, value_parser = parse_seconds)]
     calm_seconds: f64,
+    /// Also measure writes with the third node this far away, and failovers with all nodes that far
+    /// apart
+    #[arg(long, value_name = "MS", value_parser = value_parser!(u64).range(1..=400))]
+    round_trip: Option<u64>,
+    /// Also measure writes with the data of the third node in this directory, on a slow device
+    #[arg(long, value_name = "DIR")]
+    slow_dir: Option<PathBuf>,
     #[command(flatten)]
     common: Common,
 }
@@ -70,6 +87,9 @@ pub(crate) struct NodeOptions {
     at: usize,
     #[arg(value_delimiter = ',')]
     peers: Vec<String>,
+    /// Listen here, because a relay has the address of the node
+    #[arg(long)]
+    listen: String,
     /// Kill this process when its parent, which has this process id, exits
     #[arg(long, value_name = "PID")]
     die_with: Option<u32>,
@@ -134,16 +154,47 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         }
 
         drop(pair);
-        let mut group = ProcessGroup::found(scratch.path().join("processes")).await?;
-        for (victim, fault, typical, longest) in PAUSES {
-            let mut pauses = Vec::new();
-            for _ in 0..options.rounds {
-                pauses.push(group.pause_millis(victim, fault).await?);
-            }
+        let rounds = options.rounds;
+        if let Some(slow_dir) = &options.slow_dir {
+            let slow_scratch = ScratchDir::new(slow_dir)?;
+            let third = ThirdNode { dir: slow_scratch.path(), round_trip: Duration::ZERO };
+            let row = with_third_node(&scratch.path().join("slow"), third, 7411, rounds).await?;
+            add("third node on a slow disk, p50", row)?;
+        }
 
-            let figures = [median(pauses.clone()), pauses.into_iter().fold(0.0, f64::max)];
-            for ((case, aim), ours) in [typical, longest].into_iter().zip(figures) {
+        if let Some(round_trip) = options.round_trip.map(Duration::from_millis) {
+            let dir = scratch.path().join("far");
+            let third = ThirdNode { dir: &dir, round_trip };
+            add("third node far away, p50", with_third_node(&dir, third, 7421, rounds).await?)?;
+
+            let places = Place::three(7431, [round_trip; 3])?;
+            let mut group = ProcessGroup::found(scratch.path().join("apart"), places).await?;
+            let [p50, longest] = group.pauses(Primary, Some(Signal::STOP), rounds).await?;
+            for (case, ours) in
+                [("far primary silent, p50", p50), ("far primary silent, longest", longest)]
+            {
+                add(case, Row { ours, ..Row::default() }.with_aim("ms", Aim::Informational))?;
+            }
+            group.node.shutdown().await?;
+        }
+
+        let places = Place::three(7401, [Duration::ZERO; 3])?;
+        let mut group = ProcessGroup::found(scratch.path().join("processes"), places).await?;
+        for ((fault, cases), aims) in PRIMARY_FAULTS {
+            let pauses = group.pauses(Primary, Some(fault), rounds).await?;
+            for ((case, aim), ours) in cases.into_iter().zip(aims).zip(pauses) {
                 add(case, Row { ours, ..Row::default() }.with_aim("ms", Aim::AtMost(aim)))?;
+            }
+        }
+
+        // No commit waits for one mirror of two, so its loss is compared with no fault at all.
+        let undisturbed = group.pauses(Mirror, None, rounds).await?;
+        for (fault, cases) in MIRROR_FAULTS {
+            let pauses = group.pauses(Mirror, Some(fault), rounds).await?;
+            for ((case, usual), ours) in cases.into_iter().zip(undisturbed).zip(pauses) {
+                let row =
+                    Row { ours, raw: Some(usual), ratios: vec![ours / usual], ..Row::default() };
+                add(case, row.with_aim("ms", Aim::RatioAtMost(1.0)))?;
             }
         }
 
@@ -157,7 +208,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
 }
 
 async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
-    let peers = addresses();
+    let peers = addresses(7401);
     let mut nodes = Vec::new();
     for peer in &peers {
         let config = NodeConfig::new(dir.join(peer), peer, &peers).with_replicas(2).with_init(true);
@@ -168,10 +219,96 @@ async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
     Ok(nodes)
 }
 
-/// Returns three addresses of this process alone.
-fn addresses() -> Vec<String> {
+/// Returns three addresses of this process alone, from this port on.
+fn addresses(first_port: u16) -> Vec<String> {
     let [_, _, high, low] = std::process::id().to_be_bytes();
-    (7401..=7403).map(|port| format!("127.79.{high}.{low}:{port}")).collect()
+    (first_port..first_port + 3).map(|port| format!("127.79.{high}.{low}:{port}")).collect()
+}
+
+/// Where the others reach a node, and where it listens.
+struct Place {
+    address: String,
+    listen: String,
+}
+
+impl Place {
+    /// Returns the places of three nodes, each at this distance from the others.
+    fn three(first_port: u16, round_trips: [Duration; 3]) -> Result<Vec<Self>, Error> {
+        let private = addresses(first_port + PRIVATE_PORT_OFFSET);
+        let mut places = Vec::new();
+        for ((address, private), round_trip) in
+            addresses(first_port).into_iter().zip(private).zip(round_trips)
+        {
+            if round_trip.is_zero() {
+                places.push(Self { listen: address.clone(), address });
+            } else {
+                relay(&address, private.clone(), round_trip)?;
+                places.push(Self { address, listen: private });
+            }
+        }
+        Ok(places)
+    }
+
+    fn peers(places: &[Self]) -> Vec<String> {
+        places.iter().map(|place| place.address.clone()).collect()
+    }
+
+    fn config(&self, dir: PathBuf, places: &[Self]) -> NodeConfig {
+        NodeConfig::new(dir, &self.address, Self::peers(places)).with_listen(&self.listen)
+    }
+}
+
+/// What sets the third node of a group apart.
+#[derive(Clone, Copy)]
+struct ThirdNode<'a> {
+    dir: &'a Path,
+    round_trip: Duration,
+}
+
+/// Opens a group with the defaults in this process. Its first node is the primary.
+async fn open_three(
+    dir: &Path,
+    third: ThirdNode<'_>,
+    first_port: u16,
+) -> Result<Vec<Node<Accounts>>, Error> {
+    let places = Place::three(first_port, [Duration::ZERO, Duration::ZERO, third.round_trip])?;
+    let mut nodes = Vec::new();
+    for (place, dir) in places.iter().zip([dir, dir, third.dir]) {
+        let config = place.config(dir.join(&place.address), &places).with_init(true);
+        nodes.push(Node::<Accounts>::open(config).await?);
+    }
+
+    wait_for(&nodes[0], |status| status.role == Primary && status.in_sync == 3).await?;
+    Ok(nodes)
+}
+
+/// Compares the latency of one writer with that in a group whose third node is like the others.
+async fn with_third_node(
+    dir: &Path,
+    third: ThirdNode<'_>,
+    first_port: u16,
+    rounds: u32,
+) -> Result<Row, Error> {
+    let even = open_three(dir, ThirdNode { dir, round_trip: Duration::ZERO }, first_port).await?;
+    let uneven = open_three(dir, third, first_port + 3).await?;
+    let epoch = uneven[0].status().borrow().epoch;
+
+    let mut ours = Vec::new();
+    let mut usual = Vec::new();
+    for _ in 0..rounds {
+        ours.push(load_node(&uneven[0], 1, ROUND).await?.p50_us);
+        usual.push(load_node(&even[0], 1, ROUND).await?.p50_us);
+    }
+
+    let has_failed_over = uneven[0].status().borrow().epoch != epoch;
+    for node in even.into_iter().chain(uneven) {
+        node.shutdown().await?;
+    }
+
+    let ratios = ours.iter().zip(&usual).map(|(ours, usual)| ours / usual).collect();
+    let note = has_failed_over.then(|| "the group has failed over".to_owned());
+    let row = Row { ours: median(ours), raw: Some(median(usual)), ratios, note, ..Row::default() };
+    Ok(row.with_aim("us", Aim::RatioAtMost(1.1)))
 }
 
 async fn wait_for(
@@ -345,19 +482,18 @@ async fn calm(node: &Node<Accounts>, time: Duration) -> Result<Row, Error> {
 /// A group of three. Faults hit its first node, and writes go through the last one.
 struct ProcessGroup {
     dir: PathBuf,
-    peers: Vec<String>,
+    places: Vec<Place>,
     processes: [Process; 2],
     node: Node<Accounts>,
     sequence: u64,
 }
 
 impl ProcessGroup {
-    async fn found(dir: PathBuf) -> Result<Self, Error> {
+    async fn found(dir: PathBuf, places: Vec<Place>) -> Result<Self, Error> {
         std::fs::create_dir_all(&dir).map_err(|cause| error_at(&dir, cause))?;
-        let peers = addresses();
-        let processes = [start_node(&dir, &peers, 0)?, start_node(&dir, &peers, 1)?];
-        let config = NodeConfig::new(dir.join("2"), &peers[2], &peers).with_init(true);
-        Ok(Self { node: Node::open(config).await?, dir, peers, processes, sequence: 0 })
+        let processes = [start_node(&dir, &places, 0)?, start_node(&dir, &places, 1)?];
+        let config = places[2].config(dir.join("2"), &places).with_init(true);
+        Ok(Self { node: Node::open(config).await?, dir, places, processes, sequence: 0 })
     }
 
     async fn write(&mut self) -> Result<u64, Error> {
@@ -367,7 +503,7 @@ impl ProcessGroup {
 
     /// Gives the first node this role, and returns when all nodes have been in sync for a while.
     async fn prepare(&mut self, role: NodeRole) -> Result<(), Error> {
-        let primary = self.peers[if role == Primary { 0 } else { 2 }].clone();
+        let primary = self.places[if role == Primary { 0 } else { 2 }].address.clone();
         let began = Instant::now();
         while began.elapsed() < MAX_WAIT {
             let status = wait_for(&self.node, |status| status.in_sync == 3).await?;
@@ -387,30 +523,49 @@ impl ProcessGroup {
         Err(Error::from("the roles of the group did not change in time"))
     }
 
+    /// Returns the median and the longest of this many pauses, in milliseconds.
+    async fn pauses(
+        &mut self,
+        victim: NodeRole,
+        fault: Option<Signal>,
+        rounds: u32,
+    ) -> Result<[f64; 2], Error> {
+        let mut pauses = Vec::new();
+        for _ in 0..rounds {
+            pauses.push(self.pause_millis(victim, fault).await?);
+        }
+        Ok([median(pauses.clone()), pauses.into_iter().fold(0.0, f64::max)])
+    }
+
     /// Returns the longest time between two answered writes around a fault.
-    async fn pause_millis(&mut self, victim: NodeRole, fault: Signal) -> Result<f64, Error> {
+    async fn pause_millis(
+        &mut self,
+        victim: NodeRole,
+        fault: Option<Signal>,
+    ) -> Result<f64, Error> {
         self.prepare(victim).await?;
         let mut last = Instant::now();
         let mut longest = Duration::ZERO;
-        signal(&[self.processes[0].pid()], fault);
+        if let Some(fault) = fault {
+            signal(&[self.processes[0].pid()], fault);
+        }
 
-        // A signal takes a moment to stop all threads.
-        for _ in 0..20 {
+        for _ in 0..WRITES_PER_PAUSE {
             self.write().await?;
             longest = longest.max(last.elapsed());
             last = Instant::now();
         }
 
-        wait_for(&self.node, |status| status.in_sync == 2).await?;
         self.processes[0].kill();
-        self.processes[0] = start_node(&self.dir, &self.peers, 0)?;
+        self.processes[0] = start_node(&self.dir, &self.places, 0)?;
+
+        // It becomes the primary only when it has caught up, so it is whole for the next round.
+        self.prepare(Primary).await?;
         Ok(longest.as_secs_f64() * 1_000.0)
     }
 
     /// Compares the rate while a mirror stalls for 300 ms of every 320 with the rate before.
     async fn stutter(&mut self, time: Duration) -> Result<Row, Error> {
-        // A new epoch forgets how long earlier faults keep the mirror out.
-        self.prepare(Primary).await?;
         self.prepare(Mirror).await?;
 
         let healthy = load_node(&self.node, 64, time).await?.rate_per_s;
@@ -431,22 +586,25 @@ impl ProcessGroup {
     }
 }
 
-fn start_node(dir: &Path, peers: &[String], at: usize) -> Result<Process, Error> {
+fn start_node(dir: &Path, places: &[Place], at: usize) -> Result<Process, Error> {
     let mut command = std::process::Command::new(std::env::current_exe()?);
-    command.arg("group-node").arg(dir.join(at.to_string())).args([at.to_string(), peers.join(",")]);
+    command.arg("group-node").arg(dir.join(at.to_string()));
+    command.args([at.to_string(), Place::peers(places).join(",")]);
+    command.args(["--listen", &places[at].listen]);
     Process::start(command, &dir.join(format!("{at}.log")))
 }
 
 /// Runs a node until it is killed.
 pub(crate) fn run_node(options: &NodeOptions) -> Result<Verdict, Error> {
-    let NodeOptions { dir, at, peers, die_with } = options;
+    let NodeOptions { dir, at, peers, listen, die_with } = options;
     if let Some(parent) = *die_with {
         crate::signals::die_with(parent)?;
     }
 
     let address = peers.get(*at).cloned().unwrap_or_default();
-    let node = Node::<Accounts>::open_blocking(NodeConfig::new(dir, &address, peers))?;
-    if let Ok(address) = address.parse() {
+    let config = NodeConfig::new(dir, &address, peers).with_listen(listen);
+    let node = Node::<Accounts>::open_blocking(config)?;
+    if let Ok(address) = listen.parse() {
         announce(address)?;
     }
     Err(Error::from(build_runtime()?.block_on(node.failed()).to_string()))

@@ -17,6 +17,8 @@ mod comparison;
 mod concurrency;
 mod cpu_time;
 #[cfg(feature = "cluster")]
+mod distance;
+#[cfg(feature = "cluster")]
 pub(crate) mod failover;
 #[cfg(feature = "cluster")]
 pub(crate) mod group;
