@@ -156,6 +156,8 @@ pub(crate) struct Checker {
     /// The epoch of the latest commit.
     last_epoch: u64,
     epochs: BTreeMap<u64, (Epoch, usize)>,
+    /// By epoch: the end of the log with which it began.
+    began_at: BTreeMap<u64, Lsn>,
     records: BTreeMap<Lsn, u64>,
     /// The row and the value digest that each record wrote; `None` if the record had no effect.
     effects: BTreeMap<Lsn, Option<(Bytes, u64)>>,
@@ -222,6 +224,7 @@ impl Checker {
         }
 
         self.epochs.insert(epoch.number, (epoch, node));
+        self.began_at.insert(epoch.number, from);
 
         // A late promotion, after commits in a higher epoch, is harmless as long as it commits
         // nothing. `check_commit` verifies that.
@@ -314,6 +317,7 @@ impl Checker {
         }
 
         self.check_not_stepped_down(node, to, epoch)?;
+        self.check_not_superseded(node, to, epoch)?;
         self.check_contains_committed(node, to, shadow)?;
 
         let has_held = |member: &&usize| {
@@ -356,6 +360,18 @@ impl Checker {
                 Err(format!("node {node} commits {to} in {epoch:?} after it stepped down at {at}"))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Checks a commit against the later epochs that have already begun. Otherwise its loss would
+    /// show only if one of them went on to commit, which a replica that knows better can prevent.
+    fn check_not_superseded(&self, node: usize, to: Lsn, epoch: Epoch) -> Verdict {
+        let mut later = self.began_at.range(epoch.number.saturating_add(1)..);
+        match later.find(|(_, from)| **from < to) {
+            Some((number, from)) => Err(format!(
+                "node {node} commits {to} in {epoch:?}, but epoch {number} has begun at {from}"
+            )),
+            None => Ok(()),
         }
     }
 
