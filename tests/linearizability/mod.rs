@@ -1,6 +1,6 @@
-//! Clients of three real processes record what they see under kills, pauses and partitions, and
-//! `todc-utils` checks that it is linearizable, by the algorithm of Wing, Gong and Lowe that
-//! Porcupine uses too. `OUTRIGGER_FAULTS` sets the number of faults.
+//! Clients of three real processes record what they see under kills, pauses, partitions and changes
+//! of the members, and `todc-utils` checks that it is linearizable, by the algorithm of Wing, Gong
+//! and Lowe that Porcupine uses too. `OUTRIGGER_FAULTS` sets the number of faults.
 //!
 //! Each fault has a register of its own, because the checker's memory grows with the square of a
 //! history's length.
@@ -12,7 +12,7 @@ mod server;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
-use std::{env, thread};
+use std::{env, fs, thread};
 
 use outrigger_testkit::{TIMEOUT, eventually};
 
@@ -36,10 +36,12 @@ enum Fault {
     Isolate,
     /// The third node still reaches both ends.
     CutOneLink,
+    /// The node loses its files, and returns as a new member in the place of its old self.
+    Replace,
 }
 
 /// Each fault, and whether it hits the primary or a mirror.
-const FAULTS: [(Fault, bool); 8] = [
+const FAULTS: [(Fault, bool); 10] = [
     (Fault::Isolate, false),
     (Fault::Kill, true),
     (Fault::Pause, true),
@@ -48,6 +50,8 @@ const FAULTS: [(Fault, bool); 8] = [
     (Fault::CutOneLink, true),
     (Fault::Pause, false),
     (Fault::KillAll, true),
+    (Fault::Replace, true),
+    (Fault::Replace, false),
 ];
 
 #[test]
@@ -154,7 +158,7 @@ fn inject(
     group.settled_primary();
 
     match fault {
-        Fault::Kill => group.kill(victim),
+        Fault::Kill | Fault::Replace => group.kill(victim),
         Fault::KillAll => {
             for node in 0..NODES {
                 group.kill(node);
@@ -178,6 +182,10 @@ fn inject(
     match fault {
         Fault::Kill => group.restart(victim),
         Fault::KillAll => {}
+        Fault::Replace => {
+            fs::remove_dir_all(group.data_dir(victim)).unwrap();
+            group.restart(victim);
+        }
         Fault::Pause => group.resume(victim),
         Fault::Isolate | Fault::CutOneLink => network.heal(),
     }
