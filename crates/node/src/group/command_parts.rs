@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
+use super::forwarded_write::Forwarding;
 use super::protocol::NodeRequest;
 use crate::state_machine::WriteName;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
@@ -19,6 +20,7 @@ use crate::state_machine::write::MAX_MESSAGE_BYTES;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CommandPart {
     name: Option<WriteName>,
+    forwarding: Option<Forwarding>,
     offset: usize,
     total: usize,
     bytes: Bytes,
@@ -26,11 +28,11 @@ pub(super) struct CommandPart {
 
 /// Returns the requests that replace a write which is too large. The last one gets its answer.
 pub(super) fn split(request: &NodeRequest) -> Option<impl Iterator<Item = NodeRequest>> {
-    let NodeRequest::Write { name, command } = request else { return None };
+    let NodeRequest::Write { name, forwarding, command } = request else { return None };
     let total = command.len();
     let part = move |offset| {
         let bytes = command.slice(offset..total.min(offset + MAX_MESSAGE_BYTES));
-        NodeRequest::WritePart(CommandPart { name: *name, offset, total, bytes })
+        NodeRequest::WritePart(CommandPart { name: *name, forwarding: *forwarding, offset, total, bytes })
     };
     (total > MAX_MESSAGE_BYTES).then(|| (0..total).step_by(MAX_MESSAGE_BYTES).map(part))
 }
@@ -42,7 +44,7 @@ impl PartialCommands {
     /// Returns the write that this part completes. A part out of order discards its command.
     pub(super) fn add(
         &self,
-        CommandPart { name, offset, total, bytes }: CommandPart,
+        CommandPart { name, forwarding, offset, total, bytes }: CommandPart,
         caller: &ClientHandle,
         tasks: &Handle,
     ) -> Option<NodeRequest> {
@@ -61,6 +63,6 @@ impl PartialCommands {
         }
         received.extend_from_slice(&bytes);
         let command = (received.len() == total).then(|| std::mem::take(received).freeze())?;
-        Some(NodeRequest::Write { name, command })
+        Some(NodeRequest::Write { name, forwarding, command })
     }
 }

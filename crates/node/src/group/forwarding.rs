@@ -77,15 +77,17 @@ impl Forwarder {
             Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
         };
         let sent_at = Instant::now();
-        let is_unrepeatable = matches!(request, NodeRequest::Write { name: None, .. });
+        let needs_answer =
+            matches!(request, NodeRequest::Write { name: None, forwarding: None, .. });
         // A primary that stands still would keep the request until the deadline. One that is alive
-        // learns the outcome of a write, which is worth the wait if the write cannot be repeated.
+        // learns the outcome of a write. That is worth the wait if this node can neither repeat the
+        // write nor find it in a log of its own.
         let abandoned = async {
             replaced().await;
             let takeover = local.config.takeover;
             let mut patience = takeover.saturating_sub(sent_at.elapsed()).max(LAST_ANSWER_TIMEOUT);
             loop {
-                let is_alive = async { is_unrepeatable && answers(&connection, patience).await };
+                let is_alive = async { needs_answer && answers(&connection, patience).await };
                 if let (false, ()) = tokio::join!(is_alive, sleep(patience)) {
                     return;
                 }

@@ -3,17 +3,23 @@
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
+use bytes::Bytes;
 use outrigger_replica::{ReadLevel, SyncLevel};
 use outrigger_testkit::eventually_async;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::Instant;
 
 use super::admin::GroupState;
+use super::forwarded_write::Forwarding;
+use super::protocol::{NodeRequest, NodeResponse};
 use super::tests::{Counters, Group, add, wait_for_status};
 use super::{MemberKind, Node, NodeConfig, NodeRole};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{ReplicatedState, StateMachine};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -203,6 +209,39 @@ async fn a_primary_whose_apply_hangs_is_replaced_by_the_mirror_that_has_applied_
 }
 
 #[tokio::test]
+async fn a_forwarded_write_that_its_primary_never_answers_gets_its_reply_from_the_log() {
+    let group = Group::new(3);
+    let [first, second, third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    let _first_hangs = hang(&first).await;
+
+    let (reply, token) = third.write_with_token(()).await.unwrap();
+    assert_eq!(reply, 2);
+    assert_eq!(second.read(ReadLevel::Token(token), |it| it.count).await, Ok(2));
+    assert_eq!(third.write(()).await, Ok(3), "the write took effect twice");
+}
+
+#[tokio::test]
+async fn a_primary_refuses_a_forwarded_write_that_was_meant_for_an_earlier_epoch() {
+    let group = Group::new(3);
+    let [first, second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    assert_eq!(second.write(()).await, Ok(1));
+
+    let epoch = first.status().borrow().epoch;
+    let running = second.shared.running().unwrap();
+    let send = async |last_epoch| {
+        let reply = Hanging::replies(&running.store).reserve(None).id();
+        let forwarding = Some(Forwarding { reply, last_epoch });
+        let request = NodeRequest::Write { name: None, forwarding, command: Bytes::new() };
+        let deadline = Instant::now() + LIMIT;
+        second.shared.forwarder.forward(&second.shared.local, &request, deadline).await
+    };
+
+    assert!(matches!(send(epoch - 1).await, NodeResponse::NotWritten(_)));
+    assert!(matches!(send(epoch).await, NodeResponse::Written(..)));
+    assert_eq!(second.write(()).await, Ok(3));
+}
+
+#[tokio::test]
 async fn a_primary_whose_inline_writer_hangs_in_apply_is_replaced() {
     let group = Group::new(3);
     let [first, second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
@@ -311,25 +350,59 @@ async fn a_primary_does_not_step_down_because_it_clones_its_state() {
     assert!(!tokio::join!(first.take_snapshot(), steps_down).1);
 }
 
+/// Passes connections on to the first node of a group, which listens at the fourth address.
+struct Firewall {
+    is_dropping: watch::Sender<bool>,
+    task: JoinHandle<()>,
+}
+
+impl Firewall {
+    /// Founds a group of three whose primary has a firewall.
+    async fn found(group: &Group) -> (Self, [Node<Counters>; 3]) {
+        let port = TcpListener::bind(&group.peers[0]).await.unwrap();
+        let (is_dropping, dropping) = watch::channel(false);
+        let task = tokio::spawn(Self::run(port, group.peers[3].clone(), dropping));
+
+        let listen = |at| &group.peers[if at == 0 { 3 } else { at }];
+        let nodes = found(|at| config(group, 3, at).with_listen(listen(at))).await;
+        (Self { is_dropping, task }, nodes)
+    }
+
+    async fn run(port: TcpListener, hidden: String, dropping: watch::Receiver<bool>) {
+        let mut connections = JoinSet::new();
+        while let Ok((mut from, _)) = port.accept().await {
+            let Ok(mut to) = TcpStream::connect(&hidden).await else { continue };
+            let mut dropping = dropping.clone();
+            connections.spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = dropping.wait_for(|it| *it) => {}
+                    _ = copy_bidirectional(&mut from, &mut to) => return,
+                }
+                std::future::pending().await
+            });
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_primary_to_which_nobody_can_connect_is_replaced() {
     let group = Group::new(4);
-    let (port, hidden) = (TcpListener::bind(&group.peers[0]).await.unwrap(), &group.peers[3]);
-    let firewall = async move {
-        let mut connections = tokio::task::JoinSet::new();
-        while let Ok((mut from, _)) = port.accept().await {
-            if let Ok(mut to) = TcpStream::connect(hidden).await {
-                connections.spawn(async move { copy_bidirectional(&mut from, &mut to).await });
-            }
-        }
-    };
-    let config = |at| config(&group, 3, at).with_listen(&group.peers[if at == 0 { 3 } else { at }]);
-    let [first, second, _third] = tokio::select! {
-        nodes = found::<Counters>(config) => nodes,
-        () = firewall => panic!("the port has failed"),
-    };
+    let (firewall, [first, second, _third]) = Firewall::found(&group).await;
+    firewall.task.abort();
+
     assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));
     wait_for_status(&first, |it| it.role != NodeRole::Primary).await;
+}
+
+#[tokio::test]
+async fn a_forwarded_write_that_never_reached_its_primary_is_repeated_at_the_next_one() {
+    let group = Group::new(4);
+    let (firewall, [_first, _second, third]) = Firewall::found(&group).await;
+    assert_eq!(third.write(add("a")).await, Ok(1));
+
+    firewall.is_dropping.send_replace(true);
+    assert_eq!(third.write(add("a")).await, Ok(2));
 }
 
 #[tokio::test]

@@ -8,12 +8,12 @@
 //! makes its decisions.
 //!
 //! # Guarantees
-//! - A write that was answered is durable on every replica that is in sync, which by default is at
-//!   least a majority, and every later primary has it.
+//! - A write that was answered is durable on a majority of the members, and every later primary has
+//!   it.
 //! - At most one primary answers. An old one that was cut off can commit nothing.
 //! - A group is founded only on request, and has a random id. Nodes of other groups change nothing.
 //! - A primary that has exited, cannot work, or that a majority does not hear, is replaced by a
-//!   replica in sync.
+//!   member.
 
 #[cfg(feature = "admin")]
 pub(crate) mod admin;
@@ -37,6 +37,7 @@ mod divergence;
 mod feed;
 #[cfg(test)]
 mod footprint_tests;
+mod forwarded_write;
 mod forwarding;
 #[cfg(test)]
 mod healing_tests;
@@ -84,14 +85,12 @@ use tokio::time::{Instant, sleep};
 use self::forwarding::Forwarder;
 use self::inbox::Inbox;
 use self::local_node::LocalNode;
-use self::protocol::{NodeRequest, NodeResponse};
 use self::running::Running;
 use crate::ErrorKind;
 use crate::error::Error;
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
 use crate::process::TaskThread;
-use crate::state_machine::encoding::decode_message;
-use crate::state_machine::write::{Attempt, Execution, encode_command};
+use crate::state_machine::write::{Attempt, Execution, Write, encode_command};
 use crate::state_machine::{ReplicatedState, WriteName};
 
 #[cfg(feature = "archive")]
@@ -265,13 +264,13 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// # Errors
     /// [`WriteError`] tells whether the command may have taken effect. If the primary changes
-    /// meanwhile, the write waits until the old one has learned its outcome, and is repeated if it
-    /// was lost. So it ends in doubt only if that node has exited or is cut off, or if
-    /// [`NodeConfig::write_timeout`] is over.
+    /// meanwhile, the write waits until the new one's log shows its outcome, and is repeated if it
+    /// was lost. So it ends in doubt only if [`NodeConfig::write_timeout`] is over, or if this node
+    /// has no log to look at, like a witness, and the old primary does not answer.
     ///
     /// # Durability
-    /// When the reply arrives, the command is durable on every replica in sync. Concurrent writes
-    /// share a block of the log, and a lone one takes 4 KiB.
+    /// When the reply arrives, the command is durable on a majority of the members. Concurrent
+    /// writes share a block of the log, and a lone one takes 4 KiB.
     ///
     /// # Cancel safety
     /// If the future is dropped, the command may or may not take effect.
@@ -436,7 +435,8 @@ impl<S: ReplicatedState> Shared<S> {
         loop {
             let attempt = match self.running().and_then(|it| Some((it.serving_epoch()?, it))) {
                 Some((epoch, running)) if only_in.is_none_or(|only| only == epoch) => {
-                    running.write(epoch, name, &command, deadline, execution).await
+                    let own = Write { command: &command, name, forwarded: None };
+                    running.write(epoch, own, deadline, execution).await
                 }
                 _ if only_in.is_some() => return Err(WriteError::EpochEnded),
                 // Boxed, because this large future would otherwise be part of every write.
@@ -466,28 +466,6 @@ impl<S: ReplicatedState> Shared<S> {
                 });
             }
             sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    async fn forward_write(
-        &self,
-        name: Option<WriteName>,
-        command: &[u8],
-        deadline: Instant,
-    ) -> Attempt<S::Reply> {
-        let request = NodeRequest::Write { name, command: bytes::Bytes::copy_from_slice(command) };
-        match self.forwarder.forward(&self.local, &request, deadline).await {
-            NodeResponse::Written(reply, token) => match decode_message(&reply) {
-                Ok(reply) => Attempt::Replied(reply, token.into()),
-                Err(error) => Attempt::InDoubt(format!("the reply cannot be decoded: {error}")),
-            },
-            NodeResponse::ReplyLost(reason) => Attempt::ReplyLost(reason),
-            NodeResponse::Overloaded => Attempt::Overloaded,
-            NodeResponse::SessionEnded => Attempt::SessionEnded,
-            NodeResponse::Refused(reason) => Attempt::InvalidCommand(reason),
-            NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
-            NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
-            _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),
         }
     }
 }

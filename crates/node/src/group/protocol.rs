@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::command_parts::CommandPart;
+use super::forwarded_write::Forwarding;
 use super::report::NodeReport;
 use crate::error::Error;
 use crate::node_core::{Description, MemberChange, Request, Response};
@@ -22,6 +23,7 @@ pub(super) enum NodeRequest {
     /// Write an encoded command, if the node is the primary.
     Write {
         name: Option<WriteName>,
+        forwarding: Option<Forwarding>,
         command: Bytes,
     },
     WritePart(CommandPart),

@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::command_parts::PartialCommands;
+use super::forwarded_write::Forwarding;
 use super::local_node::LocalNode;
 use super::protocol::{NodeRequest, NodeResponse};
 use super::reads::read_index;
@@ -26,6 +27,7 @@ pub(super) trait NodeService: Send + Sync {
     fn write_encoded(
         self: Arc<Self>,
         name: Option<WriteName>,
+        forwarding: Option<Forwarding>,
         command: Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>>;
 }
@@ -120,11 +122,11 @@ impl NodeRequests {
             }),
             NodeRequest::ForcePrimary => self.pass_to_core(reply, Request::ForcePrimary),
             NodeRequest::Init => self.pass_to_core(reply, Request::Init),
-            NodeRequest::Write { name, command } => {
+            NodeRequest::Write { name, forwarding, command } => {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {
                     return reply.send(&not_primary());
                 };
-                self.respond_later(reply, service.write_encoded(name, command));
+                self.respond_later(reply, service.write_encoded(name, forwarding, command));
             }
             NodeRequest::WritePart(part) => {
                 match self.partial_commands.add(part, reply.caller(), &self.tasks) {

@@ -10,6 +10,7 @@ use outrigger_wal::Epoch;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use super::forwarded_write::Forwarding;
 use super::local_node::LocalNode;
 use super::member::Member;
 use super::protocol::NodeResponse;
@@ -18,7 +19,7 @@ use crate::error::{Error, ErrorKind};
 use crate::host::LockedReplica;
 use crate::node_core::Divergence;
 use crate::state_machine::encoding::encode_message;
-use crate::state_machine::write::{Attempt, Execution, IfDeposed, MAX_MESSAGE_BYTES, Wait, write};
+use crate::state_machine::write::{Attempt, Execution, IfDeposed, MAX_MESSAGE_BYTES, Wait, Write, write};
 use crate::state_machine::{ReplicatedState, WriteName};
 
 pub(super) struct Running<S: ReplicatedState> {
@@ -73,19 +74,18 @@ impl<S: ReplicatedState> Running<S> {
     pub(super) async fn write(
         &self,
         epoch: Epoch,
-        name: Option<WriteName>,
-        command: &[u8],
+        command: Write<'_>,
         deadline: Instant,
         execution: Execution,
     ) -> Attempt<S::Reply> {
         // A write with a name can be repeated at once, which is sooner than its outcome is known.
-        let if_deposed = if name.is_some() { IfDeposed::GiveUp } else { IfDeposed::LearnOutcome };
+        let if_deposed = if command.name.is_some() { IfDeposed::GiveUp } else { IfDeposed::LearnOutcome };
         let level = self.member.local.config.sync_level;
         let wait = Wait { level, deadline, execution, if_deposed };
 
         let began = Instant::now();
         let attempt =
-            write::<S>(self.member.replica(), &self.store, epoch, name, command, wait).await;
+            write::<S>(self.member.replica(), &self.store, epoch, command, wait).await;
         if let Attempt::Replied(..) = attempt {
             self.commit_seconds.record(began.elapsed());
         }
@@ -97,6 +97,7 @@ impl<S: ReplicatedState> NodeService for Running<S> {
     fn write_encoded(
         self: Arc<Self>,
         name: Option<WriteName>,
+        forwarding: Option<Forwarding>,
         command: bytes::Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
         Box::pin(async move {
@@ -104,10 +105,16 @@ impl<S: ReplicatedState> NodeService for Running<S> {
             let Some(epoch) = self.serving_epoch() else {
                 return NodeResponse::NotWritten("the primary does not serve".to_owned());
             };
+            if forwarding.is_some_and(|forwarding| forwarding.last_epoch < epoch.number) {
+                return NodeResponse::NotWritten("the primary has begun a new epoch".to_owned());
+            }
             let Ok(_permit) = self.member.local.write_permits.try_acquire() else {
                 return NodeResponse::Overloaded;
             };
-            match self.write(epoch, name, &command, deadline, Execution::Background).await {
+
+            let forwarded = forwarding.map(|forwarding| forwarding.reply);
+            let command = Write { command: &command, name, forwarded };
+            match self.write(epoch, command, deadline, Execution::Background).await {
                 Attempt::Replied(reply, token) => match encode_message(&reply) {
                     Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
                         NodeResponse::Written(reply.into(), token.into())

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{MessageError, decode_message, encode_message};
+use super::replies::ReplyId;
 use crate::sessions::WriteName;
 
 const VERSION: u8 = 2;
@@ -17,10 +18,7 @@ pub(crate) const MAX_HEAD_BYTES: usize = 128;
 /// What a record says of its command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Head {
-    /// The store that waits for the reply.
-    pub(super) origin: u64,
-    /// Number of the reply at that store.
-    pub(super) number: u64,
+    pub(super) reply: ReplyId,
     pub(super) name: Option<WriteName>,
     pub(super) stamp: Stamp,
 }

@@ -58,7 +58,7 @@ fn time_does_not_go_back_after_a_restart_or_a_rebuild() {
 
 #[test]
 fn a_skipped_record_that_is_forgotten_never_counts_as_applied() {
-    let head = Head { origin: 0, number: 0, name: NAME, stamp: Stamp::default() };
+    let head = Head { reply: super::ReplyId::default(), name: NAME, stamp: Stamp::default() };
     let mut history = History::default();
     let mut pairs = BTreeMap::new();
     for ends in [1..=5, 6..=MAX_SKIPPED as u64 + 2] {

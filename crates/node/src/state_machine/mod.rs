@@ -40,7 +40,7 @@ pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
 pub use on_disk::{OnDisk, OnDiskStateMachine, OnDiskStore, Pairs};
 pub use replies::Replies;
-pub(crate) use replies::WriteReply;
+pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
 pub use store::MachineStore;
 pub use write::write_locally;
 

@@ -315,7 +315,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         self.applied.store(end.0, Ordering::Release);
 
         for (head, reply) in replies {
-            self.replies.hand_out(&head, reply);
+            self.replies.hand_out(&head, end, reply);
         }
         Ok(())
     }

@@ -1,12 +1,16 @@
 //! Replies of a state machine, and the callers that wait for them.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use outrigger_replica::StoreError;
+use outrigger_wal::Lsn;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::encoding::{MessageError, decode_message};
 use super::entry::{self, Head, Stamp};
@@ -16,13 +20,22 @@ use crate::sessions::{Known, Sessions, WriteName};
 pub struct Replies<R> {
     /// Distinguishes the records of this store from those of others, and of earlier runs.
     origin: u64,
-    waiting: Mutex<Waiting<R>>,
+    waiting: Arc<Mutex<Waiting<R>>>,
     latest_micros: AtomicU64,
 }
 
 struct Waiting<R> {
     last_number: u64,
-    replies: HashMap<u64, Option<WriteReply<R>>>,
+    /// Each reply comes with a committed LSN at or after the end of its record.
+    replies: HashMap<ReplyId, Option<(WriteReply<R>, Lsn)>>,
+}
+
+/// Names a write in its record, so that every store that waits for its reply recognises it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct ReplyId {
+    /// The store of the node that was given the write.
+    origin: u64,
+    number: u64,
 }
 
 /// Result of a write that was applied.
@@ -53,10 +66,11 @@ impl<R: DeserializeOwned> WriteReply<R> {
     }
 }
 
-/// A place for one reply.
-pub(crate) struct ReplyTicket<'a, R> {
-    replies: &'a Replies<R>,
-    number: u64,
+/// A place for one reply. It does not keep the store open.
+pub(crate) struct ReplyTicket<R> {
+    waiting: Arc<Mutex<Waiting<R>>>,
+    id: ReplyId,
+    is_taken: bool,
 }
 
 impl<R> Replies<R> {
@@ -64,30 +78,32 @@ impl<R> Replies<R> {
         let origin = getrandom::u64().map_err(|error| StoreError::Other {
             cause: format!("cannot draw a random number: {error}"),
         })?;
-        let waiting = Mutex::new(Waiting { last_number: 0, replies: HashMap::new() });
+        let waiting = Arc::new(Mutex::new(Waiting { last_number: 0, replies: HashMap::new() }));
         Ok(Self { origin, waiting, latest_micros: AtomicU64::new(0) })
     }
 
+    /// Keeps a place for the reply of a write. `forwarded` is the id that another node has given it.
+    pub(crate) fn reserve(&self, forwarded: Option<ReplyId>) -> ReplyTicket<R> {
+        let mut waiting = self.waiting.lock();
+        let id = forwarded.unwrap_or_else(|| {
+            waiting.last_number = waiting.last_number.wrapping_add(1);
+            ReplyId { origin: self.origin, number: waiting.last_number }
+        });
+
+        waiting.replies.insert(id, None);
+        ReplyTicket { waiting: Arc::clone(&self.waiting), id, is_taken: false }
+    }
+
     /// Encodes the record of a command, and keeps a place for its reply.
-    ///
-    /// # Errors
-    /// The command cannot be decoded. In the log, it would stop every replica.
+    #[cfg(test)]
     pub(crate) fn prepare<C: DeserializeOwned>(
         &self,
         name: Option<WriteName>,
         stamp: Stamp,
         command: &[u8],
-    ) -> Result<(ReplyTicket<'_, R>, Vec<u8>), MessageError> {
-        decode_message::<C>(command)?;
-        let mut waiting = self.waiting.lock();
-        waiting.last_number = waiting.last_number.wrapping_add(1);
-
-        let number = waiting.last_number;
-        waiting.replies.insert(number, None);
-        drop(waiting);
-
-        let ticket = ReplyTicket { replies: self, number };
-        let record = entry::encode(&Head { origin: self.origin, number, name, stamp }, command)?;
+    ) -> Result<(ReplyTicket<R>, Vec<u8>), MessageError> {
+        let ticket = self.reserve(None);
+        let record = ticket.record::<C>(name, stamp, command)?;
         Ok((ticket, record))
     }
 
@@ -97,26 +113,54 @@ impl<R> Replies<R> {
     }
 
     /// Gives a reply to the caller that waits for it, if it is a caller of this store.
-    pub(super) fn hand_out(&self, head: &Head, reply: WriteReply<R>) {
+    pub(super) fn hand_out(&self, head: &Head, end: Lsn, reply: WriteReply<R>) {
         self.latest_micros.store(head.stamp.micros, Ordering::Relaxed);
-        if head.origin == self.origin
-            && let Some(place) = self.waiting.lock().replies.get_mut(&head.number)
-        {
-            *place = Some(reply);
+        if let Some(place) = self.waiting.lock().replies.get_mut(&head.reply) {
+            *place = Some((reply, end));
         }
     }
 }
 
-impl<R> ReplyTicket<'_, R> {
+impl<R> ReplyTicket<R> {
+    pub(crate) const fn id(&self) -> ReplyId {
+        self.id
+    }
+
+    /// Encodes the record of the command whose reply this is.
+    ///
+    /// # Errors
+    /// The command cannot be decoded. In the log, it would stop every replica.
+    pub(crate) fn record<C: DeserializeOwned>(
+        &self,
+        name: Option<WriteName>,
+        stamp: Stamp,
+        command: &[u8],
+    ) -> Result<Vec<u8>, MessageError> {
+        decode_message::<C>(command)?;
+        Ok(entry::encode(&Head { reply: self.id, name, stamp }, command)?)
+    }
+
     /// Returns the reply; `None` if the command was not applied here.
-    pub(crate) fn take(self) -> Option<WriteReply<R>> {
-        let ticket = std::mem::ManuallyDrop::new(self);
-        ticket.replies.waiting.lock().replies.remove(&ticket.number).flatten()
+    pub(crate) fn take(mut self) -> Option<WriteReply<R>> {
+        self.try_take().map(|(reply, _)| reply)
+    }
+
+    /// Returns the reply with an LSN that includes its record, or keeps the place if it has not come.
+    pub(crate) fn try_take(&mut self) -> Option<(WriteReply<R>, Lsn)> {
+        match self.waiting.lock().replies.entry(self.id) {
+            Entry::Occupied(place) if place.get().is_some() => {
+                self.is_taken = true;
+                place.remove()
+            }
+            _ => None,
+        }
     }
 }
 
-impl<R> Drop for ReplyTicket<'_, R> {
+impl<R> Drop for ReplyTicket<R> {
     fn drop(&mut self) {
-        self.replies.waiting.lock().replies.remove(&self.number);
+        if !self.is_taken {
+            self.waiting.lock().replies.remove(&self.id);
+        }
     }
 }

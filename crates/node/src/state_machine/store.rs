@@ -206,7 +206,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
                 }
 
                 match live.history.apply(record, |command| Ok(machine.apply(command))) {
-                    Ok((head, reply)) => self.replies.hand_out(&head, reply),
+                    Ok((head, reply)) => self.replies.hand_out(&head, record.end, reply),
                     Err(error) => return Err(live.failed.insert(error).clone()),
                 }
             }

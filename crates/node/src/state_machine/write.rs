@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::encoding::encode_message;
 use super::entry::Stamp;
-use super::{ReplicatedState, WriteName, WriteReply};
+use super::{ReplicatedState, ReplyId, WriteName, WriteReply};
 
 /// Why a write was not answered.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -89,6 +89,28 @@ pub(crate) enum Attempt<R> {
     InDoubt(String),
 }
 
+impl<R> Attempt<R> {
+    /// Returns the result of a write that was applied, and that a read with `token` sees.
+    pub(crate) fn applied(reply: WriteReply<R>, token: ReadToken) -> Self {
+        match reply {
+            WriteReply::Reply(reply) => Self::Replied(reply, token),
+            WriteReply::Forgotten => {
+                Self::ReplyLost("its name is too old to be checked".to_owned())
+            }
+            WriteReply::SessionEnded => Self::SessionEnded,
+        }
+    }
+}
+
+/// An encoded command, and what identifies its write.
+#[derive(Clone, Copy)]
+pub(crate) struct Write<'a> {
+    pub(crate) command: &'a [u8],
+    pub(crate) name: Option<WriteName>,
+    /// The id under which the node that has forwarded it waits for the reply too.
+    pub(crate) forwarded: Option<ReplyId>,
+}
+
 /// Which thread syncs and applies a write.
 #[derive(Clone, Copy)]
 pub(crate) enum Execution {
@@ -117,13 +139,13 @@ pub(crate) async fn write<S: ReplicatedState>(
     replica: &Replica,
     store: &S::Store,
     epoch: Epoch,
-    name: Option<WriteName>,
-    command: &[u8],
+    Write { command, name, forwarded }: Write<'_>,
     Wait { level, deadline, execution, if_deposed }: Wait,
 ) -> Attempt<S::Reply> {
     let stamp = Stamp::new(epoch.number, SystemTime::now());
-    let (ticket, record) = match S::replies(store).prepare::<S::Command>(name, stamp, command) {
-        Ok(prepared) => prepared,
+    let ticket = S::replies(store).reserve(forwarded);
+    let record = match ticket.record::<S::Command>(name, stamp, command) {
+        Ok(record) => record,
         Err(error) => return Attempt::InvalidCommand(error.to_string()),
     };
     let pending = match replica.append_batch_in(Some(epoch), &[&record]) {
@@ -167,11 +189,7 @@ pub(crate) async fn write<S: ReplicatedState>(
     }
 
     match ticket.take() {
-        Some(WriteReply::Reply(reply)) => Attempt::Replied(reply, token),
-        Some(WriteReply::Forgotten) => {
-            Attempt::ReplyLost("its name is too old to be checked".to_owned())
-        }
-        Some(WriteReply::SessionEnded) => Attempt::SessionEnded,
+        Some(reply) => Attempt::applied(reply, token),
         None => Attempt::InDoubt("the state machine gave no reply".to_owned()),
     }
 }
@@ -195,7 +213,8 @@ pub async fn write_locally<S: ReplicatedState>(
         execution: Execution::Background,
         if_deposed: IfDeposed::GiveUp,
     };
-    match write::<S>(replica, store, epoch, name, &command, wait).await {
+    let own = Write { command: &command, name, forwarded: None };
+    match write::<S>(replica, store, epoch, own, wait).await {
         Attempt::Replied(reply, _) => Ok(reply),
         Attempt::Overloaded => Err(WriteError::Overloaded),
         Attempt::SessionEnded => Err(WriteError::SessionEnded),
