@@ -24,8 +24,10 @@ use super::{NodeCore, Phase};
 use crate::primary_silence::PrimarySilence;
 
 /// Every mirror asks the voters for the configuration once a second, so a primary that nobody has
-/// asked for this long cannot be reached.
+/// asked for this long, and a few round trips, cannot be reached.
 const UNASKED_LIMIT: Duration = Duration::from_millis(1_300);
+/// A mirror needs up to this many round trips to connect again, with TLS, and to ask.
+const RECONNECT_ROUND_TRIPS: u32 = 5;
 /// A primary shows the voters that it is alive this many times within the takeover time. These
 /// messages are most of what an idle node does.
 const ALIVE_MESSAGES: u32 = 4;
@@ -287,9 +289,10 @@ impl NodeCore {
     /// Tells the replica what only its host can see.
     fn report_host(&mut self) {
         let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        let reconnect_time = session.quorum.round_trip().saturating_mul(RECONNECT_ROUND_TRIPS);
         let fault = if replica.probe_delay > self.options.disk_probe_timeout {
             Some(HostFault::DiskUnwritable)
-        } else if replica.asked_ago > UNASKED_LIMIT {
+        } else if replica.asked_ago > UNASKED_LIMIT.saturating_add(reconnect_time) {
             Some(HostFault::Unreachable)
         } else {
             None

@@ -157,6 +157,24 @@ impl PaxosProposer {
         self.begin(Purpose::Activate { nonce, force }, out);
     }
 
+    /// As [`PaxosProposer::activate`] without force, right after a read that has found `newest`. That
+    /// read stands for the first step, which saves a round trip.
+    pub(super) fn activate_after_read(
+        &mut self,
+        nonce: u128,
+        newest: &ShardConfig,
+        out: &mut Vec<ProposerAction>,
+    ) {
+        let purpose = Purpose::Activate { nonce, force: false };
+        if newest.epoch.number < self.missed_epoch {
+            // The voters that have answered are no majority, so their promises would only disturb.
+            return self.begin(purpose, out);
+        }
+
+        let lacks_majority = false;
+        self.prepare(purpose, newest, lacks_majority, out);
+    }
+
     /// Replaces a lost catalog by an empty one with this candidate as its only replica. Fails if a
     /// voter holds anything newer than `replacement.last_seen`. Earlier catalog replicas are
     /// excluded and cannot start an epoch again.
@@ -416,8 +434,8 @@ impl PaxosProposer {
                 } else {
                     has_majority
                 };
-                if goes_on {
-                    self.prepare(purpose, newest, !has_majority, out);
+                if goes_on && let Some(newest) = newest {
+                    self.prepare(purpose, &newest.config, !has_majority, out);
                 }
             }
             Stage::Preparing { purpose, epoch, lacks_majority, replies } => {
@@ -466,12 +484,11 @@ impl PaxosProposer {
     fn prepare(
         &mut self,
         purpose: Purpose,
-        newest: Option<RegisterValue>,
+        newest: &ShardConfig,
         lacks_majority: bool,
         out: &mut Vec<ProposerAction>,
     ) {
-        let Some(newest) = newest else { return };
-        if let Some(ineligibility) = self.ineligibility(purpose, &newest.config) {
+        if let Some(ineligibility) = self.ineligibility(purpose, newest) {
             self.stage = Stage::Idle;
             out.push(ProposerAction::Ineligible(ineligibility));
             return;

@@ -55,6 +55,11 @@ pub(super) enum Goal {
 }
 
 impl Goal {
+    /// Activates the process's own replica. The voters refuse that unless it is a member.
+    const fn takeover(nonce: u128) -> Self {
+        Self::Activate { op: TAKEOVER_OP, nonce, force: false, attempts_left: 1 }
+    }
+
     /// Returns whether the goal changes nothing at the voters, so that another one may replace it.
     pub(super) const fn is_passive(self) -> bool {
         matches!(self, Self::Idle | Self::Read | Self::ReadAfterRefusal | Self::PollSilence)
@@ -83,7 +88,7 @@ const MAX_TIMEOUT_FACTOR: u32 = 8;
 const MAX_POLL_PAUSE: Duration = Duration::from_millis(100);
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(5);
 /// A candidate that gives way leaves its rival this many times the duration of the failed round.
-/// That round took two round trips, and the voters hear the rival again within about four.
+/// That round took at least one round trip, and the voters hear the rival again within about three.
 const GIVE_WAY_ROUNDS: u32 = 4;
 /// How often that wait can double while nobody serves.
 const MAX_GIVE_WAY_DOUBLINGS: u32 = 3;
@@ -203,7 +208,8 @@ impl QuorumClient {
                     && self.goal.is_passive()
                     && self.proposer.recorded().is_none()
                 {
-                    self.take_over(&mut proposer_actions);
+                    let nonce = self.next_random();
+                    self.pursue(Goal::takeover(nonce), &mut proposer_actions);
                 }
             }
             Input::Reply(reply) => self.on_reply(reply, &mut proposer_actions),
@@ -259,6 +265,13 @@ impl QuorumClient {
     #[must_use]
     pub const fn recorded_voters(&self) -> Option<&VoterList> {
         self.proposer.recorded_voters()
+    }
+
+    /// Returns the round trip to the nearest majority of a group's voters, as recent reads have
+    /// measured it. It is zero before the second read, and outside groups.
+    #[must_use]
+    pub fn round_trip(&self) -> Duration {
+        self.succession.as_ref().map_or(Duration::ZERO, Succession::round_trip)
     }
 
     /// Returns the addresses of a voter that a request names.
@@ -442,7 +455,7 @@ impl QuorumClient {
         }
     }
 
-    fn pursue(&mut self, goal: Goal, proposer_actions: &mut Vec<ProposerAction>) {
+    fn set_goal(&mut self, goal: Goal) {
         if self.goal != goal {
             self.goal_since = self.now;
         }
@@ -451,7 +464,10 @@ impl QuorumClient {
         self.retry_at = None;
         self.unreachable.clear();
         self.heard.clear();
+    }
 
+    fn pursue(&mut self, goal: Goal, proposer_actions: &mut Vec<ProposerAction>) {
+        self.set_goal(goal);
         match goal {
             Goal::Idle => {}
             Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
@@ -542,6 +558,10 @@ impl QuorumClient {
             return;
         }
 
+        if let Some(succession) = &mut self.succession {
+            succession.on_read(self.now.since(self.goal_since).min(self.options.quorum_timeout));
+        }
+
         self.goal = Goal::Idle;
         let QuorumRead { config, is_recorded, newest } = quorum_read;
         let me = self.identity.instance;
@@ -567,7 +587,9 @@ impl QuorumClient {
                 self.give_way_until = self.now.plus(self.options.takeover.unwrap_or_default());
             } else {
                 out.push(Action::Event(Event::TakeoverStarted { from: rival.primary }));
-                return self.take_over(proposer_actions);
+                let nonce = self.next_random();
+                self.set_goal(Goal::takeover(nonce));
+                return self.proposer.activate_after_read(nonce, &newest, proposer_actions);
             }
         }
 
@@ -845,7 +867,8 @@ impl QuorumClient {
         if let (Some(succession), Some(config)) = (&mut self.succession, &self.last_notified) {
             let unapplied = self.proposer.position().map_or(0, |position| position.unapplied_bytes);
             let waited = succession.orphaned_for(self.now, is_silent);
-            if waited < takeover_delay(config, self.identity.instance, unapplied) {
+            let round_trip = succession.round_trip();
+            if waited < takeover_delay(config, self.identity.instance, unapplied, round_trip) {
                 return;
             }
 
@@ -863,14 +886,6 @@ impl QuorumClient {
             self.next_poll = self.after_random_pause(pause);
             self.pursue(Goal::PollSilence, proposer_actions);
         }
-    }
-
-    /// Activates the process's own replica. The voters refuse that unless it is a member.
-    fn take_over(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
-        let op = TAKEOVER_OP;
-        let nonce = self.next_random();
-        let force = false;
-        self.pursue(Goal::Activate { op, nonce, force, attempts_left: 1 }, proposer_actions);
     }
 
     /// Returns whether this configuration has another primary, which a majority does not hear.

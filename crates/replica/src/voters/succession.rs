@@ -12,8 +12,8 @@ use outrigger_wal::{InstanceId, Micros, PAGE_BYTES};
 use super::list::VoterId;
 use crate::core::Fitness;
 
-/// A mirror waits this long for each one before it in the configuration. That is about the time in
-/// which the voters hear of a candidate, so that two of them rarely compete.
+/// A mirror waits this long and one round trip for each one before it in the configuration. That is
+/// about the time in which the voters hear of a candidate, so that two of them rarely compete.
 const DELAY_PER_RANK: Duration = Duration::from_millis(25);
 /// A mirror waits this long for each doubling of the log that it has yet to apply.
 const DELAY_PER_DOUBLING: Duration = Duration::from_millis(40);
@@ -37,11 +37,23 @@ pub(super) struct Succession {
     hold_offs: u32,
     /// Epochs that this process has let go of since its replica last worked.
     pub(super) step_downs: u32,
+    /// How long the last two reads of the voters have taken.
+    read_times: [Duration; 2],
 }
 
 impl Succession {
     pub(super) fn on_answer(&mut self, voter: VoterId, now: Micros) {
         self.answered_at.insert(voter, now);
+    }
+
+    pub(super) const fn on_read(&mut self, took: Duration) {
+        self.read_times = [self.read_times[1], took];
+    }
+
+    /// Returns the round trip to the nearest majority. A single slow read says nothing about the
+    /// distance, because it may have waited for a connection or for the end of a partition.
+    pub(super) fn round_trip(&self) -> Duration {
+        self.read_times[0].min(self.read_times[1])
     }
 
     /// Returns the voters that have answered within the last `span`.
@@ -98,10 +110,11 @@ pub(super) fn takeover_delay(
     config: &ShardConfig,
     me: InstanceId,
     unapplied_bytes: u64,
+    round_trip: Duration,
 ) -> Duration {
     let mirrors = config.in_sync_set().filter(|instance| *instance != config.primary);
     let rank = mirrors.take_while(|instance| *instance != me).count();
     let rank = u32::try_from(rank).unwrap_or(u32::MAX);
     let doublings = (unapplied_bytes.div_ceil(PAGE_BYTES) + 1).ilog2();
-    DELAY_PER_RANK * rank + DELAY_PER_DOUBLING * doublings
+    DELAY_PER_RANK.saturating_add(round_trip).saturating_mul(rank) + DELAY_PER_DOUBLING * doublings
 }
