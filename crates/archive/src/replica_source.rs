@@ -46,7 +46,7 @@ impl Source for ReplicaSource {
         let status = self.replica.status();
         let loss = status.config.as_ref().and_then(|config| config.accepted_loss);
         let preferred = status.config.map(|config| {
-            let first_mirror = config.in_sync_set().find(|id| *id != config.primary);
+            let first_mirror = config.members().find(|id| *id != config.primary);
             first_mirror.unwrap_or(config.primary)
         });
 

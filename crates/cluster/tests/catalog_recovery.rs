@@ -45,7 +45,7 @@ fn replica(instance: u128, in_sync: bool) -> ReplicaInfo {
     ReplicaInfo {
         instance: InstanceId(instance),
         addresses,
-        in_sync,
+        is_member: in_sync,
         excluded: false,
         kind: ReplicaKind::Full,
         durable,
@@ -259,7 +259,7 @@ fn the_newest_configuration_that_a_replica_accepted_is_recorded_unchanged() {
     let mut found = inventory();
     let mut promoted = config(1, 7, 3);
     promoted.primary = at(1).1;
-    promoted.replicas[0].in_sync = false;
+    promoted.replicas[0].is_member = false;
     promoted.replicas[0].excluded = true;
 
     // The mirror was promoted, and the old primary does not know.
@@ -424,7 +424,7 @@ fn conflicting_values_of_one_version_block_the_recovery() {
     let mut split = inventory();
     edit_accepted(&mut split, 5, |replica| {
         let mut other = config(1, 6, 2);
-        other.replicas[0].in_sync = false;
+        other.replicas[0].is_member = false;
         replica.config = Some(other);
     });
 
@@ -690,7 +690,7 @@ impl Pair {
                 }
 
                 self.durable[at] += 1;
-                if config.is_in_sync(Self::instance(other)) {
+                if config.is_member(Self::instance(other)) {
                     // A replica that knows a later epoch accepts nothing from this one.
                     if self.known(other).epoch.number > config.epoch.number {
                         return;
@@ -705,7 +705,7 @@ impl Pair {
                     for replica in
                         config.replicas.iter_mut().filter(|replica| replica.instance == gone)
                     {
-                        replica.in_sync = false;
+                        replica.is_member = false;
                     }
                 });
             }
@@ -718,14 +718,14 @@ impl Pair {
                 // S4: from now on commits wait for the other replica.
                 self.durable[other] = self.durable[at];
                 self.record(|config| {
-                    config.replicas.iter_mut().for_each(|replica| replica.in_sync = true)
+                    config.replicas.iter_mut().for_each(|replica| replica.is_member = true)
                 });
                 self.heard[at] = self.chain.len() - 1;
             }
             Event::Promote(at) => {
                 let to = Self::instance(at);
                 let last = self.chain.last().unwrap();
-                if last.is_in_sync(to) && last.primary != to {
+                if last.is_member(to) && last.primary != to {
                     self.record(|config| {
                         config.primary = to;
                         config.epoch.number += 1;
@@ -762,7 +762,7 @@ proptest! {
         let old: BTreeMap<_, _> = pair.chain.iter().map(|config| (config.version, config)).collect();
         prop_assert_eq!(old[&replacement.version], replacement, "a version never has two values");
         for at in 0..2 {
-            if replacement.is_in_sync(Pair::instance(at)) {
+            if replacement.is_member(Pair::instance(at)) {
                 prop_assert!(pair.durable[at] >= pair.committed);
             }
         }

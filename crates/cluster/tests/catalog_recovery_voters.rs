@@ -91,7 +91,7 @@ fn a_replaced_coordinator_cannot_start_again() {
 
     assert_eq!((config.epoch.number, config.version), (12, ConfigVersion(4)));
     assert_eq!((config.primary, config.replicas.len()), (FRESH, 1));
-    assert!(config.is_in_sync(FRESH));
+    assert!(config.is_member(FRESH));
 
     let old = hall.start(COORDINATOR);
     assert!(

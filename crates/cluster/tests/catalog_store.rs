@@ -361,9 +361,9 @@ proptest! {
                         0 => new.epoch = Epoch { number: base.epoch.number + 1, nonce },
                         1 | 2 => {
                             let replica = &mut new.replicas[usize::from(what)];
-                            replica.in_sync = !replica.in_sync;
+                            replica.is_member = !replica.is_member;
                         }
-                        3 => new.replicas[0].in_sync = !new.replicas[0].in_sync,
+                        3 => new.replicas[0].is_member = !new.replicas[0].is_member,
                         4 => {
                             by = Initiator::Coordinator;
                             new.epoch = Epoch { number: base.epoch.number + 1, nonce };
@@ -396,7 +396,7 @@ proptest! {
         }
 
         for (version, config) in &history {
-            prop_assert!(config.is_in_sync(config.primary), "{version:?}");
+            prop_assert!(config.is_member(config.primary), "{version:?}");
             prop_assert!(config.version >= ConfigVersion(5));
             let epoch = epochs.entry(config.epoch.number).or_insert(config.epoch);
             prop_assert_eq!(*epoch, config.epoch, "one epoch number has two nonces");
@@ -409,7 +409,7 @@ proptest! {
             prop_assert_eq!(new.version, old.version.next());
             prop_assert!(new.epoch.number >= old.epoch.number);
             if new.primary != old.primary {
-                prop_assert!(old.is_in_sync(new.primary) && new.epoch.number > old.epoch.number);
+                prop_assert!(old.is_member(new.primary) && new.epoch.number > old.epoch.number);
             }
         }
     }

@@ -80,7 +80,7 @@ fn a_failover_adds_history_for_both_instances() {
     state.apply(77, &swap(5, promoted, Initiator::Coordinator), Rules::all()).unwrap();
 
     let recorded = state.shards[&SHARD].register.config().cloned().unwrap();
-    let alone = next(&recorded, |new| new.replicas[0].in_sync = false);
+    let alone = next(&recorded, |new| new.replicas[0].is_member = false);
     state.apply(78, &swap(6, alone, Initiator::Instance(B)), Rules::all()).unwrap();
     assert_eq!(
         history_texts(&state, before),

@@ -48,7 +48,7 @@ fn a_config() -> impl Strategy<Value = ShardConfig> {
         |(instance, addresses, (in_sync, excluded), durable)| ReplicaInfo {
             instance,
             addresses,
-            in_sync,
+            is_member: in_sync,
             excluded,
             kind: ReplicaKind::Full,
             durable,

@@ -29,7 +29,7 @@ fn a_shard_whose_primary_is_gone_is_failed_over_to_its_in_sync_replica() {
 
     assert_eq!((primary, new_epoch.number, version), (B, 2, ConfigVersion(6)));
     assert_eq!((config.primary, config.epoch), (B, new_epoch));
-    assert!(config.is_in_sync(A), "the old primary leaves the set later (S2)");
+    assert!(config.is_member(A), "the old primary leaves the set later (S2)");
     assert_eq!(config.replica(B).unwrap().durable.lsn, Lsn(4_000), "it carries the durable floor");
     assert_ne!(new_epoch.nonce, epoch(1).nonce);
     assert_eq!(world.pushed(b), [5, 6]);
@@ -62,7 +62,7 @@ fn a_silent_primary_counts_as_disconnected() {
 
 #[test]
 fn a_replica_that_may_lack_commits_is_not_promoted() {
-    let alone = next(&pair(), |new| new.replicas[1].in_sync = false);
+    let alone = next(&pair(), |new| new.replicas[1].is_member = false);
     let mut world = World::new(vec![create(alone.clone())]);
     world.connect(B);
     let text = world.denied(&PROMOTE);
@@ -75,7 +75,7 @@ fn a_replica_that_may_lack_commits_is_not_promoted() {
 /// and the reported loss would be too small.
 #[test]
 fn an_accepted_loss_uses_the_current_lsn_of_the_replica() {
-    let alone = next(&pair(), |new| new.replicas[1].in_sync = false);
+    let alone = next(&pair(), |new| new.replicas[1].is_member = false);
     let mut world = World::new(vec![create(alone)]);
     world.connect(B);
     world.report(B, epoch(1), 4_000, None);
@@ -132,7 +132,7 @@ fn a_promotion_that_conflicts_with_another_change_is_refused() {
     let a = world.connect(A);
     world.connect(B);
 
-    let without_b = next(&pair(), |new| new.replicas[1].in_sync = false);
+    let without_b = next(&pair(), |new| new.replicas[1].is_member = false);
     world.say(
         a,
         Message::CompareAndSwap { op: 1, expected: ConfigVersion(5), new: without_b.clone() },
@@ -143,7 +143,7 @@ fn a_promotion_that_conflicts_with_another_change_is_refused() {
     let text = world.denied(&PROMOTE);
     assert!(text.contains("changed meanwhile"), "{text}");
     assert_eq!(world.config().primary, A);
-    assert!(!world.config().is_in_sync(B));
+    assert!(!world.config().is_member(B));
 }
 
 #[test]

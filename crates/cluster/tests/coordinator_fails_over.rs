@@ -41,10 +41,7 @@ fn a_primary_whose_process_exited_is_failed_over_at_once() {
 
     let config = fleet.config(0);
     assert_eq!((config.primary, config.epoch.number), (instance_of(0, Mirror), 2));
-    assert!(
-        config.is_in_sync(instance_of(0, Primary)),
-        "the old primary leaves the set later (S2)"
-    );
+    assert!(config.is_member(instance_of(0, Primary)), "the old primary leaves the set later (S2)");
 
     let link = fleet.fake(0, Mirror).link.unwrap();
     assert_eq!(fleet.world.pushed(link).last(), Some(&config.version.0));
@@ -154,7 +151,7 @@ fn with_double_fault() -> Fleet {
     let mut fleet = pair();
     fleet.kill(dbid_of(0, Mirror));
     fleet.run(Duration::from_secs(2));
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+    assert!(!fleet.config(0).is_member(instance_of(0, Mirror)));
 
     fleet.fake(0, Primary).durable = 90_000;
     fleet.run(Duration::from_millis(1_500));
@@ -267,7 +264,7 @@ fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
     fleet.kill(dbid_of(0, Primary));
 
     let config = fleet.config(0);
-    let new = next(&config, |new| new.replicas[1].in_sync = false);
+    let new = next(&config, |new| new.replicas[1].is_member = false);
     let change = Change::SwapConfig {
         shard: SHARD,
         seen: config.version,
@@ -565,7 +562,7 @@ fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
     let settled = fleet.config(0);
     assert!(settled.epoch.number > before.epoch.number);
     assert!(settled.accepted_loss.is_some());
-    assert_eq!(settled.in_sync_set().collect::<Vec<_>>(), [instance_of(0, Primary)]);
+    assert_eq!(settled.members().collect::<Vec<_>>(), [instance_of(0, Primary)]);
 
     fleet.run(Duration::from_secs(3));
     assert!(!fleet.is_unverified(), "every shard is verified");
@@ -754,7 +751,7 @@ fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover
     assert_eq!(config.accepted_loss.unwrap().instance, primary);
     let new = next(&config, |new| {
         for replica in &mut new.replicas {
-            replica.in_sync = replica.instance == primary;
+            replica.is_member = replica.instance == primary;
         }
     });
     let exclusion = new.version;

@@ -89,7 +89,7 @@ fn an_expansion_is_completed_whenever_the_coordinator_is_lost() {
     let task = Task::Expand(ClusterSpec { hosts, rows, ..ClusterSpec::default() });
     with_a_crash_after_each_record(&task, |fleet| {
         fleet.settle();
-        assert_eq!(fleet.config(2).in_sync_set().count(), 2);
+        assert_eq!(fleet.config(2).members().count(), 2);
     });
 }
 
@@ -119,7 +119,7 @@ fn a_restarted_mirror_is_not_excluded_by_a_late_request_of_its_primary() {
     let primary = fleet.fake(0, Primary).clone();
     assert_eq!(fleet.failures_of(Task::RollingRestart(vec![instance_of(0, Mirror)])), "");
 
-    let new = crate::support::next(&before, |new| new.replicas[1].in_sync = false);
+    let new = crate::support::next(&before, |new| new.replicas[1].is_member = false);
     fleet.send_message(&primary, Message::CompareAndSwap { op: 1, expected: before.version, new });
     fleet.settle();
     assert_eq!(fleet.note(0), "ok");
@@ -219,7 +219,7 @@ fn a_replica_that_had_every_commit_is_not_rebuilt_by_a_recovery_that_still_waits
     fleet.submit(Task::Recover(RecoverMode::Full));
     fleet.restore_host("sdw1");
     fleet.run(Duration::from_secs(30));
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+    assert!(!fleet.config(0).is_member(instance_of(0, Mirror)));
     assert_eq!(fleet.row(dbid_of(0, Mirror)).desired_state, DesiredState::Up);
 }
 
@@ -308,7 +308,7 @@ fn a_replica_that_is_to_be_rebuilt_does_not_rejoin_with_its_old_data() {
     fleet.hosts.insert(host.clone(), false);
     let id = fleet.submit(Task::Recover(RecoverMode::Full));
     fleet.run(Duration::from_secs(1));
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+    assert!(!fleet.config(0).is_member(instance_of(0, Mirror)));
 
     fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
     fleet.run(Duration::from_secs(1));

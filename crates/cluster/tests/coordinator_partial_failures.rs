@@ -73,7 +73,7 @@ fn remove_mirror(fleet: &mut Fleet) {
     let primary = fleet.fake(0, Primary).clone();
     let new = next(&config, |new| {
         for replica in &mut new.replicas {
-            replica.in_sync = replica.instance == primary.instance;
+            replica.is_member = replica.instance == primary.instance;
         }
     });
     fleet.send_message(&primary, Message::CompareAndSwap { op: 1, expected: config.version, new });
@@ -105,7 +105,7 @@ fn a_primary_that_hears_only_datagrams_is_replaced_while_its_connection_is_open(
 fn a_primary_that_answers_removes_a_healthy_mirror_without_a_pause() {
     let mut fleet = Fleet::mirrored(1, 2);
     remove_mirror(&mut fleet);
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+    assert!(!fleet.config(0).is_member(instance_of(0, Mirror)));
 }
 
 #[test]
@@ -154,11 +154,11 @@ fn assert_recovers_before_its_removal(fleet: &mut Fleet) {
     fleet.shrinks = true;
     fleet.fake(0, Mirror).silent = true;
     fleet.run(Duration::from_millis(200));
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+    assert!(!fleet.config(0).is_member(instance_of(0, Mirror)));
 
     fleet.fake(0, Mirror).silent = false;
     fleet.run(Duration::from_secs(2));
-    assert!(fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+    assert!(fleet.config(0).is_member(instance_of(0, Mirror)));
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
         fleet.run(Duration::from_millis(pause_millis));
         fleet.done(&RECOVER);
         fleet.run(Duration::from_secs(2));
-        assert!(fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+        assert!(fleet.config(0).is_member(instance_of(0, Mirror)));
 
         if loses_host {
             fleet.lose_host(&host)

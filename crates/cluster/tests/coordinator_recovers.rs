@@ -333,7 +333,7 @@ proptest! {
         let config = fleet.config(0);
         let replicas: Vec<ReplicaInfo> = config.replicas.iter().enumerate().map(|(at, replica)| {
             let in_sync = in_sync[at] || at == primary;
-            ReplicaInfo { in_sync, excluded: held[at] && !in_sync, ..replica.clone() }
+            ReplicaInfo { is_member: in_sync, excluded: held[at] && !in_sync, ..replica.clone() }
         }).collect();
         let dbids = [dbid_of(0, Primary), dbid_of(0, Mirror)];
         let instance = config.replicas[primary].instance;
@@ -391,7 +391,7 @@ fn the_mirror_of_a_strict_pair_is_rebuilt_on_request_without_leaving_the_set() {
     let mirror = dbid_of(0, Mirror);
     assert_eq!(orders_of(&fleet, mirror)[0], DesiredState::Rebuild(Rebuild::Full));
     assert_eq!(fleet.row(mirror).desired_state, DesiredState::Up);
-    assert!(fleet.config(0).is_in_sync(instance_of(0, Mirror)));
+    assert!(fleet.config(0).is_member(instance_of(0, Mirror)));
 }
 
 #[test]
@@ -424,7 +424,7 @@ fn a_moved_mirror_takes_the_place_of_the_old_one_before_that_is_removed() {
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.add(&[third_replica()]);
     fleet.run(Duration::from_secs(3));
-    let members: Vec<_> = fleet.config(0).in_sync_set().collect();
+    let members: Vec<_> = fleet.config(0).members().collect();
     assert_eq!(members, [instance_of(0, Primary), third_replica().1.instance]);
 
     let mut fourth = third_replica();
@@ -534,7 +534,7 @@ fn mirrors_are_added_to_an_unmirrored_cluster() {
     fleet.done(&addition(Vec::new(), rows));
     fleet.run(Duration::from_secs(3));
     assert!((0..4).all(|shard| fleet.note(shard) == "ok"));
-    assert!((0..4).all(|shard| fleet.config(shard).in_sync_set().count() == 2));
+    assert!((0..4).all(|shard| fleet.config(shard).members().count() == 2));
 }
 
 // The standby.
@@ -561,7 +561,7 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     let (seen, new) = fleet.swaps.last().cloned().unwrap();
     assert_eq!((seen.0, new.version.0), (1, 2));
     let replica = new.replica(STANDBY).unwrap();
-    assert_eq!((replica.in_sync, &replica.addresses[..]), (false, &["smdw:5432".to_owned()][..]));
+    assert_eq!((replica.is_member, &replica.addresses[..]), (false, &["smdw:5432".to_owned()][..]));
 
     let asked = fleet.swaps.len();
     fleet.run(Duration::from_millis(1_200));
@@ -577,7 +577,7 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     assert_eq!((config.shard, config.replicas.len()), (CATALOG, 2));
 
     // It comes in sync, and only has to run from now on.
-    let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].in_sync = true);
+    let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].is_member = true);
     fleet.world.step(Input::CatalogConfig { config: own.clone() });
     fleet.run(Duration::from_secs(1));
     assert_eq!(fleet.row(Dbid(2)).desired_state, DesiredState::Up);
@@ -590,7 +590,7 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Down));
     assert_eq!(fleet.swaps.len(), asked, "no proposal before it has left the in-sync set");
 
-    let own = next(&own, |new| new.replicas[1].in_sync = false);
+    let own = next(&own, |new| new.replicas[1].is_member = false);
     fleet.world.step(Input::CatalogConfig { config: own });
     fleet.run(Duration::from_millis(100));
     assert!(fleet.swaps.last().unwrap().1.replica(STANDBY).is_none());
@@ -609,12 +609,12 @@ fn with_lost_standby() -> Fleet {
     record_own_config(&mut fleet);
     fleet.run(Duration::from_secs(1));
 
-    let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].in_sync = true);
+    let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].is_member = true);
     fleet.world.step(Input::CatalogConfig { config: own.clone() });
     fleet.run(Duration::from_secs(1));
     fleet.lose_host("smdw");
 
-    let own = next(&own, |new| new.replicas[1].in_sync = false);
+    let own = next(&own, |new| new.replicas[1].is_member = false);
     fleet.world.step(Input::CatalogConfig { config: own });
     fleet.run(Duration::from_secs(1));
     fleet

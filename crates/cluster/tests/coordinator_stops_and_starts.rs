@@ -437,7 +437,7 @@ fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_ti
 
     let mut alone = fleet.config(0);
     for replica in &mut alone.replicas {
-        replica.in_sync = replica.instance == alone.primary;
+        replica.is_member = replica.instance == alone.primary;
     }
     fleet.force_config(0, alone);
 
@@ -445,7 +445,7 @@ fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_ti
     let mut excluding = fleet.config(0);
     excluding.version = seen.version.next();
     for replica in &mut excluding.replicas {
-        replica.excluded = !replica.in_sync;
+        replica.excluded = !replica.is_member;
     }
     fleet.change(0, &seen, excluding);
     fleet.run(Duration::from_secs(3));

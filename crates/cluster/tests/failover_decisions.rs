@@ -70,7 +70,7 @@ impl Case {
 
     /// The same, but B is not in sync.
     fn out_of_sync(primary: Health, mirror: Health) -> Self {
-        let config = next(&pair(), |new| new.replicas[1].in_sync = false);
+        let config = next(&pair(), |new| new.replicas[1].is_member = false);
         Self { config, ..Self::of(primary, mirror) }
     }
 
@@ -265,7 +265,7 @@ fn losing_both_replicas_is_a_double_fault_with_both_lsns() {
     let Decision::DoubleFault { replicas } = case.decide() else { panic!("{:?}", case.decide()) };
     let shown: Vec<_> = replicas
         .iter()
-        .map(|replica| (replica.instance, replica.in_sync, replica.durable))
+        .map(|replica| (replica.instance, replica.is_member, replica.durable))
         .collect();
     assert_eq!(shown, [(A, true, Some(Lsn(8192))), (B, true, Some(Lsn(4096)))]);
 }
@@ -434,7 +434,7 @@ fn the_responsive_mirror_with_the_longest_log_is_promoted() {
     assert_eq!(case.decide(), PROMOTE_B);
 
     // A replica that is not in sync is never chosen, however long its log is.
-    case.config.replicas[1].in_sync = false;
+    case.config.replicas[1].is_member = false;
     assert_eq!(case.decide(), Decision::Promote { to: C });
 }
 
@@ -642,9 +642,9 @@ proptest! {
     ) {
         let config = next(&pair(), |new| {
             let mut third = in_sync_replica(C, 0);
-third.in_sync = in_sync[1];
+third.is_member = in_sync[1];
 new.replicas.push(third);
-            new.replicas[1].in_sync = in_sync[0];
+            new.replicas[1].is_member = in_sync[0];
         });
         let all = [seen.0, seen.1, seen.2];
         let replicas: Vec<_> =
@@ -664,12 +664,12 @@ new.replicas.push(third);
         match decide_failover(&shard_view, &DetectOptions::default()) {
             Decision::Promote { to } => {
                 let replica = replicas.iter().find(|replica| replica.instance == to).unwrap();
-                prop_assert!(to != A && config.is_in_sync(to) && !replica.below_floor && proved);
+                prop_assert!(to != A && config.is_member(to) && !replica.below_floor && proved);
                 prop_assert!(stepped_down || primary.is_some_and(|health| health.is_dead()));
                 prop_assert!(replica.health == UP || replica.was_heard);
             }
             Decision::SwitchoverThrough { mirror } => {
-                prop_assert!(mirror != A && config.is_in_sync(mirror) && proved);
+                prop_assert!(mirror != A && config.is_member(mirror) && proved);
                 prop_assert!(configured && primary.is_some_and(|health| health.is_dead()));
             }
             Decision::Shutdown { instance, .. } => prop_assert!(!configured && instance == A),

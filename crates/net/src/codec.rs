@@ -274,7 +274,7 @@ impl<'a> FieldReader<'a> {
 
         let durable = self.durable_mark()?;
         let addresses = self.addresses()?;
-        Ok(ReplicaInfo { instance, addresses, in_sync, excluded, kind, durable })
+        Ok(ReplicaInfo { instance, addresses, is_member: in_sync, excluded, kind, durable })
     }
 
     fn min_in_sync(&mut self) -> Result<MinInSync, CodecError> {
@@ -434,7 +434,7 @@ impl FieldWriter {
         self.durable_mark(config.commit);
         self.list(REPLICAS, MAX_REPLICAS, &config.replicas, |put, replica| {
             put.u128(replica.instance.0);
-            put.flag(replica.in_sync);
+            put.flag(replica.is_member);
             let kind = match replica.kind {
                 ReplicaKind::Full => 0,
                 ReplicaKind::Replacement { .. } => 1,

@@ -89,7 +89,7 @@ pub struct ReplicaInfo {
     pub addresses: Vec<String>,
     /// Whether it is a member of the recorded set. A member of a pair holds every commit, unless it
     /// has lost data. A member of a larger set may lag.
-    pub in_sync: bool,
+    pub is_member: bool,
     /// Whether an administrator keeps the replica out: its primary neither connects to it nor
     /// accepts its connections. Never set for a member.
     pub excluded: bool,
@@ -140,8 +140,8 @@ impl ShardConfig {
 
     /// Whether `instance` serves a member of the recorded set.
     #[must_use]
-    pub fn is_in_sync(&self, instance: InstanceId) -> bool {
-        self.replica(instance).is_some_and(|replica| replica.in_sync)
+    pub fn is_member(&self, instance: InstanceId) -> bool {
+        self.replica(instance).is_some_and(|replica| replica.is_member)
     }
 
     /// Whether an administrator keeps the replica of `instance` out.
@@ -191,14 +191,14 @@ impl ShardConfig {
     /// Returns how many members must hold a record for it to commit, the primary included.
     #[must_use]
     pub fn write_quorum(&self) -> usize {
-        self.in_sync_set().count() / 2 + 1
+        self.members().count() / 2 + 1
     }
 
     /// Returns how many intact members a new primary must hear, itself included. One of that many
     /// holds every commit.
     #[must_use]
     pub fn election_quorum(&self) -> usize {
-        self.in_sync_set().count().div_ceil(2)
+        self.members().count().div_ceil(2)
     }
 
     /// Returns whether a commit waits for every member, which is so in a set of one or two.
@@ -217,7 +217,7 @@ impl ShardConfig {
     /// shrinks has to leave first, while any other member is rebuilt in its place.
     #[must_use]
     pub fn may_rebuild(&self, instance: InstanceId) -> bool {
-        instance != self.primary && !(self.is_in_sync(instance) && self.shrinks_on_failure())
+        instance != self.primary && !(self.is_member(instance) && self.shrinks_on_failure())
     }
 
     /// Returns how many replicas have to be up for writes to go on.
@@ -230,7 +230,7 @@ impl ShardConfig {
     #[must_use]
     pub fn may_join(&self, instance: InstanceId) -> bool {
         let Some(replica) = self.replica(instance) else { return false };
-        !replica.in_sync
+        !replica.is_member
             && !replica.excluded
             && replica.kind != ReplicaKind::ReadReplica
             && !self.is_replaced(instance)
@@ -241,20 +241,20 @@ impl ShardConfig {
     #[must_use]
     pub fn is_replaced(&self, instance: InstanceId) -> bool {
         let replacement = ReplicaKind::Replacement { of: instance };
-        self.replicas.iter().any(|other| other.in_sync && other.kind == replacement)
+        self.replicas.iter().any(|other| other.is_member && other.kind == replacement)
     }
 
     /// Returns the member that leaves the recorded set when this replica joins it.
     #[must_use]
     pub fn displaced_by(&self, instance: InstanceId) -> Option<InstanceId> {
         match self.kind(instance)? {
-            ReplicaKind::Replacement { of } if self.is_in_sync(of) => Some(of),
+            ReplicaKind::Replacement { of } if self.is_member(of) => Some(of),
             _ => None,
         }
     }
 
     /// Returns the members of the recorded set.
-    pub fn in_sync_set(&self) -> impl Iterator<Item = InstanceId> + Clone + '_ {
-        self.replicas.iter().filter(|replica| replica.in_sync).map(|replica| replica.instance)
+    pub fn members(&self) -> impl Iterator<Item = InstanceId> + Clone + '_ {
+        self.replicas.iter().filter(|replica| replica.is_member).map(|replica| replica.instance)
     }
 }

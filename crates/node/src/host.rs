@@ -286,7 +286,7 @@ impl ReplicaHost {
         }
 
         let me = self.replica.instance();
-        let is_in_sync = status.config.as_ref().is_some_and(|config| config.is_in_sync(me));
+        let is_in_sync = status.config.as_ref().is_some_and(|config| config.is_member(me));
         let is_heard = status.primary_heard_at.is_some_and(|at| age(status, at) <= HANG_LIMIT);
         match status.role {
             Role::Primary if status.serving_epoch.is_some() => Ok(()),

@@ -471,7 +471,7 @@ pub(crate) fn is_sole_in_sync(dir: &Path) -> bool {
     let Ok(ControlFile { identity, config: Some(config), .. }) = Replica::read_control(dir) else {
         return false;
     };
-    config.primary == identity.instance && config.in_sync_set().count() <= 1
+    config.primary == identity.instance && config.members().count() <= 1
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
     if directory.join(MARKER).exists() {
         let own = replica.identity().instance;
         let is_in_sync = |status: Status| {
-            !status.is_lost && status.config.is_some_and(|config| config.is_in_sync(own))
+            !status.is_lost && status.config.is_some_and(|config| config.is_member(own))
         };
         while !is_in_sync(replica.status()) {
             tokio::time::sleep(CHECK_INTERVAL).await;

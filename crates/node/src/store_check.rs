@@ -203,7 +203,7 @@ mod tests {
         let replica = |instance| ReplicaInfo {
             instance: InstanceId(instance),
             addresses: Vec::new(),
-            in_sync: true,
+            is_member: true,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,

@@ -22,7 +22,7 @@ fn config_event(number: u64, primary: InstanceId) -> Input {
     let replica = |instance| ReplicaInfo {
         instance,
         addresses: Vec::new(),
-        in_sync: true,
+        is_member: true,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
@@ -244,7 +244,7 @@ fn a_forced_catalog_with_another_configuration_under_the_same_version_is_not_fol
 
     let promotion = ShardConfig { epoch: epoch(3), ..config.clone() };
     let mut removal = config.clone();
-    removal.replicas[0].in_sync = false;
+    removal.replicas[0].is_member = false;
 
     let by_its_primary =
         Envelope { version: config.version, coordinator_epoch: 5, ..envelope(LinkId(2), 3) };

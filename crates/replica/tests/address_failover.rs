@@ -76,7 +76,7 @@ fn in_sync_primary() -> (World, LinkId, Envelope) {
 
     world.hear(link, envelope, Message::Joined);
     let asked = world.actions.iter().rev().find_map(|action| match action {
-        Action::SwapConfig { new, .. } if new.is_in_sync(PEER) => Some(new.clone()),
+        Action::SwapConfig { new, .. } if new.is_member(PEER) => Some(new.clone()),
         _ => None,
     });
     world.give(Input::Config { config: asked.unwrap(), coordinator_epoch: 1 });

@@ -11,7 +11,7 @@ fn config() -> ShardConfig {
     let replica = |instance| ReplicaInfo {
         instance: InstanceId(instance),
         addresses: vec!["10.0.0.1:6000".to_owned(), "10.0.1.1:6000".to_owned()],
-        in_sync: true,
+        is_member: true,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 2, lsn: Lsn(4096) },
@@ -21,7 +21,7 @@ fn config() -> ShardConfig {
         version: ConfigVersion(7),
         epoch: Epoch { number: 3, nonce: 99 },
         primary: InstanceId(1),
-        replicas: vec![replica(1), ReplicaInfo { in_sync: false, excluded: true, ..replica(2) }],
+        replicas: vec![replica(1), ReplicaInfo { is_member: false, excluded: true, ..replica(2) }],
         min_in_sync: MinInSync::One,
         accepted_loss: Some(AcceptedDataLoss { instance: InstanceId(1), epoch: 3, end: Lsn(4096) }),
         commit: DurableMark::NONE,

@@ -147,7 +147,7 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
     let end = world.core.log().end();
     config.primary = PEER;
     config.version = config.version.next();
-    config.replicas[1].in_sync = true;
+    config.replicas[1].is_member = true;
     record_config(&mut world, config.clone());
     config.primary = ME;
     config.epoch = Epoch { number: 7, nonce: 7 };
@@ -162,7 +162,7 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
     config.epoch = Epoch { number: 8, nonce: 8 };
     config.version = config.version.next();
     config.accepted_loss = Some(AcceptedDataLoss { instance: ME, epoch: 8, end });
-    config.replicas[1].in_sync = false;
+    config.replicas[1].is_member = false;
     config.replicas[1].excluded = true;
     record_config(&mut world, config.clone());
     assert_eq!(world.core.serving_epoch(), Some(config.epoch), "{:?}", world.actions.last());
@@ -194,7 +194,7 @@ fn an_impossible_switchover_is_refused_and_writes_continue() {
     assert_eq!(refusals(&starting), 1);
 
     let mut world = World::primary_with_blocks();
-    let both = next_config(&world, |new| new.replicas[1].in_sync = true);
+    let both = next_config(&world, |new| new.replicas[1].is_member = true);
     let version = both.version;
     let right = SwitchoverRequest { epoch: both.epoch, version, ..any };
     let wrong = [

@@ -84,10 +84,10 @@ fn a_replica_proposed_for_the_in_sync_set_must_confirm_reads() {
     let mut pair = Pair::apart();
     pair.sides[A].deaf = true;
     pair.cut = false;
-    pair.until(|pair| pair.config.in_sync_set().count() == 2);
+    pair.until(|pair| pair.config.members().count() == 2);
 
     let known = pair.sides[A].core.config().unwrap();
-    assert_eq!(known.in_sync_set().count(), 1);
+    assert_eq!(known.members().count(), 1);
     pair.cut = true;
     pair.promote_b();
     assert!(pair.sides[A].core.serving_epoch().is_some());

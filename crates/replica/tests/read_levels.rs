@@ -70,7 +70,7 @@ fn put(replica: &Replica, key: &str) -> PendingCommit {
 
 fn both_in_sync(status: &Status) -> bool {
     let is_starting = status.role == Role::Primary && status.serving_epoch.is_none();
-    !is_starting && status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2)
+    !is_starting && status.config.as_ref().is_some_and(|config| config.members().count() == 2)
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
     let replica = |replica: &Replica| ReplicaInfo {
         instance: replica.instance(),
         addresses: vec![replica.local_addr().to_string()],
-        in_sync: replica.instance() == InstanceId(1),
+        is_member: replica.instance() == InstanceId(1),
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,

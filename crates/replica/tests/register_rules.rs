@@ -32,13 +32,13 @@ fn report(instance: outrigger_wal::InstanceId, epoch: u64, durable: u64) -> Dura
 #[test]
 fn the_primary_shrinks_and_grows_the_in_sync_set_within_its_epoch() {
     let mut register = register();
-    let without = changed(|new| new.replicas[1].in_sync = false);
+    let without = changed(|new| new.replicas[1].is_member = false);
     register.compare_and_swap(ConfigVersion(5), &without, BY_A, Rules::all()).unwrap();
-    assert!(!register.config().unwrap().is_in_sync(B));
+    assert!(!register.config().unwrap().is_member(B));
 
-    let with = next(&without, |new| new.replicas[1].in_sync = true);
+    let with = next(&without, |new| new.replicas[1].is_member = true);
     register.compare_and_swap(ConfigVersion(6), &with, BY_A, Rules::all()).unwrap();
-    assert!(register.config().unwrap().is_in_sync(B));
+    assert!(register.config().unwrap().is_member(B));
     assert_eq!(register.config().unwrap().version, ConfigVersion(7));
 }
 
@@ -52,7 +52,7 @@ fn a_primary_can_neither_shrink_a_strict_pair_nor_lower_its_minimum() {
         register.decide(config.version, &next(&config, change), BY_A, Rules::all()).unwrap_err()
     };
     let stays = Conflict::MemberStays { instance: B };
-    assert_eq!(refusal(|new| new.replicas[1].in_sync = false), stays);
+    assert_eq!(refusal(|new| new.replicas[1].is_member = false), stays);
     assert_eq!(refusal(|new| new.min_in_sync = MinInSync::One), Conflict::MinInSyncChanged);
 
     let demoted = Conflict::KindChanged {
@@ -74,7 +74,7 @@ fn decide_from(config: &ShardConfig, change: fn(&mut ShardConfig)) -> Result<(),
 fn a_set_of_three_loses_only_a_member_that_an_operator_has_removed() {
     let mut config = pair();
     config.replicas.push(in_sync_replica(C, 0));
-    let leave = |new: &mut ShardConfig| new.replicas[2].in_sync = false;
+    let leave = |new: &mut ShardConfig| new.replicas[2].is_member = false;
 
     assert_eq!(decide_from(&config, leave), Err(Conflict::MemberStays { instance: C }));
     assert_eq!(decide_from(&config.with_kind(C, ReplicaKind::ReadReplica), leave), Ok(()));
@@ -86,15 +86,15 @@ fn a_replica_and_its_replacement_are_never_both_members() {
     config.replicas.push(out_of_sync_replica(C, 0));
     let config = config.with_kind(C, ReplicaKind::Replacement { of: B });
     let swap = |new: &mut ShardConfig| {
-        new.replicas[1].in_sync = false;
-        new.replicas[2].in_sync = true;
+        new.replicas[1].is_member = false;
+        new.replicas[2].is_member = true;
     };
 
-    let beside = decide_from(&config, |new| new.replicas[2].in_sync = true);
+    let beside = decide_from(&config, |new| new.replicas[2].is_member = true);
     assert_eq!(beside, Err(Conflict::MayNotJoin { instance: C }));
     assert_eq!(decide_from(&config, swap), Ok(()));
 
-    let back = decide_from(&next(&config, swap), |new| new.replicas[1].in_sync = true);
+    let back = decide_from(&next(&config, swap), |new| new.replicas[1].is_member = true);
     assert_eq!(back, Err(Conflict::MayNotJoin { instance: B }));
 }
 
@@ -110,7 +110,7 @@ fn a_restarted_primary_takes_a_new_epoch_and_the_coordinator_promotes_an_in_sync
     let promotion = register().promotion(B, 77).unwrap();
     let promoted = decide(&promotion, Initiator::Coordinator).unwrap();
     assert_eq!((promoted.primary, promoted.epoch), (B, Epoch { number: 2, nonce: 77 }));
-    assert!(promoted.is_in_sync(A), "a promotion does not change the in-sync set");
+    assert!(promoted.is_member(A), "a promotion does not change the in-sync set");
 }
 
 #[test]
@@ -145,8 +145,8 @@ fn every_forbidden_change_is_refused_with_its_reason() {
             Conflict::ForeignNonce { proposed: same_number, recorded },
         ),
         (changed(|new| new.epoch = old_nonce), BY_A, Conflict::NonceReused),
-        (changed(|new| new.replicas[1].in_sync = false), BY_B, Conflict::NotThePrimary),
-        (changed(|new| new.replicas[1].in_sync = false), by_coordinator, Conflict::NotThePrimary),
+        (changed(|new| new.replicas[1].is_member = false), BY_B, Conflict::NotThePrimary),
+        (changed(|new| new.replicas[1].is_member = false), by_coordinator, Conflict::NotThePrimary),
         (changed(|new| new.epoch = epoch(2)), BY_B, Conflict::NotThePrimary),
         (
             changed(|new| {
@@ -156,7 +156,7 @@ fn every_forbidden_change_is_refused_with_its_reason() {
             BY_B,
             Conflict::NotThePrimary,
         ),
-        (changed(|new| new.replicas[1].in_sync = false), operator, Conflict::NotAnOperatorChange),
+        (changed(|new| new.replicas[1].is_member = false), operator, Conflict::NotAnOperatorChange),
         (changed(|new| new.epoch = epoch(2)), operator, Conflict::NotAnOperatorChange),
         (
             changed(|new| new.replicas.push(in_sync_replica(C, 0))),
@@ -168,17 +168,17 @@ fn every_forbidden_change_is_refused_with_its_reason() {
         (
             changed(|new| {
                 new.epoch = epoch(2);
-                new.replicas[1].in_sync = false;
+                new.replicas[1].is_member = false;
             }),
             BY_A,
             Conflict::InSyncSetChangedWithEpoch,
         ),
         (
-            changed(|new| new.replicas.iter_mut().for_each(|replica| replica.in_sync = false)),
+            changed(|new| new.replicas.iter_mut().for_each(|replica| replica.is_member = false)),
             BY_A,
             Conflict::EmptyInSyncSet,
         ),
-        (changed(|new| new.replicas[0].in_sync = false), BY_A, Conflict::PrimaryNotInSync),
+        (changed(|new| new.replicas[0].is_member = false), BY_A, Conflict::PrimaryNotInSync),
         (
             changed(|new| new.replicas.push(out_of_sync_replica(C, 0))),
             BY_A,
@@ -218,7 +218,7 @@ fn every_forbidden_change_is_refused_with_its_reason() {
 #[test]
 fn a_replica_outside_the_in_sync_set_is_not_promoted() {
     let mut register = register();
-    let alone = changed(|new| new.replicas[1].in_sync = false);
+    let alone = changed(|new| new.replicas[1].is_member = false);
     register.compare_and_swap(ConfigVersion(5), &alone, BY_A, Rules::all()).unwrap();
     let promotion = register.promotion(B, 9).unwrap();
     let decided =
@@ -249,7 +249,7 @@ fn a_shard_is_created_once_and_before_any_change() {
     assert_eq!(register.promotion(B, 1), Err(Conflict::NotCreated));
 
     let mut unsound = pair();
-    unsound.replicas[0].in_sync = false;
+    unsound.replicas[0].is_member = false;
     assert_eq!(register.create(unsound), Err(Conflict::PrimaryNotInSync));
 
     register.create(pair()).unwrap();
@@ -293,7 +293,7 @@ fn a_recorded_configuration_carries_the_durable_mark_of_each_replica() {
 #[test]
 fn a_replica_joining_the_in_sync_set_takes_the_mark_its_primary_observed() {
     let mut register = register();
-    let alone = changed(|new| new.replicas[1].in_sync = false);
+    let alone = changed(|new| new.replicas[1].is_member = false);
     register.compare_and_swap(ConfigVersion(5), &alone, BY_A, Rules::all()).unwrap();
     register.report(&report(B, 0, 500)).unwrap();
 
@@ -325,7 +325,7 @@ fn a_durable_mark_names_the_epoch_of_its_history() {
 
     let held = |register: &Register, of| register.config().unwrap().replica(of).unwrap().durable;
     assert_eq!(held(&register, A), DurableMark { epoch: 1, lsn: Lsn(400) });
-    let alone = next(register.config().unwrap(), |new| new.replicas[0].in_sync = false);
+    let alone = next(register.config().unwrap(), |new| new.replicas[0].is_member = false);
     register
         .compare_and_swap(ConfigVersion(6), &alone, Initiator::Instance(B), Rules::all())
         .unwrap();
@@ -413,7 +413,7 @@ fn without_s3_a_replica_that_lacks_commits_is_promoted() {
 
     let rules = Rules::without(Rule::S3Member);
     let mut register = register();
-    let alone = changed(|new| new.replicas[1].in_sync = false);
+    let alone = changed(|new| new.replicas[1].is_member = false);
     register.compare_and_swap(ConfigVersion(5), &alone, BY_A, rules).unwrap();
 
     let promotion = register.promotion(B, 9).unwrap();
@@ -425,7 +425,7 @@ fn without_s3_a_replica_that_lacks_commits_is_promoted() {
 fn with_excluded_mirror() -> Register {
     let mut register = register();
     register.manual_rejoin = true;
-    let alone = changed(|new| new.replicas[1].in_sync = false);
+    let alone = changed(|new| new.replicas[1].is_member = false);
     register.compare_and_swap(ConfigVersion(5), &alone, BY_A, Rules::all()).unwrap();
     register
 }
@@ -434,7 +434,7 @@ fn with_excluded_mirror() -> Register {
 fn a_replica_that_leaves_the_in_sync_set_is_excluded_by_policy() {
     assert!(with_excluded_mirror().config().unwrap().is_excluded(B));
     let mut freely = register();
-    let alone = changed(|new| new.replicas[1].in_sync = false);
+    let alone = changed(|new| new.replicas[1].is_member = false);
     freely.compare_and_swap(ConfigVersion(5), &alone, BY_A, Rules::all()).unwrap();
     assert!(!freely.config().unwrap().is_excluded(B));
 }
@@ -453,14 +453,14 @@ fn only_an_operator_readmits_an_excluded_replica() {
         register.decide(ConfigVersion(6), &back, Initiator::Coordinator, Rules::all());
     assert_eq!(coordinator, Err(Conflict::ExclusionChanged));
 
-    let grown = next(&current, |new| new.replicas[1].in_sync = true);
+    let grown = next(&current, |new| new.replicas[1].is_member = true);
     let joined = register.decide(ConfigVersion(6), &grown, BY_A, Rules::all());
     assert_eq!(joined, Err(Conflict::ExcludedInSync { instance: B }));
 
     register.compare_and_swap(ConfigVersion(6), &back, Initiator::Operator, Rules::all()).unwrap();
-    let grown = next(&back, |new| new.replicas[1].in_sync = true);
+    let grown = next(&back, |new| new.replicas[1].is_member = true);
     register.compare_and_swap(ConfigVersion(7), &grown, BY_A, Rules::all()).unwrap();
-    assert!(register.config().unwrap().is_in_sync(B));
+    assert!(register.config().unwrap().is_member(B));
 }
 
 #[test]
@@ -533,7 +533,7 @@ fn an_accepted_loss_makes_one_replica_primary_and_excludes_the_rest() {
 
     let config = register.config().unwrap();
     assert_eq!((config.primary, config.epoch), (B, Epoch { number: 2, nonce: 9 }));
-    assert_eq!(config.in_sync_set().collect::<Vec<_>>(), [B]);
+    assert_eq!(config.members().collect::<Vec<_>>(), [B]);
     assert!(config.is_excluded(A));
     assert!(!config.is_excluded(B));
     assert_eq!(
@@ -610,10 +610,10 @@ fn an_invalid_loss_is_refused_with_its_reason() {
         (but(|new| new.epoch.nonce = epoch(1).nonce), Conflict::NonceReused),
         (but(|new| new.accepted_loss.as_mut().unwrap().epoch = 1), Conflict::LossChanged),
         (but(|new| new.accepted_loss.as_mut().unwrap().instance = A), Conflict::LossChanged),
-        (but(|new| new.replicas[0].in_sync = true), Conflict::ExcludedInSync { instance: A }),
+        (but(|new| new.replicas[0].is_member = true), Conflict::ExcludedInSync { instance: A }),
         (but(|new| new.replicas[0].excluded = false), Conflict::LossNotExclusive { to: B }),
         (
-            but(|new| (new.replicas[0].excluded, new.replicas[0].in_sync) = (false, true)),
+            but(|new| (new.replicas[0].excluded, new.replicas[0].is_member) = (false, true)),
             Conflict::LossNotExclusive { to: B },
         ),
         (but(|new| new.replicas.push(out_of_sync_replica(C, 0))), Conflict::ReplicasChanged),

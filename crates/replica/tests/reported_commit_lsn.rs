@@ -104,7 +104,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
     let replica = |instance| ReplicaInfo {
         instance,
         addresses: Vec::new(),
-        in_sync: instance == ME,
+        is_member: instance == ME,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
@@ -130,7 +130,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
     assert_eq!(world.core.role(), Role::Primary);
 
     let mut both = ShardConfig { version: known.version.next(), ..known };
-    both.replicas[1].in_sync = true;
+    both.replicas[1].is_member = true;
     world.give(Input::Config { config: both.clone(), coordinator_epoch: 1 });
 
     let committed = world.core.commit();

@@ -55,7 +55,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
     let replica = |instance, address: SocketAddr| ReplicaInfo {
         instance: InstanceId(instance),
         addresses: vec![address.to_string()],
-        in_sync: instance == 1,
+        is_member: instance == 1,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
@@ -78,7 +78,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
 /// Returns whether both replicas are in sync.
 fn both_in_sync(status: &Status) -> bool {
     let is_starting = status.role == Role::Primary && status.serving_epoch.is_none();
-    !is_starting && status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2)
+    !is_starting && status.config.as_ref().is_some_and(|config| config.members().count() == 2)
 }
 
 /// A primary and its mirror, both in sync.
@@ -326,7 +326,7 @@ fn catching_up_over_several_connections_is_counted_in_full() {
     let early_join = a.status().last_join;
     let (b, _) = open(&homes[1], &port, &register);
     let joined = |status: &Status| {
-        let both = status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2);
+        let both = status.config.as_ref().is_some_and(|config| config.members().count() == 2);
         both && status.last_join.is_some()
     };
     assert!(a.wait_until(TIMEOUT, joined), "{:?}", a.status());
@@ -450,7 +450,7 @@ fn a_configuration_store_may_ask_its_replica_and_no_panic_ends_a_thread() {
     configure_pair(&register, &a, b.local_addr());
     told.recv_timeout(TIMEOUT).unwrap();
 
-    let is_pair = |config: &Arc<ShardConfig>| config.in_sync_set().count() == 2;
+    let is_pair = |config: &Arc<ShardConfig>| config.members().count() == 2;
     assert!(a.wait_until(TIMEOUT, |status| status.config.as_ref().is_some_and(is_pair)));
     register.on_proposal.lock().take();
     a.close().unwrap();

@@ -23,7 +23,7 @@ fn primary_with_two_mirrors() -> World {
     replicas.push(ReplicaInfo {
         instance: THIRD,
         addresses,
-        in_sync: false,
+        is_member: false,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,

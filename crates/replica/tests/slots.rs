@@ -66,7 +66,7 @@ fn primary_without_mirror(
     let replica = |instance, port: u16| ReplicaInfo {
         instance: InstanceId(instance),
         addresses: vec![own_address(port)],
-        in_sync: instance == 1,
+        is_member: instance == 1,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,

@@ -168,7 +168,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
     let replica = |replica: &Replica| ReplicaInfo {
         instance: replica.instance(),
         addresses: vec![replica.local_addr().to_string()],
-        in_sync: replica.instance() == InstanceId(1),
+        is_member: replica.instance() == InstanceId(1),
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
@@ -185,8 +185,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
     register.push();
     let both = |status: &Status| {
         let config = status.config.as_ref();
-        status.serving_epoch.is_some()
-            && config.is_some_and(|config| config.in_sync_set().count() == 2)
+        status.serving_epoch.is_some() && config.is_some_and(|config| config.members().count() == 2)
     };
     assert!(a.wait_until(TIMEOUT, both), "{:?}", a.status());
 
@@ -233,7 +232,7 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
         replicas: vec![ReplicaInfo {
             instance: InstanceId(1),
             addresses: vec![a.local_addr().to_string()],
-            in_sync: true,
+            is_member: true,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
@@ -318,7 +317,7 @@ fn a_closed_replica_reports_records_in_doubt() {
     let gone = ReplicaInfo {
         instance: InstanceId(2),
         addresses: vec!["127.0.0.1:1".to_owned()],
-        in_sync: true,
+        is_member: true,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
@@ -327,7 +326,7 @@ fn a_closed_replica_reports_records_in_doubt() {
     register.silent.store(true, Ordering::SeqCst);
     register.change(|config| config.replicas.push(gone));
     assert!(a.wait_until(TIMEOUT, |status| {
-        status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2)
+        status.config.as_ref().is_some_and(|config| config.members().count() == 2)
     }));
 
     let pending = a.append(put(1)).expect("serves");

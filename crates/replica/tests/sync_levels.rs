@@ -90,7 +90,7 @@ fn received_waits_while_the_mirror_is_down_until_it_has_left_the_set() {
     pair.pass(Duration::from_millis(50));
     assert!(reached(&pair, SyncLevel::Received) < end);
 
-    pair.until(|pair| pair.config.in_sync_set().count() == 1);
+    pair.until(|pair| pair.config.members().count() == 1);
     assert!(reached(&pair, SyncLevel::Received) >= end);
     assert!(reached(&pair, SyncLevel::Durable) >= end);
 }
@@ -137,6 +137,6 @@ fn applied_does_not_wait_for_a_mirror_that_has_left_the_set() {
     pair.pass(Duration::from_millis(50));
     assert!(reached(&pair, SyncLevel::Applied) < end);
 
-    pair.until(|pair| pair.config.in_sync_set().count() == 1);
+    pair.until(|pair| pair.config.members().count() == 1);
     assert!(reached(&pair, SyncLevel::Applied) >= end);
 }

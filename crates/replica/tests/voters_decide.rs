@@ -191,7 +191,7 @@ fn list(voters: usize) -> VoterList {
 fn without(config: &ShardConfig, gone: InstanceId) -> ShardConfig {
     next(config, |new| {
         for replica in new.replicas.iter_mut().filter(|replica| replica.instance == gone) {
-            replica.in_sync = false;
+            replica.is_member = false;
         }
     })
 }
@@ -281,7 +281,7 @@ fn duplicate_late_and_foreign_replies_are_ignored() {
     assert_eq!(a.out.len(), told, "duplicate replies of one voter are no majority");
 
     quorum.deliver(&mut a, &[1]);
-    assert!(!a.recorded().unwrap().is_in_sync(B));
+    assert!(!a.recorded().unwrap().is_member(B));
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn an_in_sync_standby_is_activated_and_the_old_coordinator_learns_it_from_the_vo
 
     let (config, _) = b.activated().unwrap();
     assert_eq!((config.primary, config.epoch.number, config.version), (B, 3, ConfigVersion(7)));
-    assert!(config.is_in_sync(A), "the in-sync set does not change with the epoch");
+    assert!(config.is_member(A), "the in-sync set does not change with the epoch");
 
     // The old coordinator learns of it at its next check, and takes no new epoch.
     quorum.advance(&mut a, Duration::from_secs(1));
@@ -363,7 +363,7 @@ fn a_preempted_coordinator_takes_a_new_epoch_while_it_is_still_primary() {
     quorum.deliver(&mut a, &ALL);
     let config = a.recorded().unwrap();
     assert_eq!((config.primary, config.epoch.number), (A, 4), "above the promised epoch");
-    assert!(config.is_in_sync(B), "no voter accepted the change");
+    assert!(config.is_member(B), "no voter accepted the change");
 }
 
 #[test]
@@ -418,12 +418,12 @@ fn a_value_held_by_a_minority_is_accepted_again_before_its_coordinator_acts() {
     quorum.advance(&mut a, Duration::ZERO);
     assert!(!a.is_coordinator(), "not before a majority has accepted it again");
     let told = a.recorded();
-    assert!(told.is_none_or(|told| told.is_in_sync(B)), "no replica commits alone");
+    assert!(told.is_none_or(|told| told.is_member(B)), "no replica commits alone");
 
     quorum.step(&mut b, ACTIVATE);
     quorum.deliver(&mut b, &[1, 2]);
     assert!(b.is_coordinator());
-    assert!(b.recorded().unwrap().is_in_sync(A));
+    assert!(b.recorded().unwrap().is_member(A));
 
     quorum.deliver(&mut a, &ALL);
     assert!(!a.is_coordinator(), "its epoch has ended");
@@ -466,7 +466,7 @@ fn a_version_is_never_used_for_two_values() {
     quorum.deliver(&mut a, &ALL);
 
     let alone = a.recorded().unwrap();
-    let grown = next(&alone, |new| new.replicas[1].in_sync = true);
+    let grown = next(&alone, |new| new.replicas[1].is_member = true);
     quorum.swap(&mut a, &alone, &grown);
     quorum.deliver_once(&mut a, &[0]);
 
@@ -494,7 +494,7 @@ fn a_version_is_never_used_for_two_values() {
     quorum.deliver(&mut a, &[1]);
     let recorded = a.recorded().unwrap();
     assert!(recorded.version == grown.version);
-    assert!(recorded.is_in_sync(B));
+    assert!(recorded.is_member(B));
 }
 
 #[test]
@@ -557,7 +557,7 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
     quorum.swap(&mut a, &activated, &without(&activated, B));
     quorum.deliver(&mut a, &ALL);
     let changed = a.recorded().unwrap();
-    assert!(!changed.is_in_sync(B), "{changed:?}");
+    assert!(!changed.is_member(B), "{changed:?}");
     assert!(changed.accepted_loss == forced, "{changed:?}");
 }
 
@@ -637,7 +637,7 @@ fn with_two_voters_activation_needs_force_and_later_changes_succeed() {
     let (config, _) = b.activated().unwrap();
     quorum.swap(&mut b, &config, &without(&config, A));
     quorum.deliver(&mut b, &[1]);
-    assert!(!b.recorded().unwrap().is_in_sync(A), "it serves alone");
+    assert!(!b.recorded().unwrap().is_member(A), "it serves alone");
 }
 
 #[test]
@@ -689,7 +689,7 @@ fn a_voter_is_replaced_by_majorities_of_the_old_and_the_new_list() {
 
     quorum.advance(&mut a, Duration::from_millis(200));
     quorum.deliver(&mut a, &[3]);
-    assert!(!a.recorded().unwrap().is_in_sync(B));
+    assert!(!a.recorded().unwrap().is_member(B));
 }
 
 #[test]
@@ -802,7 +802,7 @@ fn a_mirror_takes_over_when_a_majority_does_not_hear_the_primary() {
 
     // The old primary can record nothing any more.
     let old = primary.recorded().unwrap();
-    quorum.swap(&mut primary, &old, &next(&old, |new| new.replicas[1].in_sync = false));
+    quorum.swap(&mut primary, &old, &next(&old, |new| new.replicas[1].is_member = false));
     quorum.deliver(&mut primary, &[0, 1, 2]);
     assert_eq!(primary.recorded().unwrap(), old);
 }
@@ -838,7 +838,7 @@ fn a_replica_that_is_not_in_sync_does_not_take_over() {
     let old = primary.recorded().unwrap();
     let alone = next(&old, |new| {
         for replica in new.replicas.iter_mut().filter(|replica| replica.instance == B) {
-            replica.in_sync = false;
+            replica.is_member = false;
         }
     });
     quorum.swap(&mut primary, &old, &alone);
@@ -856,7 +856,7 @@ fn a_frequent_watch_does_not_put_off_the_repetition_of_a_lost_request() {
         TestQuorum { watch_interval: Duration::from_millis(100), ..TestQuorum::new(3) };
     let mut primary = quorum.candidate(A);
     let old = quorum.start(&mut primary, 7, &[0, 1, 2]).unwrap();
-    let alone = next(&old, |new| new.replicas[1].in_sync = false);
+    let alone = next(&old, |new| new.replicas[1].is_member = false);
     quorum.swap(&mut primary, &old, &alone);
     primary.requests.clear();
 
@@ -865,5 +865,5 @@ fn a_frequent_watch_does_not_put_off_the_repetition_of_a_lost_request() {
         quorum.advance(&mut primary, Duration::from_millis(100));
         quorum.deliver(&mut primary, &[0, 1, 2]);
     }
-    assert!(!primary.recorded().unwrap().is_in_sync(B));
+    assert!(!primary.recorded().unwrap().is_member(B));
 }

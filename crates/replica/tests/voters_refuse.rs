@@ -109,7 +109,7 @@ fn accepting_a_higher_epoch_promises_it() {
 #[test]
 fn epoch_and_version_identify_one_value_forever() {
     let mut voter = voter();
-    let six = next(&pair(), |new| new.replicas[1].in_sync = false);
+    let six = next(&pair(), |new| new.replicas[1].is_member = false);
     let seven = next(&six, |_| {});
     assert!(accept(&mut voter, &six).0);
 

@@ -16,7 +16,7 @@ fn primary_lost_with_newer_commits(seed: u64) -> ShardSim {
     let mut shard = in_sync_pair(seed);
     append_records(&mut shard, 0, 5);
     shard.kill(1);
-    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
     shard.run_for(Duration::from_millis(50));
     append_records(&mut shard, 0, 5);
     shard.run_for(Duration::from_millis(50));
@@ -47,12 +47,12 @@ fn accept_loss_and_serve(shard: &mut ShardSim, to: usize) {
 fn assert_stays_out(mut shard: ShardSim, seed: u64) {
     shard.restart(0);
     shard.run_for(Duration::from_secs(2));
-    assert!(!shard.is_in_sync(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
+    assert!(!shard.is_member(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
 
     shard.set_excluded(0, false);
     for _ in 0..40 {
         shard.run_for(Duration::from_millis(100));
-        assert!(!shard.is_in_sync(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
+        assert!(!shard.is_member(0) && !shard.is_serving(0), "seed {seed}: node 0 returned");
     }
 
     let old = shard.core(0).map(|core| (core.role(), core.commit()));
@@ -143,7 +143,7 @@ fn a_primary_stops_serving_when_it_learns_of_an_accepted_loss() {
         let mut shard = in_sync_pair(seed);
         append_records(&mut shard, 0, 5);
         shard.kill(1);
-        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
         append_records(&mut shard, 0, 5);
         shard.block(1, 0);
         shard.block(0, 1);
@@ -172,7 +172,7 @@ fn an_excluded_replica_stays_out_until_it_is_included() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
         if seed % 2 == 0 {
             shard.set_excluded(1, true);
             shard.run_for(Duration::from_millis(50));
@@ -193,7 +193,7 @@ fn an_excluded_replica_stays_out_until_it_is_included() {
         for _ in 0..20 {
             shard.append(0, 2_000);
             shard.run_for(Duration::from_millis(100));
-            assert!(!shard.is_in_sync(1), "seed {seed}: the replica returned by itself");
+            assert!(!shard.is_member(1), "seed {seed}: the replica returned by itself");
         }
 
         let mirror_end = shard.log_end(1);
@@ -202,7 +202,7 @@ fn an_excluded_replica_stays_out_until_it_is_included() {
         assert!(shard.log_end(0) > mirror_end);
 
         shard.set_excluded(1, false);
-        shard.wait_until(Duration::from_secs(5), |shard| shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_member(1));
         assert_converges(shard);
     }
 }
@@ -218,7 +218,7 @@ fn partitioned_pair_with_rules(rules: Rules, seed: u64) -> ShardSim {
     append_records(&mut shard, 0, 5);
     shard.block(0, 1);
     shard.block(1, 0);
-    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
     append_records(&mut shard, 0, 5);
     shard.run_for(Duration::from_millis(50));
     assert!(shard.log_end(1) < shard.committed_end(), "nothing would be lost");

@@ -29,11 +29,11 @@ fn durable_marks_survive_the_loss_of_either_slot() {
     for seed in 0..20 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
         shard.kill(0);
         shard.restart(0);
         shard.restart(1);
-        shard.wait_until(Duration::from_secs(9), |shard| shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(9), |shard| shard.is_member(1));
 
         for slot in [0, 1] {
             let mut disk = disk_after_power_cut(&shard, 1, seed);
@@ -61,7 +61,7 @@ fn a_replica_continues_with_either_slot() {
         assert!(!shard.flip_control_bit(1, 1 - slot), "the last good slot was corrupted");
 
         shard.restart(1);
-        shard.wait_until(Duration::from_secs(9), |shard| shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(9), |shard| shard.is_member(1));
         shard.run_for(Duration::from_millis(300));
         shard.cut_power(0);
         assert!(shard.flip_control_bit(0, slot));

@@ -30,10 +30,7 @@ fn a_replica_with_a_corrupt_durable_block_refuses_to_open() {
         let mut shard = restart_with_corrupt_block(Rules::all(), seed);
         assert_eq!(shard.violation(), None, "seed {seed}");
         assert_eq!(shard.stats().refused_logs, 1, "seed {seed}: the mirror did not refuse to open");
-        assert!(
-            shard.run_while(Duration::from_secs(5), |shard| shard.is_in_sync(1)),
-            "seed {seed}"
-        );
+        assert!(shard.run_while(Duration::from_secs(5), |shard| shard.is_member(1)), "seed {seed}");
         assert!(shard.append(0, 3_000));
         shard.run_for(Duration::from_millis(100));
         assert_eq!(shard.violation(), None, "seed {seed}");
@@ -58,7 +55,7 @@ fn a_corrupt_block_is_repaired_from_the_other_replica() {
         shard.restart(1);
         assert!(shard.append(0, 3_000));
         assert!(
-            shard.run_while(Duration::from_secs(5), |shard| !shard.is_in_sync(1)
+            shard.run_while(Duration::from_secs(5), |shard| !shard.is_member(1)
                 || shard.core(1).is_none()),
             "seed {seed}"
         );

@@ -26,7 +26,7 @@ fn deposed_primary_with_longer_log(seed: u64) -> ShardSim {
     }
 
     shard.run_for(Duration::from_millis(70));
-    assert!(shard.is_in_sync(1));
+    assert!(shard.is_member(1));
     let end = shard.core(0).map(|core| core.log().end());
     shard.block(1, CONFIG_STORE);
     shard.promote_to(1);
@@ -153,7 +153,7 @@ fn a_primary_below_its_durable_floor_keeps_the_complete_replica_in_sync() {
         shard.kill(1);
         shard.restart(0);
         shard.run_for(Duration::from_secs(4));
-        assert!(shard.is_in_sync(1), "seed {seed}: no replica can become primary");
+        assert!(shard.is_member(1), "seed {seed}: no replica can become primary");
 
         shard.restart(1);
         assert!(
@@ -188,7 +188,7 @@ fn check_durable_mark_after_leaving(seeds: u64) {
         shard.block(CONFIG_STORE, 0);
         shard.block(CONFIG_STORE, 1);
 
-        let asked = shard.run_while(Duration::from_secs(5), |shard| shard.is_in_sync(1));
+        let asked = shard.run_while(Duration::from_secs(5), |shard| shard.is_member(1));
         assert!(asked, "{:?}", shard.violation());
         shard.unblock(0, 1);
         shard.unblock(1, 0);
@@ -205,7 +205,7 @@ fn check_durable_mark_after_leaving(seeds: u64) {
             shard
                 .core(0)
                 .and_then(|core| core.config())
-                .is_some_and(|config| !config.replicas[1].in_sync)
+                .is_some_and(|config| !config.replicas[1].is_member)
         };
 
         for _ in 0..600 {
@@ -321,7 +321,7 @@ fn promote_before_truncation_report(seeds: u64) {
 
         // Before or after the first block of the new epoch.
         shard.run_for(Duration::from_millis(seed % 2 * 100));
-        assert!(shard.is_in_sync(0), "seed {seed}");
+        assert!(shard.is_member(0), "seed {seed}");
 
         let end = shard.core(0).map(|core| core.log().end());
         shard.promote_to(0);
@@ -354,13 +354,13 @@ fn a_deposed_primary_that_streams_again_has_the_ordinary_grace() {
         shard.promote_to(1);
         shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
         append_records(&mut shard, 1, 3);
-        assert!(shard.is_in_sync(0), "the old primary left the in-sync set");
+        assert!(shard.is_member(0), "the old primary left the in-sync set");
 
         shard.kill(0);
         shard.run_for(Duration::from_millis(150));
-        assert!(shard.is_in_sync(0), "seed {seed}: the replica had no grace");
+        assert!(shard.is_member(0), "seed {seed}: the replica had no grace");
 
-        shard.wait_until(Duration::from_secs(2), |shard| !shard.is_in_sync(0));
+        shard.wait_until(Duration::from_secs(2), |shard| !shard.is_member(0));
         shard.restart(0);
         assert_converges(shard);
     }

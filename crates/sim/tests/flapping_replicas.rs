@@ -64,7 +64,7 @@ fn a_flapping_replica_that_never_catches_up_delays_a_commit_by_its_grace_and_one
             |shard| shard.cut_all_connections(Duration::from_millis(2)),
         );
         assert!(waited >= flap, "seed {seed}: the commit did not wait for the replica");
-        assert!(!shard.is_in_sync(1), "seed {seed}: the replica was still in sync");
+        assert!(!shard.is_member(1), "seed {seed}: the replica was still in sync");
     }
 }
 
@@ -83,7 +83,7 @@ fn a_flapping_replica_that_catches_up_stays_in_sync() {
             );
             shard.cut_all_connections(Duration::from_millis(2));
             shard.run_for(Duration::from_millis(60));
-            assert!(shard.is_in_sync(1), "seed {seed}: the replica left the in-sync set");
+            assert!(shard.is_member(1), "seed {seed}: the replica left the in-sync set");
         }
         assert_converges(shard);
     }
@@ -103,7 +103,7 @@ fn a_connected_replica_that_makes_no_progress_leaves_the_in_sync_set() {
             |_| (),
         );
         assert!(waited >= STALL, "seed {seed}: {waited:?}");
-        assert!(!shard.is_in_sync(1), "seed {seed}");
+        assert!(!shard.is_member(1), "seed {seed}");
     }
 }
 
@@ -115,14 +115,14 @@ fn after_the_verdict_on_its_disk_a_mirror_delays_a_commit_like_a_dead_one() {
         append_records(&mut shard, 0, 5);
         measure_commit(&mut shard, Duration::from_millis(100), Duration::from_millis(10), verdict);
         hang_mirror_disk(&mut shard);
-        assert!(shard.is_in_sync(1), "seed {seed}: a mirror that keeps up stays");
+        assert!(shard.is_member(1), "seed {seed}: a mirror that keeps up stays");
         measure_commit(
             &mut shard,
             GRACE + Duration::from_millis(200),
             Duration::from_millis(50),
             verdict,
         );
-        assert!(!shard.is_in_sync(1), "seed {seed}");
+        assert!(!shard.is_member(1), "seed {seed}");
     }
 }
 
@@ -134,7 +134,7 @@ fn an_idle_replica_stays_in_sync() {
         append_records(&mut shard, 0, 5);
         for _ in 0..10 {
             shard.run_for(2 * STALL);
-            assert!(shard.is_in_sync(1), "seed {seed}");
+            assert!(shard.is_member(1), "seed {seed}");
             measure_commit(
                 &mut shard,
                 Duration::from_millis(100),

@@ -43,14 +43,14 @@ fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
         shard.run_for(Duration::from_millis(50));
         shard.restart(1);
 
         // The configuration store records the replica, but the primary does not learn of it.
         let config_store = 2;
         shard.block(config_store, 0);
-        shard.wait_until(Duration::from_secs(5), |shard| shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_member(1));
         shard.kill(1);
 
         let committed = shard.committed_end();
@@ -62,7 +62,7 @@ fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
         );
 
         shard.unblock(config_store, 0);
-        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
         shard.run_for(Duration::from_millis(100));
         assert!(shard.committed_end() > committed);
 
@@ -78,11 +78,11 @@ fn a_delayed_older_configuration_removes_no_replica() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
 
         let release = shard.config().clone();
         shard.restart(1);
-        shard.wait_until(Duration::from_secs(5), |shard| shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| shard.is_member(1));
         shard.run_for(Duration::from_millis(100));
         shard.block(0, 1);
         shard.block(1, 0);
@@ -157,7 +157,7 @@ fn a_truncation_lowers_the_durable_floor_in_the_configuration_store() {
     shard.unblock(0, 1);
     shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
     shard.restart(0);
-    shard.wait_until(Duration::from_secs(9), |shard| shard.is_in_sync(0));
+    shard.wait_until(Duration::from_secs(9), |shard| shard.is_member(0));
     shard.run_for(Duration::from_millis(500));
     shard.promote_to(0);
     shard.kill(1);
@@ -191,19 +191,19 @@ fn a_replica_that_just_joined_has_all_commits() {
     for seed in 0..10 {
         let mut shard = in_sync_pair(seed);
         shard.kill(1);
-        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
         shard.run_for(Duration::from_millis(20));
         shard.restart(1);
 
         for _ in 0..4_000 {
-            if shard.is_in_sync(1) {
+            if shard.is_member(1) {
                 break;
             }
             shard.append(0, 2_000);
             shard.run_for(Duration::from_millis(1));
         }
 
-        assert!(shard.is_in_sync(1), "{:?}", shard.violation());
+        assert!(shard.is_member(1), "{:?}", shard.violation());
         shard.kill(0);
         shard.promote_to(1);
         shard.wait_until(Duration::from_secs(5), |shard| shard.is_serving(1));
@@ -223,7 +223,7 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
     // device.
     let mut shard = replicas_with_rules(rules, 2, 2);
     shard.kill(1);
-    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
     shard.run_for(Duration::from_millis(100));
     shard.restart(1);
 
@@ -250,7 +250,7 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
     shard.restart(0);
     assert!(
         shard.run_while(Duration::from_secs(9), |shard| !(shard.is_serving(0)
-            && shard.is_in_sync(1))),
+            && shard.is_member(1))),
         "{:?}",
         shard.violation()
     );

@@ -413,7 +413,7 @@ fn a_lost_member_stays_in_the_set_and_counts_again_when_it_has_caught_up() {
         shard.restart(2);
         shard.promote_to(2);
         shard.wait_until(PATIENCE, |shard| shard.is_serving(2));
-        assert!(shard.config_history().all(|config| config.in_sync_set().count() == 3));
+        assert!(shard.config_history().all(|config| config.members().count() == 3));
     }
 }
 
@@ -442,11 +442,11 @@ fn a_member_is_removed_only_once_the_others_can_commit_without_it() {
     let mut shard = one_behind(1);
     shard.set_kind(1, ReplicaKind::ReadReplica);
     shard.run_for(Duration::from_secs(1));
-    assert!(shard.is_in_sync(1));
+    assert!(shard.is_member(1));
     assert!(commits_within(&mut shard, 0, Duration::from_millis(100)));
 
     shard.restart(2);
-    shard.wait_until(PATIENCE, |shard| !shard.is_in_sync(1));
+    shard.wait_until(PATIENCE, |shard| !shard.is_member(1));
 }
 
 #[test]
@@ -476,7 +476,7 @@ fn an_empty_replacement_of_a_dead_member_lets_the_set_survive_its_primary() {
     let mut shard = leave_one_behind(shard);
     let of = shard.config().replicas[2].instance;
     shard.set_kind(3, ReplicaKind::Replacement { of });
-    shard.wait_until(PATIENCE, |shard| shard.is_in_sync(3) && !shard.is_in_sync(2));
+    shard.wait_until(PATIENCE, |shard| shard.is_member(3) && !shard.is_member(2));
 
     shard.kill(0);
     shard.restart(3);

@@ -20,7 +20,7 @@ fn both_replicas_down(seed: u64) -> ShardSim {
     }
 
     shard.run_for(Duration::from_millis(500));
-    assert!(shard.is_in_sync(1));
+    assert!(shard.is_member(1));
     shard
 }
 
@@ -39,17 +39,14 @@ fn a_mirror_that_starts_a_second_after_its_primary_stays_in_sync() {
         let mut shard = both_replicas_down(seed);
         shard.restart(0);
         shard.run_for(Duration::from_secs(1));
-        assert!(shard.is_in_sync(1), "seed {seed}: the mirror left the in-sync set");
+        assert!(shard.is_member(1), "seed {seed}: the mirror left the in-sync set");
 
         shard.restart(1);
         measure(&mut shard, Duration::from_secs(2), |shard| !shard.is_serving(0));
         append_records(&mut shard, 0, 5);
         shard.run_for(START_GRACE);
-        assert!(shard.is_in_sync(1), "seed {seed}: the mirror left the in-sync set later");
-        assert!(
-            shard.config_history().all(|config| config.in_sync_set().count() == 2),
-            "seed {seed}"
-        );
+        assert!(shard.is_member(1), "seed {seed}: the mirror left the in-sync set later");
+        assert!(shard.config_history().all(|config| config.members().count() == 2), "seed {seed}");
         assert_converges(shard);
     }
 }
@@ -65,7 +62,7 @@ fn a_missing_mirror_leaves_the_in_sync_set_after_the_start_grace() {
             waited >= START_GRACE - Duration::from_millis(100),
             "seed {seed}: after {waited:?}"
         );
-        assert!(!shard.is_in_sync(1));
+        assert!(!shard.is_member(1));
         shard.restart(1);
         assert_converges(shard);
     }
@@ -106,7 +103,7 @@ fn a_deposed_primary_has_no_start_grace() {
         append_records(&mut shard, 0, 5);
         shard.kill(1);
         shard.restart(1);
-        measure(&mut shard, Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+        measure(&mut shard, Duration::from_secs(5), |shard| !shard.is_member(1));
         shard.run_for(Duration::from_millis(100));
         shard.kill(0);
         shard.promote_to(1);

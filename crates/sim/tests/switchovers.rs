@@ -45,7 +45,7 @@ fn switchover_works_through_the_primary_and_through_the_mirror() {
         wait_serving(&mut shard, 1, Duration::from_millis(400));
         assert_eq!(shard.stats().in_doubt, 0, "seed {seed}: a write is in doubt");
         assert_eq!(shard.stats().switchovers, 1);
-        assert!(shard.is_in_sync(0), "seed {seed}: the old primary left the in-sync set");
+        assert!(shard.is_member(0), "seed {seed}: the old primary left the in-sync set");
 
         if through == 1 {
             // The old primary learns of the new configuration only now, from its former mirror.
@@ -138,7 +138,7 @@ fn a_primary_starts_a_new_epoch_when_its_switchover_is_not_recorded() {
             shard.config().epoch.number > epoch.number,
             "seed {seed}: the primary returned to its old epoch"
         );
-        assert!(shard.is_in_sync(1));
+        assert!(shard.is_member(1));
 
         append_records(&mut shard, 0, 5);
         assert_converges(shard);
@@ -247,7 +247,7 @@ fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
         assert!(shard.config().epoch == epoch);
         assert!(shard.append(0, 100));
 
-        shard.wait_until(Duration::from_secs(3), |shard| !shard.is_in_sync(1));
+        shard.wait_until(Duration::from_secs(3), |shard| !shard.is_member(1));
         shard.disk(1).set_latency(Latency::default());
         shard.restart(1);
         append_records(&mut shard, 0, 3);
@@ -272,7 +272,7 @@ fn the_primary_starts_a_new_epoch_when_the_mirror_dies_after_the_step_down() {
         shard.run_for(Duration::from_millis(50));
         shard.unblock(0, CONFIG_STORE);
         wait_serving(&mut shard, 0, Duration::from_secs(5));
-        assert!(!shard.is_in_sync(1));
+        assert!(!shard.is_member(1));
 
         append_records(&mut shard, 0, 3);
         shard.restart(1);
@@ -301,9 +301,9 @@ fn switchover_requests_for_older_versions_are_ignored() {
         if seed % 2 == 0 {
             // The epoch is current, but the version is old.
             shard.kill(1);
-            shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(1));
+            shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(1));
             shard.restart(1);
-            shard.wait_until(Duration::from_secs(9), |shard| shard.is_in_sync(1));
+            shard.wait_until(Duration::from_secs(9), |shard| shard.is_member(1));
         } else {
             shard.kill(0);
             shard.restart(0);
@@ -400,7 +400,7 @@ fn a_dead_third_replica_does_not_delay_a_switchover() {
 
         shard.request_switchover(0, 1, 100);
         wait_serving(&mut shard, 1, Duration::from_millis(200));
-        assert!(shard.is_in_sync(2));
+        assert!(shard.is_member(2));
 
         shard.restart(2);
         assert_converges(shard);
@@ -480,7 +480,7 @@ fn a_late_keepalive_during_a_switchover_leaves_the_old_primary_in_sync() {
         wait_serving(&mut shard, 1, Duration::from_millis(400));
         shard.run_for(Duration::from_millis(100));
         let mut later = shard.config_history().filter(|config| config.version > asked.version);
-        later.all(|config| config.in_sync_set().count() == 2)
+        later.all(|config| config.members().count() == 2)
     };
     assert!((0..20).all(|seed| keeps_both_copies(seed, Duration::from_millis(220))));
     assert!(

@@ -55,7 +55,7 @@ fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Erro
         replicas: vec![ReplicaInfo {
             instance: PRIMARY,
             addresses: Vec::new(),
-            in_sync: true,
+            is_member: true,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,

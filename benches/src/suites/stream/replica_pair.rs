@@ -127,7 +127,7 @@ impl ReplicaPair {
         let replica = |instance, address: SocketAddr| ReplicaInfo {
             instance,
             addresses: vec![address.to_string()],
-            in_sync: instance == PRIMARY,
+            is_member: instance == PRIMARY,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
@@ -173,7 +173,7 @@ impl ReplicaPair {
         self.register.update(|config| {
             for replica in config.replicas.iter_mut().filter(|replica| replica.instance == MIRROR) {
                 replica.excluded = excluded;
-                replica.in_sync &= !excluded;
+                replica.is_member &= !excluded;
             }
         });
     }
@@ -217,7 +217,7 @@ impl ReplicaPair {
 /// Whether commits wait for the mirror.
 pub(super) fn is_mirrored(status: &Status) -> bool {
     let config = status.config.as_ref();
-    status.serving_epoch.is_some() && config.is_some_and(|config| config.in_sync_set().count() == 2)
+    status.serving_epoch.is_some() && config.is_some_and(|config| config.members().count() == 2)
 }
 
 /// Starts the other side on this host. Its directory is in `home`, so nothing is left when that is

@@ -54,7 +54,7 @@ fn last_status<'a>(replicas: &[&'a ControlState]) -> Option<&'a ArchiveStatus> {
 
     // An in-sync replica that does not answer may have been promoted since.
     let answers = |instance| replicas.iter().any(|replica| replica.identity.instance == instance);
-    if !newest.config.as_ref()?.in_sync_set().all(answers) {
+    if !newest.config.as_ref()?.members().all(answers) {
         return None;
     }
 

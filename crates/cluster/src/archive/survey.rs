@@ -73,7 +73,7 @@ impl Surveyor {
 
                     // Replicas that are out of sync get their orders too, but nothing waits for
                     // them, so that a lost host delays no round.
-                    if replica.in_sync {
+                    if replica.is_member {
                         requests.spawn(async move { request.await.ok()? });
                     } else {
                         tokio::spawn(request);

@@ -29,7 +29,7 @@ impl CatalogState {
             let Some(config) = entry.register.config() else {
                 return Some("a shard has no configuration");
             };
-            if config.in_sync_set().next().is_none() {
+            if config.members().next().is_none() {
                 return Some("a shard has no replica in sync");
             }
             if !is_segment_size(entry.segment_bytes) {
@@ -74,6 +74,6 @@ pub(super) fn check_succession(before: &ShardConfig, after: &ShardConfig, rules:
 
     let accepts_loss = after.accepted_loss != before.accepted_loss;
     if after.primary != before.primary && !accepts_loss && rules.enforces(Rule::S3Member) {
-        debug_assert!(before.is_in_sync(after.primary), "a replica was promoted out of sync");
+        debug_assert!(before.is_member(after.primary), "a replica was promoted out of sync");
     }
 }

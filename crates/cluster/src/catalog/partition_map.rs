@@ -81,6 +81,6 @@ impl CatalogState {
     #[must_use]
     pub fn is_fully_in_sync(&self, shard: ShardId) -> bool {
         let config = self.shards.get(&shard).and_then(|entry| entry.register.config());
-        config.is_some_and(|config| config.in_sync_set().count() == config.replicas.len())
+        config.is_some_and(|config| config.members().count() == config.replicas.len())
     }
 }

@@ -182,8 +182,8 @@ impl SegmentStatus {
     #[must_use]
     pub fn of(config: &ShardConfig, instance: InstanceId) -> Self {
         let is_primary = config.primary == instance;
-        let is_synced = config.in_sync_set().count() > 1 && config.is_in_sync(instance);
-        let is_up = is_primary || config.is_in_sync(instance);
+        let is_synced = config.members().count() > 1 && config.is_member(instance);
+        let is_up = is_primary || config.is_member(instance);
         Self {
             role: if is_primary { 'p' } else { 'm' },
             mode: if is_synced { 's' } else { 'n' },
@@ -456,7 +456,7 @@ impl CatalogState {
 
         for row in self.instances.values_mut().filter(|row| row.shard == shard) {
             let is_built = match row.desired_state {
-                DesiredState::New => config.is_in_sync(row.instance),
+                DesiredState::New => config.is_member(row.instance),
                 DesiredState::Rebuild(_) => !config.may_rebuild(row.instance),
                 _ => false,
             };

@@ -30,7 +30,7 @@ impl Caveats {
         let mut unheard = BTreeMap::new();
         for config in state.shards.values().filter_map(|entry| entry.register.config()) {
             if config.epoch.number > 0 {
-                unheard.extend(config.in_sync_set().map(|instance| (instance, config.epoch)));
+                unheard.extend(config.members().map(|instance| (instance, config.epoch)));
             }
         }
 
@@ -80,7 +80,7 @@ impl Coordinator {
 
         // A member that `min_in_sync` keeps in the set causes no change that would record the
         // primary's floor, so that is taken from its reports.
-        let is_member = config.is_in_sync(instance);
+        let is_member = config.is_member(instance);
         let primary_floor = if is_member {
             let register = self.reports.register(shard, &self.catalog);
             register.map(|register| register.durable_floor(config.primary))
@@ -156,7 +156,7 @@ impl Coordinator {
         for replica in &config.replicas {
             let instance = replica.instance;
             let kind = CaveatKind::NotCompared;
-            if replica.in_sync {
+            if replica.is_member {
                 // The replica may come in sync before its next report. A caveat that still holds
                 // will be found again, except that of a member which the primary has turned away.
                 let is_turned_away = config.may_rebuild(instance)
@@ -192,7 +192,7 @@ impl Coordinator {
         match (decision, self.primary_changes.decision(shard)) {
             (Decision::DoubleFault { replicas }, _) => {
                 for replica in
-                    replicas.iter().filter(|replica| replica.in_sync && replica.below_floor)
+                    replicas.iter().filter(|replica| replica.is_member && replica.below_floor)
                 {
                     let text = format!(
                         "went back in time, as after a restore from a disk snapshot: its log ends \

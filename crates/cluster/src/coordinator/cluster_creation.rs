@@ -118,7 +118,7 @@ impl Coordinator {
             let replica = |row: &Instance| ReplicaInfo {
                 instance: row.instance,
                 addresses: row.addresses.clone(),
-                in_sync: row.instance == primary.instance,
+                is_member: row.instance == primary.instance,
                 durable: DurableMark::NONE,
                 excluded: false,
                 kind: ReplicaKind::Full,

@@ -318,7 +318,7 @@ fn no_candidate(
     let others = config.replicas.iter().filter(|replica| replica.instance != config.primary);
     let reasons: Vec<_> = others
         .map(|replica| {
-            let condition = match (replica.in_sync, is_reachable(replica.instance)) {
+            let condition = match (replica.is_member, is_reachable(replica.instance)) {
                 (false, _) => "not in sync and may lack commits",
                 (true, false) => "in sync and not in touch: start it",
                 (true, true) => "in sync and in touch",

@@ -243,7 +243,7 @@ impl Detection {
     /// Returns whether too few in-sync mirrors are up to satisfy `min_in_sync`.
     pub(super) fn lacks_min_in_sync(&self, config: &ShardConfig) -> bool {
         let is_up = |instance: &InstanceId| *instance == config.primary || self.is_up(*instance);
-        config.in_sync_set().filter(is_up).count() < config.required_copies()
+        config.members().filter(is_up).count() < config.required_copies()
     }
 
     /// Returns how long the recorded primary has answered without starting to serve. The time

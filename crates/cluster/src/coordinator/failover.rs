@@ -175,7 +175,7 @@ impl Coordinator {
         let Some(config) = self.catalog.config(shard) else { return };
         let Some(link) = self.connections.to(shard, config.primary).next() else { return };
 
-        for mirror in mirrors.iter().filter(|mirror| config.is_in_sync(**mirror)) {
+        for mirror in mirrors.iter().filter(|mirror| config.is_member(**mirror)) {
             let health = self.detection.observation(*mirror).map(|observation| observation.health);
             if let Some(detect::Health::Dead { reason: detect::FailureReason::Disk, .. }) = health {
                 let body = detect::DiskVerdict(*mirror).encode().unwrap_or_default();
@@ -195,7 +195,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) {
         let Some(config) = self.catalog.config(shard) else { return };
-        if !self.is_verified(shard) || config.is_in_sync(mirror) || config.is_excluded(mirror) {
+        if !self.is_verified(shard) || config.is_member(mirror) || config.is_excluded(mirror) {
             return;
         }
         if !self.primary_changes.propose_exclusion(shard, config.version) {
@@ -332,7 +332,7 @@ fn describe_fault(catalog: &ServedCatalog, shard: ShardId, replica: &ReplicaFaul
     let floor = catalog
         .read(|state| Some(state.shards.get(&shard)?.register.durable_floor(replica.instance).lsn));
     let durable = replica.durable.max(floor).unwrap_or_default();
-    let sync = if replica.in_sync { "in sync" } else { "not in sync" };
+    let sync = if replica.is_member { "in sync" } else { "not in sync" };
 
     let condition = match replica.health {
         Some(detect::Health::Dead { reason, .. }) => reason.as_str(),

@@ -47,7 +47,7 @@ impl Coordinator {
             return self.promote_unverified(requester, shard, loss, &register, out);
         }
         let replicas: Vec<_> = config.replicas.iter().map(|replica| replica.instance).collect();
-        let whole: Vec<_> = config.in_sync_set().collect();
+        let whole: Vec<_> = config.members().collect();
         if let Some(whole) =
             whole.into_iter().find(|at| self.may_serve(shard, *at, register.durable_floor(*at)))
         {
@@ -157,7 +157,7 @@ impl Coordinator {
         }
 
         let here = |at: &InstanceId| !missing.contains(at) && self.is_reachable(shard, *at);
-        let whole = config.in_sync_set().filter(here);
+        let whole = config.members().filter(here);
         let best = whole.max_by_key(|at| (self.reports.log_end(shard, *at), *at == config.primary));
         match best {
             Some(to) => self.record_accepted_loss(requester, shard, to, None, register, out),

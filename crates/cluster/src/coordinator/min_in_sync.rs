@@ -24,7 +24,7 @@ pub(super) fn changes(state: &CatalogState, setting: u64) -> Result<Vec<Change>,
 
         let seen = config.version;
         let new = ShardConfig { version: seen.next(), min_in_sync, ..config.clone() };
-        let lacks_mirror = config.replicas.len() > 1 && config.in_sync_set().count() == 1;
+        let lacks_mirror = config.replicas.len() > 1 && config.members().count() == 1;
         if min_in_sync == MinInSync::Two && lacks_mirror {
             return Err(format!("content {shard} has no mirror in sync; recover it first"));
         }

@@ -29,7 +29,7 @@ impl Coordinator {
         let SwapRequest { requester, shard, instance, ref new, .. } = swap;
         let removes_healthy_mirror = self.catalog.config(shard).is_some_and(|config| {
             config.primary == instance
-                && self.healthy_mirrors(shard, &config).any(|mirror| !new.is_in_sync(mirror))
+                && self.healthy_mirrors(shard, &config).any(|mirror| !new.is_member(mirror))
         });
         if !removes_healthy_mirror {
             return self.swap_config(swap, out);
@@ -65,7 +65,7 @@ impl Coordinator {
         shard: ShardId,
         config: &ShardConfig,
     ) -> impl Iterator<Item = InstanceId> {
-        config.in_sync_set().filter(move |replica| {
+        config.members().filter(move |replica| {
             *replica != config.primary
                 && self.detection.is_up(*replica)
                 && self.is_reachable(shard, *replica)

@@ -117,7 +117,7 @@ pub(super) fn new_replica(instance: InstanceId, addresses: &[String]) -> Replica
     ReplicaInfo {
         instance,
         addresses: addresses.to_vec(),
-        in_sync: false,
+        is_member: false,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
@@ -155,7 +155,7 @@ fn deletions(catalog: &ServedCatalog, agents: &Agents, state: &CatalogState) -> 
                 changes.push(reissue(dbid, row, DesiredState::Up));
             }
             // Commits wait for the replica until its primary drops it from the in-sync set.
-            Some(replica) if replica.in_sync => {}
+            Some(replica) if replica.is_member => {}
             Some(_) => {
                 let replicas = config.without_replica(row.instance).replicas;
                 changes.push(set_replicas(row.shard, config, replicas));

@@ -78,7 +78,7 @@ impl Coordinator {
                 && config.may_rebuild(replica.instance)
                 && self.is_reachable(shard, config.primary)
                 && !self.is_reachable(shard, replica.instance);
-            let has_every_commit = replica.in_sync && !is_given_up;
+            let has_every_commit = replica.is_member && !is_given_up;
             let is_under_way = match self.agents.status(dbid, row) {
                 Some(status) => is_order_under_way(row, status, max_rate_bytes),
                 // The escalation does not cover primaries and in-sync replicas. If nothing is heard
@@ -154,7 +154,7 @@ impl Coordinator {
                 continue;
             }
             let Some(config) = self.catalog.config_in(state, row.shard) else { continue };
-            if !config.is_in_sync(row.instance) {
+            if !config.is_member(row.instance) {
                 continue;
             }
 
@@ -259,7 +259,7 @@ fn exited_replicas(
 
         // A member that `min_in_sync` keeps in the set is never excluded, so only a running
         // recovery shows that an administrator has readmitted it.
-        let is_readmitted = if replica.in_sync {
+        let is_readmitted = if replica.is_member {
             config.may_rebuild(row.instance) && is_being_recovered(state, row.instance)
         } else {
             !replica.excluded
@@ -299,7 +299,7 @@ fn exit_cause(agents: &Agents, dbid: Dbid, row: &Instance) -> Option<ExitCause> 
 fn exclude(row: &Instance, config: &ShardConfig) -> Option<Change> {
     let mut replicas = config.replicas.clone();
     let replica = replicas.iter_mut().find(|replica| replica.instance == row.instance)?;
-    if replica.in_sync {
+    if replica.is_member {
         return None;
     }
 

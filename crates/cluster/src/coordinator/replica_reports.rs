@@ -158,8 +158,8 @@ impl ReplicaReports {
     /// Returns whether a mirror is in sync, and all in-sync replicas have reported in this epoch.
     pub(super) fn is_settled(&self, shard: ShardId, config: &ShardConfig) -> bool {
         let epoch_of = |instance| self.progress(shard, instance).map(|progress| progress.epoch);
-        config.in_sync_set().count() > 1
-            && config.in_sync_set().all(|instance| epoch_of(instance) == Some(config.epoch.number))
+        config.members().count() > 1
+            && config.members().all(|instance| epoch_of(instance) == Some(config.epoch.number))
     }
 
     /// Returns the epoch and LSN at which the log of a replica ends, from its last report on this

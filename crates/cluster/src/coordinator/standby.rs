@@ -145,7 +145,7 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
             Some(Step::Row(reissue(dbid, row, DesiredState::Up)))
         }
         // The standby is complete. From now on it only has to run.
-        (DesiredState::New | DesiredState::Rebuild(_), Some(replica)) if replica.in_sync => {
+        (DesiredState::New | DesiredState::Rebuild(_), Some(replica)) if replica.is_member => {
             let row = Instance { desired_state: DesiredState::Up, ..row.clone() };
             Some(Step::Row(Change::PutInstance { dbid, row }))
         }
@@ -171,7 +171,7 @@ fn next_removal_step(
 ) -> Option<Step> {
     if let Some(replica) = config.replica(row.instance) {
         // Commits wait for the replica until it has left the in-sync set.
-        if replica.in_sync || config.primary == row.instance {
+        if replica.is_member || config.primary == row.instance {
             return None;
         }
 

@@ -135,7 +135,7 @@ impl Coordinator {
                 }
             }
             Some(Decision::MirrorDown { mirrors }) => {
-                let waited_for = mirrors.iter().filter(|mirror| config.is_in_sync(**mirror));
+                let waited_for = mirrors.iter().filter(|mirror| config.is_member(**mirror));
                 notes.extend(waited_for.map(|mirror| format!("{} down", name(*mirror))));
             }
             Some(Decision::Promote { to }) => {
@@ -155,7 +155,7 @@ impl Coordinator {
                         let row = state.shards.get(&shard);
                         let floor = row.map(|row| row.register.durable_floor(replica.instance).lsn);
                         let durable = replica.durable.max(floor).unwrap_or_default();
-                        let sync = if replica.in_sync { "in sync" } else { "not in sync" };
+                        let sync = if replica.is_member { "in sync" } else { "not in sync" };
                         format!("{} {sync}, durable to {durable}", name(replica.instance))
                     })
                     .collect();
@@ -185,7 +185,7 @@ impl Coordinator {
             notes.push("writes wait for `min_in_sync`".to_owned());
         }
 
-        let waiting = config.replicas.iter().filter(|replica| !replica.in_sync);
+        let waiting = config.replicas.iter().filter(|replica| !replica.is_member);
         notes.extend(waiting.map(|replica| {
             let progress = if replica.excluded { "excluded" } else { "catching up" };
             format!("{} {progress}", name(replica.instance))
@@ -229,7 +229,7 @@ impl Coordinator {
             let durable = durable_of(instance);
             let lag_bytes = newest.since(durable);
             let need = SlotNeed {
-                blocks_commits: replica.in_sync,
+                blocks_commits: replica.is_member,
                 behind_bytes: lag_bytes,
                 away: Duration::ZERO,
             };
@@ -238,7 +238,7 @@ impl Coordinator {
                 instance,
                 addresses: replica.addresses.clone(),
                 role: if instance == config.primary { Role::Primary } else { Role::Mirror },
-                in_sync: replica.in_sync,
+                in_sync: replica.is_member,
                 excluded: replica.excluded,
                 is_reachable: self.is_reachable(shard, instance),
                 durable,

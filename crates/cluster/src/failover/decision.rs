@@ -57,7 +57,7 @@ pub enum Decision {
 pub struct ReplicaFault {
     pub instance: InstanceId,
     /// Whether it is in the recorded in-sync set.
-    pub in_sync: bool,
+    pub is_member: bool,
     /// Its health; `None` if it is not watched.
     pub health: Option<Health>,
     /// Its durable LSN, if it reported one.

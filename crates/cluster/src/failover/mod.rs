@@ -136,7 +136,7 @@ fn no_candidate(view: &ShardView<'_>) -> Decision {
             Health::Suspect { .. } => !replica.was_heard,
             _ => false,
         };
-        is_coming && view.config.is_in_sync(replica.instance) && !replica.below_floor
+        is_coming && view.config.is_member(replica.instance) && !replica.below_floor
     });
     if let Some(replica) = on_its_way {
         return Decision::WaitFor { replica: replica.instance };
@@ -146,7 +146,7 @@ fn no_candidate(view: &ShardView<'_>) -> Decision {
         let observed = view.replica(replica.instance);
         ReplicaFault {
             instance: replica.instance,
-            in_sync: replica.in_sync,
+            is_member: replica.is_member,
             health: observed.map(|observed| observed.health),
             durable: observed.and_then(|observed| observed.durable),
             below_floor: observed.is_some_and(|observed| observed.below_floor),
@@ -205,7 +205,7 @@ impl ShardView<'_> {
                 Health::Suspect { .. } => replica.was_heard,
                 Health::Recovering { .. } | Health::Dead { .. } => false,
             };
-            answers && self.config.is_in_sync(replica.instance) && !replica.below_floor
+            answers && self.config.is_member(replica.instance) && !replica.below_floor
         };
 
         let mut candidates: Vec<&ReplicaView> = self.others().filter(is_eligible).collect();

@@ -234,7 +234,7 @@ impl Fleet {
         fleet.settle();
         for shard in 0..shards {
             let config = fleet.config(shard);
-            let count = config.in_sync_set().count();
+            let count = config.members().count();
             assert_eq!(count, config.replicas.len(), "content {shard}: {config:?}");
         }
         fleet
@@ -735,14 +735,14 @@ impl Fleet {
             new.epoch = Epoch { number: 1, nonce: 7 };
         } else {
             let is_gone = |member: &InstanceId| self.shrinks && !runs(*member);
-            let gone = config.in_sync_set().find(is_gone).filter(|_| config.shrinks_on_failure());
+            let gone = config.members().find(is_gone).filter(|_| config.shrinks_on_failure());
             let mut instances = config.replicas.iter().map(|replica| replica.instance);
             let joins = instances.find(|at| self.grows && runs(*at) && config.may_join(*at));
             let leaves = joins.and_then(|joins| config.displaced_by(joins)).or(gone);
 
             for replica in &mut new.replicas {
-                replica.in_sync |= joins == Some(replica.instance);
-                replica.in_sync &= leaves != Some(replica.instance);
+                replica.is_member |= joins == Some(replica.instance);
+                replica.is_member &= leaves != Some(replica.instance);
             }
         }
 
@@ -787,7 +787,7 @@ impl Fleet {
         let primary = Initiator::Instance(wanted.primary);
         swap(self, primary, &|new| {
             for (replica, wanted) in new.replicas.iter_mut().zip(&wanted.replicas) {
-                replica.in_sync = wanted.in_sync;
+                replica.is_member = wanted.is_member;
             }
         });
         swap(self, Initiator::Operator, &|new| {
@@ -799,7 +799,7 @@ impl Fleet {
         let now = self.config(shard);
         assert_eq!(now.primary, wanted.primary);
         for (replica, wanted) in now.replicas.iter().zip(&wanted.replicas) {
-            assert_eq!((replica.in_sync, replica.excluded), (wanted.in_sync, wanted.excluded));
+            assert_eq!((replica.is_member, replica.excluded), (wanted.is_member, wanted.excluded));
         }
     }
 

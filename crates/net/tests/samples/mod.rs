@@ -70,7 +70,7 @@ pub(crate) fn config() -> ShardConfig {
     let replica = |n: u8| ReplicaInfo {
         instance: InstanceId(n.into()),
         addresses: vec![format!("host{n}:7000"), String::new()],
-        in_sync: n == 1,
+        is_member: n == 1,
         excluded: n == 2,
         kind: match n {
             1 => ReplicaKind::Full,

@@ -32,7 +32,13 @@ pub(super) fn split(request: &NodeRequest) -> Option<impl Iterator<Item = NodeRe
     let total = command.len();
     let part = move |offset| {
         let bytes = command.slice(offset..total.min(offset + MAX_MESSAGE_BYTES));
-        NodeRequest::WritePart(CommandPart { name: *name, forwarding: *forwarding, offset, total, bytes })
+        NodeRequest::WritePart(CommandPart {
+            name: *name,
+            forwarding: *forwarding,
+            offset,
+            total,
+            bytes,
+        })
     };
     (total > MAX_MESSAGE_BYTES).then(|| (0..total).step_by(MAX_MESSAGE_BYTES).map(part))
 }

@@ -115,8 +115,11 @@ async fn a_node_changes_nothing_for_a_caller_that_has_not_named_it_and_its_group
     let node = group.open(0).await;
     assert_eq!(node.write(add("a")).await, Ok(1));
     let (id, instance) = (node.status().borrow().group.unwrap(), node.shared.local.instance);
-    let write =
-        NodeRequest::Write { name: None, forwarding: None, command: encode_command(&add("a"), 100).unwrap().into() };
+    let write = NodeRequest::Write {
+        name: None,
+        forwarding: None,
+        command: encode_command(&add("a"), 100).unwrap().into(),
+    };
     let remove = NodeRequest::Change(MemberChange::Remove { address: "127.0.0.1:1".to_owned() });
     let names = [
         (ClusterId::default(), InstanceId::default()),

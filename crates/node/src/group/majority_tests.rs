@@ -133,7 +133,7 @@ async fn a_member_that_is_down_is_not_in_sync_and_writes_still_need_two_disks() 
 
     wait_for_status(&first, |it| it.in_sync == 2).await;
     assert_eq!(first.status().borrow().min_in_sync, 2);
-    assert_eq!(first.shared.local.shard_config().unwrap().in_sync_set().count(), 3);
+    assert_eq!(first.shared.local.shard_config().unwrap().members().count(), 3);
 
     let members = first.members().await;
     assert!(members.iter().all(|it| it.is_in_sync == (it.address != group.peers[2])));
@@ -151,7 +151,7 @@ async fn an_emptied_replica_takes_the_place_of_its_former_self() {
     let third = Node::<Counters>::open(config(2)).await.unwrap();
     eventually_async("the new replica has replaced the old one", async || {
         let config = first.shared.local.shard_config().unwrap();
-        config.replicas.len() == 3 && config.is_in_sync(third.shared.local.instance)
+        config.replicas.len() == 3 && config.is_member(third.shared.local.instance)
     })
     .await;
 

@@ -102,7 +102,7 @@ impl NodeReport {
         let streams = local.member().map(|member| member.replica().streams()).unwrap_or_default();
         let is_caught_up = |replica: &ReplicaInfo| {
             let stream = streams.iter().find(|stream| stream.replica == replica.instance);
-            replica.in_sync && stream.is_none_or(|stream| stream.state == StreamState::InSync)
+            replica.is_member && stream.is_none_or(|stream| stream.state == StreamState::InSync)
         };
         let replicas =
             replicas.filter_map(|it| Some((it.addresses.first()?.clone(), is_caught_up(it))));
@@ -135,7 +135,7 @@ impl NodeReport {
 /// Returns whether the recorded set is smaller than the number of full replicas.
 fn is_short_of_copies(config: &ShardConfig) -> bool {
     let full = config.replicas.iter().filter(|replica| replica.kind == ReplicaKind::Full);
-    config.in_sync_set().count() < full.count()
+    config.members().count() < full.count()
 }
 
 /// Returns the worst condition of a node.

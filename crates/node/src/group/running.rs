@@ -19,7 +19,9 @@ use crate::error::{Error, ErrorKind};
 use crate::host::LockedReplica;
 use crate::node_core::Divergence;
 use crate::state_machine::encoding::encode_message;
-use crate::state_machine::write::{Attempt, Execution, IfDeposed, MAX_MESSAGE_BYTES, Wait, Write, write};
+use crate::state_machine::write::{
+    Attempt, Execution, IfDeposed, MAX_MESSAGE_BYTES, Wait, Write, write,
+};
 use crate::state_machine::{ReplicatedState, WriteName};
 
 pub(super) struct Running<S: ReplicatedState> {
@@ -79,13 +81,13 @@ impl<S: ReplicatedState> Running<S> {
         execution: Execution,
     ) -> Attempt<S::Reply> {
         // A write with a name can be repeated at once, which is sooner than its outcome is known.
-        let if_deposed = if command.name.is_some() { IfDeposed::GiveUp } else { IfDeposed::LearnOutcome };
+        let if_deposed =
+            if command.name.is_some() { IfDeposed::GiveUp } else { IfDeposed::LearnOutcome };
         let level = self.member.local.config.sync_level;
         let wait = Wait { level, deadline, execution, if_deposed };
 
         let began = Instant::now();
-        let attempt =
-            write::<S>(self.member.replica(), &self.store, epoch, command, wait).await;
+        let attempt = write::<S>(self.member.replica(), &self.store, epoch, command, wait).await;
         if let Attempt::Replied(..) = attempt {
             self.commit_seconds.record(began.elapsed());
         }

@@ -599,7 +599,7 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
     nodes[0].write_blocking(add("b")).unwrap();
     let name = "a".repeat(20_000);
     let primary = &nodes[0].shared.running().unwrap().member.replica().clone();
-    let pair = || primary.status().config.filter(|config| config.in_sync_set().count() == 2);
+    let pair = || primary.status().config.filter(|config| config.members().count() == 2);
     let (mut total, mut checked) = (0, 0);
     while checked < 50 {
         let before = pair();

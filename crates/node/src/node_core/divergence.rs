@@ -121,7 +121,7 @@ fn can_elect_without(config: &ShardConfig, me: InstanceId, nodes: &Survey) -> bo
     let is_intact = |member: &InstanceId| {
         nodes.values().any(|node| node.instance == member.0 && node.is_intact)
     };
-    let others = config.in_sync_set().filter(|member| *member != me);
+    let others = config.members().filter(|member| *member != me);
     others.filter(is_intact).count() >= config.election_quorum()
 }
 

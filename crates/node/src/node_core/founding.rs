@@ -158,7 +158,7 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
     let replica = |node: &&Description| ReplicaInfo {
         instance: InstanceId(node.instance),
         addresses: vec![node.address.clone()],
-        in_sync: true,
+        is_member: true,
         durable: DurableMark::NONE,
         excluded: false,
         kind: ReplicaKind::Full,

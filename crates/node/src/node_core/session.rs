@@ -208,7 +208,7 @@ impl NodeCore {
         let session = self.session.as_ref()?;
         let unchanged_for = self.now.since(session.changed_at);
         let config = self.replica().and_then(|replica| replica.config.as_ref());
-        let is_candidate = config.is_some_and(|config| config.is_in_sync(self.options.instance));
+        let is_candidate = config.is_some_and(|config| config.is_member(self.options.instance));
 
         let mut pause = (unchanged_for / 4).min(IDLE_LOOK_PAUSE);
         if let Some(silent_for) = session.silent_for.filter(|_| is_candidate) {

@@ -252,7 +252,7 @@ impl NodeCore {
                 && replica.rebuild_need.is_none()
         });
         let is_caught_up = follows && !is_stale;
-        config.in_sync_set().filter(|it| *it != self.options.instance || is_caught_up).count()
+        config.members().filter(|it| *it != self.options.instance || is_caught_up).count()
     }
 
     fn shown_waiting(&self) -> Option<Waiting> {
@@ -262,8 +262,7 @@ impl NodeCore {
 
         let is_lost_member = self.replica().is_some_and(|replica| {
             let config = replica.config.as_ref();
-            replica.position.is_lost
-                && config.is_some_and(|it| it.is_in_sync(self.options.instance))
+            replica.position.is_lost && config.is_some_and(|it| it.is_member(self.options.instance))
         });
         let lost = is_lost_member.then(|| Waiting {
             on: WaitingFor::Commits,

@@ -60,7 +60,7 @@ impl NodeCore {
         let is_eligible = self.replica().is_some_and(|replica| {
             let config = replica.config.as_ref();
             replica.role == Role::Mirror
-                && config.is_some_and(|config| config.is_in_sync(self.options.instance))
+                && config.is_some_and(|config| config.is_member(self.options.instance))
         });
         let Some(Pending::TakeOver(succession)) = self.requests.get_mut(&id) else { return };
         let elapsed = self.now.since(succession.began);
@@ -184,6 +184,9 @@ impl NodeCore {
     fn mirrors(&self) -> Vec<ReplicaInfo> {
         let config = self.replica().and_then(|replica| replica.config.as_ref());
         let replicas = config.into_iter().flat_map(|config| &config.replicas);
-        replicas.filter(|it| it.in_sync && it.instance != self.options.instance).cloned().collect()
+        replicas
+            .filter(|it| it.is_member && it.instance != self.options.instance)
+            .cloned()
+            .collect()
     }
 }

@@ -196,7 +196,7 @@ impl LocalCluster {
             let config = status.config.as_ref();
             // A mirror can join before its primary serves.
             let is_starting = status.role == Role::Primary && status.serving_epoch.is_none();
-            !is_starting && config.is_some_and(|config| config.in_sync_set().count() >= replicas)
+            !is_starting && config.is_some_and(|config| config.members().count() >= replicas)
         })
     }
 
@@ -211,7 +211,7 @@ impl LocalCluster {
                     None => new.replicas.push(ReplicaInfo {
                         instance,
                         addresses: vec![address],
-                        in_sync: false,
+                        is_member: false,
                         excluded: false,
                         kind: ReplicaKind::Full,
                         durable: DurableMark::NONE,

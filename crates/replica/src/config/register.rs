@@ -231,7 +231,7 @@ impl Register {
         }
 
         validate(&config)?;
-        if !config.is_in_sync(config.primary) {
+        if !config.is_member(config.primary) {
             return Err(Conflict::PrimaryNotInSync);
         }
 
@@ -254,7 +254,7 @@ impl Register {
                 && current.replicas.len() == new.replicas.len()
                 && current.replicas.iter().zip(&new.replicas).all(|(current, new)| {
                     current.instance == new.instance
-                        && current.in_sync == new.in_sync
+                        && current.is_member == new.is_member
                         && current.excluded == new.excluded
                         && current.kind == new.kind
                         && current.addresses == new.addresses
@@ -298,7 +298,7 @@ impl Register {
         }
 
         let new = self.with_exclusions(current, new);
-        if rules.enforces(Rule::S3Member) && !new.is_in_sync(new.primary) {
+        if rules.enforces(Rule::S3Member) && !new.is_member(new.primary) {
             return Err(Conflict::PrimaryNotInSync);
         }
         Ok(self.with_durable_floors(current, &new))
@@ -328,7 +328,7 @@ impl Register {
         };
 
         for replica in &recorded.replicas {
-            let joined = replica.in_sync && !self.is_in_sync(replica.instance);
+            let joined = replica.is_member && !self.is_member(replica.instance);
             if joined || takes_loss == Some(replica.instance) {
                 self.durable_floors.insert(replica.instance, replica.durable);
             }
@@ -363,7 +363,7 @@ impl Register {
         if self.config.as_ref().is_some_and(|current| current.primary == to) {
             return Err(Conflict::AlreadyPrimary { to });
         }
-        if !promotion.is_in_sync(to) {
+        if !promotion.is_member(to) {
             return Err(Conflict::NotInSync { to });
         }
         Ok(promotion)
@@ -390,7 +390,7 @@ impl Register {
         new.accepted_loss = Some(AcceptedDataLoss { instance: to, epoch: new.epoch.number, end });
 
         for replica in &mut new.replicas {
-            replica.in_sync = replica.instance == to;
+            replica.is_member = replica.instance == to;
             replica.excluded = replica.instance != to;
         }
         Ok(new)
@@ -402,7 +402,7 @@ impl Register {
     pub fn candidate(&self, is_reachable: impl Fn(InstanceId) -> bool) -> Option<InstanceId> {
         let config = self.config.as_ref()?;
         let others = config
-            .in_sync_set()
+            .members()
             .filter(|instance| *instance != config.primary && is_reachable(*instance));
         others.max_by_key(|instance| (self.durable_floor(*instance), std::cmp::Reverse(*instance)))
     }
@@ -439,8 +439,8 @@ impl Register {
         Ok(())
     }
 
-    fn is_in_sync(&self, instance: InstanceId) -> bool {
-        self.config.as_ref().is_some_and(|config| config.is_in_sync(instance))
+    fn is_member(&self, instance: InstanceId) -> bool {
+        self.config.as_ref().is_some_and(|config| config.is_member(instance))
     }
 
     /// Applies [`Register::manual_rejoin`]: excludes replicas that leave the in-sync set.
@@ -451,7 +451,7 @@ impl Register {
         }
 
         for replica in &mut new.replicas {
-            if !replica.in_sync && current.is_in_sync(replica.instance) {
+            if !replica.is_member && current.is_member(replica.instance) {
                 replica.excluded = true;
             }
         }
@@ -463,7 +463,7 @@ impl Register {
     fn with_durable_floors(&self, current: &ShardConfig, new: &ShardConfig) -> ShardConfig {
         let mut stamped = new.clone();
         for replica in &mut stamped.replicas {
-            let joins = replica.in_sync && !current.is_in_sync(replica.instance);
+            let joins = replica.is_member && !current.is_member(replica.instance);
             let observed = DurableMark { epoch: new.epoch.number, lsn: replica.durable.lsn };
             replica.durable = self.durable_floor(replica.instance);
             if joins {
@@ -488,12 +488,12 @@ impl Register {
 
 /// Checks what holds for every configuration.
 fn validate(config: &ShardConfig) -> Result<(), Conflict> {
-    if config.in_sync_set().next().is_none() {
+    if config.members().next().is_none() {
         return Err(Conflict::EmptyInSyncSet);
     }
 
     for replica in &config.replicas {
-        if replica.excluded && (replica.in_sync || replica.instance == config.primary) {
+        if replica.excluded && (replica.is_member || replica.instance == config.primary) {
             return Err(Conflict::ExcludedInSync { instance: replica.instance });
         }
     }
@@ -522,7 +522,7 @@ fn validate_replicas(
             if is_reordered || !by_operator {
                 return Err(Conflict::ReplicasChanged);
             }
-            if old.in_sync || old.instance == current.primary {
+            if old.is_member || old.instance == current.primary {
                 return Err(Conflict::InUse { instance: old.instance });
             }
             continue;
@@ -561,16 +561,16 @@ fn validate_members(
         let Some(after) = new.replica(instance) else { continue };
         validate_kind(before, after, new.primary, initiator)?;
 
-        let joins = after.in_sync && !before.in_sync;
-        let keeps_displaced = current.displaced_by(instance).is_some_and(|old| new.is_in_sync(old));
+        let joins = after.is_member && !before.is_member;
+        let keeps_displaced = current.displaced_by(instance).is_some_and(|old| new.is_member(old));
         if joins && (!current.may_join(instance) || keeps_displaced) {
             return Err(Conflict::MayNotJoin { instance });
         }
 
-        let leaves = before.in_sync && !after.in_sync;
+        let leaves = before.is_member && !after.is_member;
         let may_leave = before.kind == ReplicaKind::ReadReplica
             || current.shrinks_on_failure()
-            || new.in_sync_set().any(|member| current.displaced_by(member) == Some(instance));
+            || new.members().any(|member| current.displaced_by(member) == Some(instance));
         if leaves && !may_leave && rules.enforces(Rule::S2MinInSync) {
             return Err(Conflict::MemberStays { instance });
         }
@@ -585,7 +585,7 @@ fn validate_kind(
     primary: InstanceId,
     initiator: Initiator,
 ) -> Result<(), Conflict> {
-    let joins = after.in_sync && !before.in_sync;
+    let joins = after.is_member && !before.is_member;
     let is_allowed = if initiator == Initiator::Operator {
         after.instance != primary || !after.kind.is_learner()
     } else if joins || after.instance == primary {
@@ -605,7 +605,7 @@ fn validate_kind(
 }
 
 fn keeps_in_sync_set(current: &ShardConfig, new: &ShardConfig) -> bool {
-    new.replicas.iter().all(|replica| replica.in_sync == current.is_in_sync(replica.instance))
+    new.replicas.iter().all(|replica| replica.is_member == current.is_member(replica.instance))
 }
 
 /// S10: an operator gives one replica a new epoch, alone.
@@ -645,9 +645,9 @@ fn validate_accepted_loss(
 
     let is_exclusive = |replica: &ReplicaInfo| {
         if replica.instance == to {
-            replica.in_sync && !replica.excluded
+            replica.is_member && !replica.excluded
         } else {
-            !replica.in_sync && replica.excluded
+            !replica.is_member && replica.excluded
         }
     };
     if new.replicas.iter().all(is_exclusive) {
@@ -695,7 +695,7 @@ fn validate_new_epoch(
             if to == current.primary {
                 return Err(Conflict::AlreadyPrimary { to });
             }
-            if rules.enforces(Rule::S3Member) && !current.is_in_sync(to) {
+            if rules.enforces(Rule::S3Member) && !current.is_member(to) {
                 return Err(Conflict::NotInSync { to });
             }
         }
@@ -730,7 +730,7 @@ pub fn first_config(instance: InstanceId, addresses: Vec<String>) -> ShardConfig
         replicas: vec![ReplicaInfo {
             instance,
             addresses,
-            in_sync: true,
+            is_member: true,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,

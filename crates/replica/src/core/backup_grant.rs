@@ -133,7 +133,7 @@ impl ReplicaCore {
             return Err(BackupRefused::SameInstance);
         }
 
-        let is_joining = peers.counts(config, to) && !config.is_in_sync(to);
+        let is_joining = peers.counts(config, to) && !config.is_member(to);
         if is_joining || !config.may_rebuild(to) {
             return Err(BackupRefused::InSync);
         }

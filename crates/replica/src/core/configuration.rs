@@ -59,7 +59,7 @@ impl ReplicaCore {
         // here, its catalog has diverged, so this replica must never report that.
         if let Some(stored) = &self.control.config
             && stored.version == config.version
-            && (stored.epoch != config.epoch || stored.in_sync_set().ne(config.in_sync_set()))
+            && (stored.epoch != config.epoch || stored.members().ne(config.members()))
         {
             return false;
         }
@@ -203,7 +203,7 @@ impl ReplicaCore {
         out: &mut Vec<Action>,
     ) {
         let me = self.instance();
-        if self.rules.enforces(Rule::S3Member) && !config.is_in_sync(me) {
+        if self.rules.enforces(Rule::S3Member) && !config.is_member(me) {
             let text =
                 "the configuration names this replica as primary, but it is no member".to_owned();
             out.push(Action::Event(Event::Refused { text }));

@@ -148,7 +148,7 @@ mod tests {
         let me = ReplicaInfo {
             instance: ME,
             addresses: Vec::new(),
-            in_sync: true,
+            is_member: true,
             excluded: false,
             kind: ReplicaKind::Full,
             durable,

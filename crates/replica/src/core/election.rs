@@ -132,7 +132,7 @@ impl ReplicaCore {
         }
 
         // S6: only another member could supply what this log lacks.
-        if config.in_sync_set().count() == 1 {
+        if config.members().count() == 1 {
             if !own.is_lost {
                 let floor = config.commit.lsn;
                 out.push(Action::Event(Event::BelowDurableFloor { end: own.end, floor }));

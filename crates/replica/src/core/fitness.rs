@@ -138,7 +138,7 @@ impl ReplicaCore {
 
         let is_host_faulty = match self.host_fault {
             // Without a disk it may never get as far as streaming to a mirror.
-            Some(HostFault::DiskUnwritable) => config.in_sync_set().count() > 1,
+            Some(HostFault::DiskUnwritable) => config.members().count() > 1,
             Some(HostFault::Unreachable) => peers.can_commit_without_me(config),
             None => false,
         };

@@ -156,7 +156,7 @@ impl ReplicaCore {
             && let Some(config) = &self.config
             && [Rule::S1Majority, Rule::S2Shrink].into_iter().all(|rule| self.rules.enforces(rule))
         {
-            let mirrors = config.in_sync_set().filter_map(|member| primary.peers.get(member));
+            let mirrors = config.members().filter_map(|member| primary.peers.get(member));
             let holders = mirrors.filter(|peer| peer.observed_durable() >= self.commit).count() + 1;
             debug_assert!(holders >= config.write_quorum(), "S1: no majority holds a commit");
         }

@@ -363,13 +363,13 @@ fn check_successor(
     config: Option<&ShardConfig>,
     peers: Option<&Peers>,
 ) -> Result<(), String> {
-    let is_in_sync_mirror = match (config, peers) {
+    let is_member_mirror = match (config, peers) {
         (Some(config), Some(peers)) => {
-            peers.others(config).any(|replica| replica.instance == to && replica.in_sync)
+            peers.others(config).any(|replica| replica.instance == to && replica.is_member)
         }
         _ => false,
     };
-    if !is_in_sync_mirror {
+    if !is_member_mirror {
         return Err(format!("instance {to} is not an in-sync mirror"));
     }
 

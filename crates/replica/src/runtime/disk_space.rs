@@ -47,7 +47,7 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>) -> std::io::Result<()> {
 
 fn report_status(status: &Status, labels: &[Label]) {
     let labels = || labels.iter();
-    let members = status.config.as_ref().map_or(0, |config| config.in_sync_set().count());
+    let members = status.config.as_ref().map_or(0, |config| config.members().count());
     gauge!("outrigger_replica_members", labels()).set(number(members as u64));
     gauge!("outrigger_replica_epoch", labels()).set(number(status.epoch.number));
     let is_primary = status.role == Role::Primary;

@@ -253,7 +253,7 @@ impl Acceptor {
 
     fn validated(self) -> Result<Self, CodecError> {
         let accepted = &self.accepted.config;
-        if !accepted.is_in_sync(accepted.primary) {
+        if !accepted.is_member(accepted.primary) {
             return Err(CodecError::Malformed { what: "the primary is not in sync" });
         }
         if accepted.epoch.number > self.promised.number {

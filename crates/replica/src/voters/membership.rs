@@ -73,14 +73,14 @@ pub fn admit_member(
     let own = config.replica(node.instance);
     let replaced = config.replicas.iter().find(|replica| is_replaced(replica));
     let replaced_member =
-        config.replicas.iter().find(|replica| is_replaced(replica) && replica.in_sync);
+        config.replicas.iter().find(|replica| is_replaced(replica) && replica.is_member);
     let learner = ReplicaKind::Learner { vote: node.voter.0 };
 
     // The place of a member is taken in one step, so that the set keeps its size.
     let inherited = replaced_member.or(replaced).map(|old| match old.kind {
         ReplicaKind::Learner { .. } => learner,
         ReplicaKind::ReadReplica => ReplicaKind::ReadReplica,
-        _ if old.in_sync => ReplicaKind::Replacement { of: old.instance },
+        _ if old.is_member => ReplicaKind::Replacement { of: old.instance },
         _ => ReplicaKind::Full,
     });
     let kind = own.map(|replica| replica.kind).or(inherited);
@@ -111,7 +111,7 @@ pub fn admit_member(
         (Some(MemberKind::Witness), Some(_)) => {
             return MemberStep::Refuse("it holds the data; remove it before it becomes a witness");
         }
-        (Some(MemberKind::ReadReplica), _) if has_vote || config.is_in_sync(node.instance) => {
+        (Some(MemberKind::ReadReplica), _) if has_vote || config.is_member(node.instance) => {
             return MemberStep::Refuse("it votes; remove it before it becomes a read replica");
         }
         (Some(MemberKind::ReadReplica), _) => Some(ReplicaKind::ReadReplica),
@@ -136,7 +136,7 @@ pub fn admit_member(
         (Some(kind), None) => new.replicas.push(ReplicaInfo {
             instance: node.instance,
             addresses,
-            in_sync: false,
+            is_member: false,
             excluded: false,
             kind,
             durable: DurableMark::NONE,
@@ -145,7 +145,7 @@ pub fn admit_member(
         (None, _) => {}
     }
 
-    for old in config.replicas.iter().filter(|replica| is_replaced(replica) && !replica.in_sync) {
+    for old in config.replicas.iter().filter(|replica| is_replaced(replica) && !replica.is_member) {
         new = new.without_replica(old.instance);
     }
     if new == *config && replaced_member.is_some() {
@@ -199,7 +199,7 @@ pub fn remove_member(
     }
 
     if new == *config {
-        if replica.is_some_and(|replica| replica.in_sync) {
+        if replica.is_some_and(|replica| replica.is_member) {
             return MemberStep::Wait("too few of the other members have caught up");
         }
         if vote.is_some() {
@@ -232,7 +232,7 @@ mod tests {
         let replica = |(instance, address): (u128, &str)| ReplicaInfo {
             instance: InstanceId(instance),
             addresses: vec![address.to_owned()],
-            in_sync: true,
+            is_member: true,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
@@ -269,14 +269,14 @@ mod tests {
         for replica in config.clone().replicas {
             let is_member = match replica.kind {
                 ReplicaKind::ReadReplica => false,
-                _ => config.may_join(replica.instance) || config.is_in_sync(replica.instance),
+                _ => config.may_join(replica.instance) || config.is_member(replica.instance),
             };
             let displaced = config.displaced_by(replica.instance);
             for other in &mut config.replicas {
                 if other.instance == replica.instance {
-                    other.in_sync = is_member;
+                    other.is_member = is_member;
                 } else if Some(other.instance) == displaced {
-                    other.in_sync = false;
+                    other.is_member = false;
                 }
             }
         }
@@ -299,7 +299,7 @@ mod tests {
                     value.voters = value.voters.change(change).unwrap().changed();
                 }
             }
-            assert!(value.config.in_sync_set().count() >= smallest, "{value:?}");
+            assert!(value.config.members().count() >= smallest, "{value:?}");
         }
 
         Err("it never ends")

@@ -97,7 +97,7 @@ pub(super) fn valid_commit(config: &ShardConfig, commit: DurableMark) -> Durable
 
 /// Returns whether a replica must have held this commit: it was the primary, or is one of a pair.
 fn has_held(config: &ShardConfig, instance: InstanceId, commit: DurableMark) -> bool {
-    (config.commits_on_all_members() && config.is_in_sync(instance))
+    (config.commits_on_all_members() && config.is_member(instance))
         || (config.primary == instance && config.epoch.number == commit.epoch)
 }
 

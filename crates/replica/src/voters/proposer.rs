@@ -130,7 +130,7 @@ impl PaxosProposer {
     /// Returns whether the candidate is a member that holds all that it has acknowledged, as far as
     /// it knows itself.
     pub(super) fn is_intact_member(&self, config: &ShardConfig) -> bool {
-        config.is_in_sync(self.identity.instance)
+        config.is_member(self.identity.instance)
             && self.position.is_none_or(|position| !position.is_lost)
     }
 
@@ -194,7 +194,7 @@ impl PaxosProposer {
         self.sole_replica = Some(ReplicaInfo {
             instance,
             addresses,
-            in_sync: true,
+            is_member: true,
             excluded: false,
             kind: ReplicaKind::Full,
             durable,
@@ -536,7 +536,7 @@ impl PaxosProposer {
             Purpose::Activate { force: true, .. } => {
                 self.is_intact_member(&newest) && newest.commits_on_all_members()
             }
-            _ => newest.is_in_sync(me),
+            _ => newest.is_member(me),
         };
 
         let outcome = ElectionOutcome {
@@ -570,7 +570,7 @@ impl PaxosProposer {
         // A primary is a member by definition; only a forced one was none before. One that was
         // about to leave the set stays.
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
-            replica.in_sync = true;
+            replica.is_member = true;
             replica.kind = replica.kind.as_member();
         }
 
@@ -580,7 +580,7 @@ impl PaxosProposer {
             outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. });
         if is_forced && !config.shrinks_on_failure() {
             for replica in &mut config.replicas {
-                replica.in_sync = replica.instance == me;
+                replica.is_member = replica.instance == me;
             }
         }
 
@@ -863,7 +863,7 @@ impl PaxosProposer {
 /// Returns the change of the voters that gives a learner its vote, if it is a member in `new`.
 fn vote_of_new_member(old: &ShardConfig, new: &ShardConfig) -> Option<VoterChange> {
     old.replicas.iter().find_map(|replica| match replica.kind {
-        ReplicaKind::Learner { vote } if new.is_in_sync(replica.instance) => Some(VoterChange {
+        ReplicaKind::Learner { vote } if new.is_member(replica.instance) => Some(VoterChange {
             remove: None,
             add: Some((VoterId(vote), replica.addresses.clone())),
         }),

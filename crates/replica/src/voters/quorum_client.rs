@@ -352,7 +352,7 @@ impl QuorumClient {
         };
 
         let is_exit = recorded.shrinks_on_failure()
-            && recorded.in_sync_set().any(|member| !new.is_in_sync(member));
+            && recorded.members().any(|member| !new.is_member(member));
         if new.epoch == recorded.epoch && is_exit && self.succession.is_some() {
             if self.pending_exit.as_ref().is_none_or(|exit| exit.seen != seen) {
                 self.pending_exit = Some(PendingExit { seen, new: new.clone(), since: self.now });

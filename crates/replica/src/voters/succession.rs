@@ -112,7 +112,7 @@ pub(super) fn takeover_delay(
     unapplied_bytes: u64,
     round_trip: Duration,
 ) -> Duration {
-    let mirrors = config.in_sync_set().filter(|instance| *instance != config.primary);
+    let mirrors = config.members().filter(|instance| *instance != config.primary);
     let rank = mirrors.take_while(|instance| *instance != me).count();
     let rank = u32::try_from(rank).unwrap_or(u32::MAX);
     let doublings = (unapplied_bytes.div_ceil(PAGE_BYTES) + 1).ilog2();

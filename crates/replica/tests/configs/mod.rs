@@ -13,7 +13,7 @@ pub(crate) fn epoch(number: u64) -> Epoch {
 }
 
 pub(crate) fn in_sync_replica(instance: InstanceId, durable: u64) -> ReplicaInfo {
-    ReplicaInfo { in_sync: true, ..out_of_sync_replica(instance, durable) }
+    ReplicaInfo { is_member: true, ..out_of_sync_replica(instance, durable) }
 }
 
 pub(crate) fn out_of_sync_replica(instance: InstanceId, durable: u64) -> ReplicaInfo {
@@ -21,7 +21,7 @@ pub(crate) fn out_of_sync_replica(instance: InstanceId, durable: u64) -> Replica
     ReplicaInfo {
         instance,
         addresses,
-        in_sync: false,
+        is_member: false,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 0, lsn: Lsn(durable) },

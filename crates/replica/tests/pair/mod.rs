@@ -126,7 +126,7 @@ impl Pair {
         pair.until(|pair| {
             // A knows that B is in sync.
             let known = pair.sides[A].core.config().cloned();
-            known.is_some_and(|config| config.is_in_sync(instance(B)))
+            known.is_some_and(|config| config.is_member(instance(B)))
         });
         pair
     }
@@ -136,7 +136,7 @@ impl Pair {
         let replica = |at| ReplicaInfo {
             instance: instance(at),
             addresses: vec![at.to_string()],
-            in_sync: at == A,
+            is_member: at == A,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,

@@ -47,7 +47,7 @@ impl Register {
             replicas: vec![ReplicaInfo {
                 instance: replica.instance(),
                 addresses: vec![replica.local_addr().to_string()],
-                in_sync: true,
+                is_member: true,
                 excluded: false,
                 kind: ReplicaKind::Full,
                 durable: DurableMark::NONE,

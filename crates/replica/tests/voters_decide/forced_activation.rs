@@ -17,7 +17,7 @@ fn force_activates_an_out_of_sync_standby_and_reports_it() {
 
     let (config, text) = b.activated().unwrap();
     assert!(text.contains("holds every commit"));
-    assert!(config.is_in_sync(B) && config.primary == B);
+    assert!(config.is_member(B) && config.primary == B);
     assert_eq!(
         config.accepted_loss.map(|loss| (loss.instance, loss.epoch)),
         Some((B, config.epoch.number))

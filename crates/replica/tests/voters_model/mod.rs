@@ -204,7 +204,7 @@ impl Model for CatalogModel {
             Property::sometimes("a replica rejoins the in-sync set", |_: &Self, world: &World| {
                 world.nodes[0].acting().is_some_and(|acting| {
                     acting.config.version.0 >= 4
-                        && acting.config.is_in_sync(NODES[1])
+                        && acting.config.is_member(NODES[1])
                         && acting.config.epoch.number == 1
                 })
             }),
@@ -213,7 +213,7 @@ impl Model for CatalogModel {
 }
 
 fn commits_alone(world: &World, at: usize) -> bool {
-    world.nodes[at].acting().is_some_and(|acting| !acting.config.is_in_sync(NODES[1 - at]))
+    world.nodes[at].acting().is_some_and(|acting| !acting.config.is_member(NODES[1 - at]))
 }
 
 fn holds_acknowledged_writes(world: &World, node: &world::Node) -> bool {

@@ -159,7 +159,7 @@ fn first() -> ShardConfig {
     let replica = |instance| ReplicaInfo {
         instance,
         addresses: vec![],
-        in_sync: true,
+        is_member: true,
         durable: DurableMark::NONE,
         excluded: false,
         kind: ReplicaKind::Full,
@@ -535,7 +535,7 @@ impl World {
     pub(crate) fn commit(&mut self, index: usize) {
         let node = &self.nodes[index];
         let Some(acting) = node.acting() else { return };
-        let waits = acting.waits || acting.config.is_in_sync(NODES[1 - index]);
+        let waits = acting.waits || acting.config.is_member(NODES[1 - index]);
         let held = if waits { node.log & acting.acked } else { node.log };
         let epoch = acting.config.epoch.number;
 
@@ -555,7 +555,7 @@ impl World {
         let config = Arc::clone(&acting.config);
         let other = NODES[1 - index];
 
-        if in_sync && !config.is_in_sync(other) {
+        if in_sync && !config.is_member(other) {
             if acting.acked != log {
                 return false;
             }
@@ -564,7 +564,7 @@ impl World {
 
         let mut new = ShardConfig { version: config.version.next(), ..(*config).clone() };
         for replica in new.replicas.iter_mut().filter(|replica| replica.instance == other) {
-            replica.in_sync = in_sync;
+            replica.is_member = in_sync;
         }
 
         self.proposals += 1;

@@ -105,7 +105,7 @@ impl World {
         let replica = |instance| ReplicaInfo {
             instance,
             addresses: addresses.iter().map(|at| (*at).to_owned()).collect(),
-            in_sync: instance == ME,
+            is_member: instance == ME,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,

@@ -299,13 +299,13 @@ impl<'a> ClusterCreation<'a> {
         let replica = |placed: &PlacedInstance| ReplicaInfo {
             instance: self.instance(placed),
             addresses: self.layout.addresses(&placed.location),
-            in_sync: false,
+            is_member: false,
             durable: DurableMark::NONE,
             excluded: false,
             kind: ReplicaKind::Full,
         };
 
-        let mut replicas = vec![ReplicaInfo { in_sync: true, ..replica(coordinator) }];
+        let mut replicas = vec![ReplicaInfo { is_member: true, ..replica(coordinator) }];
         if let Some(standby) = self.layout.replica(CATALOG, Role::Mirror) {
             replicas.push(replica(standby));
         }

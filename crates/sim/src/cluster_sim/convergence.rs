@@ -16,7 +16,7 @@ impl ClusterSim {
             return Some(format!("{} coordinators serve", serving.len()));
         };
 
-        for node in (CATALOG_NODES.end..self.nodes.len()).filter(|node| self.is_in_sync(*node)) {
+        for node in (CATALOG_NODES.end..self.nodes.len()).filter(|node| self.is_member(*node)) {
             let known = self.core(node).map_or(0, |core| core.control().coordinator_epoch);
             if known != epoch {
                 return Some(format!("n{node} knows coordinator epoch {known}, not {epoch}"));

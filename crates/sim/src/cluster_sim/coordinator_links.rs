@@ -131,7 +131,7 @@ impl ClusterSim {
             Action::SwapConfig { expected, new } => {
                 let recorded = &self.shard_of(node).config;
                 let removes = new.epoch == recorded.epoch
-                    && recorded.in_sync_set().any(|replica| !new.is_in_sync(replica));
+                    && recorded.members().any(|replica| !new.is_member(replica));
                 let is_open = self
                     .link_of(node)
                     .connection

@@ -108,7 +108,7 @@ impl ClusterSim {
             identity.log = order.log;
             identity.segment_bytes = order.segment_bytes;
             self.replace_disk(node);
-            self.create_files(node, self.is_in_sync(node));
+            self.create_files(node, self.is_member(node));
         }
 
         if self.control.instances[node].is_partly_rebuilt {
@@ -193,7 +193,7 @@ impl ClusterSim {
 
         // A primary may still count what a member has acknowledged before its rebuild.
         let old = std::mem::take(&mut self.nodes[node].shadow);
-        if self.is_in_sync(node) {
+        if self.is_member(node) {
             self.stats.rebuilt_members += 1;
             self.nodes[node].shadow.rolled_back_from = old.durable.max(old.rolled_back_from);
         }

@@ -83,8 +83,8 @@ impl ClusterSim {
     /// after its replacement was in sync.
     pub(super) fn on_data_removed(&mut self, node: usize) {
         let mut configs = self.shard_of(node).history.iter();
-        let is_replaced = configs.any(|recorded| recorded.config.is_in_sync(instance(SPARE_NODE)));
-        if self.is_in_sync(node) || !(is_replaced || node == SPARE_NODE) {
+        let is_replaced = configs.any(|recorded| recorded.config.is_member(instance(SPARE_NODE)));
+        if self.is_member(node) || !(is_replaced || node == SPARE_NODE) {
             self.record_violation(format!("the data of n{node} is removed while it is needed"));
         }
         if node != SPARE_NODE {

@@ -43,7 +43,7 @@ impl ClusterSim {
             }
 
             self.demand_progress();
-            if let Some(mirror) = self.pick_node(Self::is_in_sync_mirror) {
+            if let Some(mirror) = self.pick_node(Self::is_member_mirror) {
                 self.dead.insert(mirror);
                 self.kill(mirror);
                 self.demand_progress();

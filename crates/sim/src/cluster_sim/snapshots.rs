@@ -185,7 +185,7 @@ impl ClusterSim {
 
         // An accepted loss gives up the commits or the floors that this relies on.
         let may_lose = faults.accept_loss > 0 || faults.force_activation > 0;
-        if may_lose || !is_below_floor || shard.config.in_sync_set().count() < 2 {
+        if may_lose || !is_below_floor || shard.config.members().count() < 2 {
             return;
         }
         let Some(snapshot) = self.control.snapshots.replica.take() else { return };

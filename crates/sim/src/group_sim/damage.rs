@@ -102,7 +102,7 @@ impl GroupSim {
         let config = &self.shards[0].config;
         match self.control.nodes[node].damage {
             Some(Damage::Unreadable(_)) => true,
-            Some(Damage::WrongState) => config.in_sync_set().count() >= 3,
+            Some(Damage::WrongState) => config.members().count() >= 3,
             None => false,
         }
     }
@@ -110,7 +110,7 @@ impl GroupSim {
     /// Returns whether the other members can elect a primary, so that a node may lose its files.
     pub(super) fn is_redundant(&self, node: usize) -> bool {
         let can_elect = |config: &ShardConfig| {
-            let members = config.in_sync_set().filter_map(|member| self.node_of(member));
+            let members = config.members().filter_map(|member| self.node_of(member));
             let others = members.filter(|other| *other != node && self.is_intact(*other));
             let sound = others.filter(|other| self.control.nodes[*other].damage.is_none());
             sound.count() >= config.election_quorum()

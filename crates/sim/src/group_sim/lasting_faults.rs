@@ -16,9 +16,9 @@ impl GroupSim {
         let config = &self.shards[0].config;
         let voters = self.newest_value(self.present_nodes()).map_or(0, |it| it.voters.len());
         let mirrors: Vec<_> =
-            self.present_nodes().filter(|at| self.is_in_sync_mirror(*at)).collect();
+            self.present_nodes().filter(|at| self.is_member_mirror(*at)).collect();
         let is_whole = voters >= 3
-            && config.in_sync_set().count() == voters
+            && config.members().count() == voters
             && config.required_copies() * 2 > voters;
         let Some(primary) = self.primary(0).filter(|_| is_whole) else { return };
         let lasting = 2 * REPLACE_TIMEOUT;

@@ -190,7 +190,7 @@ impl ControlPlane for Group {
     fn must_progress(world: &GroupSim, _shard: usize) -> bool {
         // A damaged member counts for commits, because it has to heal, but not for the election.
         let config = world.newest_config();
-        let members = config.in_sync_set().filter_map(|member| world.node_of(member));
+        let members = config.members().filter_map(|member| world.node_of(member));
         let live = members.filter(|node| {
             world.nodes[*node].state != NodeState::Absent
                 && !world.dead.contains(node)
@@ -312,7 +312,7 @@ impl GroupSim {
     /// Begins a switchover: at a replica, at the node that is to take over, or by a shutdown.
     fn switch_over(&mut self) {
         let (node, request, caller) = match self.faults.below(4) {
-            0 => (self.pick_node(Self::is_in_sync_mirror), Request::TakeOver, Caller::Bystander),
+            0 => (self.pick_node(Self::is_member_mirror), Request::TakeOver, Caller::Bystander),
             1 => (self.primary(0), Request::Leave, Caller::Embedder),
             _ => {
                 self.request_random_switchover(self.shards[0].config.epoch.number);

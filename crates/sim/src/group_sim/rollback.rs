@@ -19,7 +19,7 @@ impl GroupSim {
     /// Rolls back one replica of a group that has converged. It must not serve, and the group must
     /// converge again with all commits when the others return.
     pub(super) fn survive_rollback(&mut self) {
-        let replicas: Vec<usize> = self.present_nodes().filter(|at| self.is_in_sync(*at)).collect();
+        let replicas: Vec<usize> = self.present_nodes().filter(|at| self.is_member(*at)).collect();
         let Some(node) = self.faults.pick(&replicas).copied().filter(|_| replicas.len() > 1) else {
             return;
         };

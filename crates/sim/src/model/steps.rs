@@ -326,7 +326,7 @@ impl World {
         let other = &self.nodes[self.next_node(node)];
         let (committed_end, committed_hash) = self.committed.last().copied().unwrap_or_default();
         self.config_store.register.durable_floor(instance(node)).lsn >= end
-            && self.config().is_in_sync(instance(self.next_node(node)))
+            && self.config().is_member(instance(self.next_node(node)))
             && other.hash_at(committed_end) == Some(committed_hash)
             && self.snapshot.is_some()
     }

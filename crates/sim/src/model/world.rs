@@ -136,7 +136,7 @@ impl fmt::Debug for World {
 
         let config = self.config();
         let in_sync: Vec<_> =
-            (0..self.nodes.len()).filter(|at| config.is_in_sync(instance(*at))).collect();
+            (0..self.nodes.len()).filter(|at| config.is_member(instance(*at))).collect();
         write!(
             f,
             "recorded v{} e{} primary {:?} in sync {in_sync:?}; {} connections, {:?}",
@@ -178,7 +178,7 @@ impl World {
         let replicas = (0..nodes).map(|node| ReplicaInfo {
             instance: instance(node),
             addresses: Vec::new(),
-            in_sync: true,
+            is_member: true,
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,

@@ -84,7 +84,7 @@ impl ControlPlane for ScriptedCoordinator {
             shadow.rolled_back_from > Lsn::ZERO || has_lost_commits || is_primary_corrupt;
 
         // A member that does not leave the set is excused only once it has been turned away.
-        let is_out = !world.is_in_sync(node) || world.control.turned_away.contains(&node);
+        let is_out = !world.is_member(node) || world.control.turned_away.contains(&node);
         shadow.corrupt_block.is_some()
             || world.nodes[node].state == NodeState::Corrupt
             || (may_need_base_backup && is_out)

@@ -28,7 +28,7 @@ impl ShardSim {
         }
 
         if self.happens(faults.exclude)
-            && let Some(node) = self.pick_node(|world, node| !world.is_in_sync(node))
+            && let Some(node) = self.pick_node(|world, node| !world.is_member(node))
         {
             self.set_excluded(node, !self.config().is_excluded(instance(node)));
         }
@@ -48,12 +48,12 @@ impl ShardSim {
             return;
         };
 
-        let replaced = self.pick_node(Self::is_in_sync_mirror);
+        let replaced = self.pick_node(Self::is_member_mirror);
         let kind = match replaced {
-            _ if self.is_in_sync(node) && self.faults.chance_per_mille(600) => {
+            _ if self.is_member(node) && self.faults.chance_per_mille(600) => {
                 ReplicaKind::ReadReplica
             }
-            Some(old) if !self.is_in_sync(node) && self.faults.chance_per_mille(400) => {
+            Some(old) if !self.is_member(node) && self.faults.chance_per_mille(400) => {
                 ReplicaKind::Replacement { of: instance(old) }
             }
             _ => ReplicaKind::Full,
@@ -119,7 +119,7 @@ impl ShardSim {
     fn promote_random(&mut self) -> Option<usize> {
         let candidate = self.pick_node(|world, node| {
             world.primary(0) != Some(node)
-                && (world.is_in_sync(node) || !world.plan.rules.enforces(Rule::S3Member))
+                && (world.is_member(node) || !world.plan.rules.enforces(Rule::S3Member))
                 && (world.is_up(node) || !world.healed)
         });
         if let Some(node) = candidate {
@@ -142,7 +142,7 @@ impl ShardSim {
     /// Asks a primary, which may be healthy, to step down for a replica that is not in sync. At
     /// most one such loss is recorded per run; otherwise the operator gives up the plan.
     fn request_random_step_down(&mut self) {
-        let target = self.pick_node(|world, node| world.is_up(node) && !world.is_in_sync(node));
+        let target = self.pick_node(|world, node| world.is_up(node) && !world.is_member(node));
         let Some(to) = target.filter(|to| self.primary(0) != Some(*to)) else { return };
         let max_pause_millis = self.faults.range(20..500);
         self.send_step_down(to, max_pause_millis, &[200_000, 200_000, 4_000_000]);

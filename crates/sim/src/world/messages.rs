@@ -79,7 +79,7 @@ impl<C: ControlPlane> World<C> {
         &mut self,
         coordinator_epoch: u64,
     ) -> Option<SwitchoverRequest> {
-        let to = self.pick_node(Self::is_in_sync_mirror)?;
+        let to = self.pick_node(Self::is_member_mirror)?;
         let primary = self.primary(0)?;
         let max_pause_millis = self.faults.range(20..800);
         let request = self.switchover_request(to, max_pause_millis, coordinator_epoch);

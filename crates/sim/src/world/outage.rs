@@ -47,7 +47,7 @@ impl<C: ControlPlane> World<C> {
         }
 
         self.demand_progress();
-        if let Some(mirror) = self.pick_node(Self::is_in_sync_mirror)
+        if let Some(mirror) = self.pick_node(Self::is_member_mirror)
             && self.kill_for_good(mirror, has_quorum)
         {
             self.demand_progress();
@@ -116,7 +116,7 @@ impl<C: ControlPlane> World<C> {
             return Some("the recorded primary does not serve");
         };
 
-        let is_member = |node: &usize| self.nodes[*node].shard == shard && self.is_in_sync(*node);
+        let is_member = |node: &usize| self.nodes[*node].shard == shard && self.is_member(*node);
         if self.shards[shard].config.shrinks_on_failure() && self.dead.iter().any(is_member) {
             return Some("a dead mirror has not left its pair");
         }
@@ -136,7 +136,7 @@ impl<C: ControlPlane> World<C> {
                 && !self.dead.contains(&number)
         };
 
-        let members = config.in_sync_set().filter_map(|member| self.node_of(member));
+        let members = config.members().filter_map(|member| self.node_of(member));
         members.filter(|node| is_intact(*node)).count() >= config.required_copies()
     }
 }

@@ -253,7 +253,7 @@ impl<C: ControlPlane> World<C> {
                 .shard_of(node)
                 .nodes
                 .clone()
-                .filter(|replica| self.is_in_sync(*replica))
+                .filter(|replica| self.is_member(*replica))
                 .collect();
 
             let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();

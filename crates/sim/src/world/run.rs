@@ -166,7 +166,7 @@ impl<C: ControlPlane> World<C> {
 
         for node in shard.nodes.clone().filter(|node| !C::may_lag(self, *node)) {
             let Some(core) = self.core(node) else { return Some(format!("n{node} is down")) };
-            if !self.is_in_sync(node) {
+            if !self.is_member(node) {
                 return Some(format!("n{node} is not in sync ({:?})", core.role()));
             }
             if core.config().map(|known| known.version) != Some(version) {

@@ -43,7 +43,7 @@ pub(crate) fn first_config(
     let replicas = (0..replicas).map(|node| ReplicaInfo {
         instance: instance(node),
         addresses: addresses(node),
-        in_sync: true,
+        is_member: true,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
@@ -63,14 +63,14 @@ pub(crate) fn first_config(
 /// Returns whether a member may be missing from the next configuration: the pair shrinks, or an
 /// administrator has removed it, replaced it, or forced another one.
 fn may_leave(before: &ShardConfig, after: &ShardConfig, member: InstanceId) -> bool {
-    let is_pair = before.in_sync_set().count() == 2;
+    let is_pair = before.members().count() == 2;
 
     // The checker may never see a value that was recorded between the two.
     let is_next = after.version == before.version.next();
 
     (is_pair && before.min_in_sync == MinInSync::One)
         || before.kind(member) == Some(ReplicaKind::ReadReplica)
-        || after.in_sync_set().any(|other| before.displaced_by(other) == Some(member))
+        || after.members().any(|other| before.displaced_by(other) == Some(member))
         || after.epoch != before.epoch
         || !is_next
 }
@@ -109,7 +109,7 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn create_first_shard(&mut self, coordinator_epoch: u64, config: ShardConfig) {
         self.record_config(0, coordinator_epoch, config);
         for node in self.shards[0].nodes.clone() {
-            self.create_files(node, self.is_in_sync(node));
+            self.create_files(node, self.is_member(node));
         }
     }
 
@@ -133,12 +133,12 @@ impl<C: ControlPlane> World<C> {
 
     /// Returns whether a node is in the recorded in-sync set.
     #[must_use]
-    pub fn is_in_sync(&self, node: usize) -> bool {
-        self.shard_of(node).config.is_in_sync(instance(node))
+    pub fn is_member(&self, node: usize) -> bool {
+        self.shard_of(node).config.is_member(instance(node))
     }
 
-    pub(crate) fn is_in_sync_mirror(&self, node: usize) -> bool {
-        self.is_in_sync(node) && self.shard_of(node).config.primary != instance(node)
+    pub(crate) fn is_member_mirror(&self, node: usize) -> bool {
+        self.is_member(node) && self.shard_of(node).config.primary != instance(node)
     }
 
     /// Passes a node's shadow to the checker of its shard, and records the verdict.
@@ -169,8 +169,8 @@ impl<C: ControlPlane> World<C> {
         // No replica joins or leaves by the first configuration.
         let compared = if before.replicas.is_empty() { &[][..] } else { &config.replicas };
         for replica in compared {
-            let was_in_sync = before.is_in_sync(replica.instance);
-            if !replica.in_sync && was_in_sync {
+            let was_in_sync = before.is_member(replica.instance);
+            if !replica.is_member && was_in_sync {
                 self.stats.in_sync_exits += 1;
                 if !may_leave(&before, &config, replica.instance) {
                     self.record_violation(format!("a failure shrinks {}", format_config(&before)));
@@ -178,7 +178,7 @@ impl<C: ControlPlane> World<C> {
             }
 
             if let Some(node) = self.node_of(replica.instance)
-                && replica.in_sync
+                && replica.is_member
                 && !was_in_sync
             {
                 self.stats.in_sync_joins += 1;

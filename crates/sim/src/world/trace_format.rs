@@ -46,7 +46,7 @@ pub(crate) fn format_config(config: &ShardConfig) -> String {
         .replicas
         .iter()
         .map(|replica| {
-            let mark = if replica.in_sync { "+" } else { "-" };
+            let mark = if replica.is_member { "+" } else { "-" };
             let durable = replica.durable;
             format!(
                 "n{}{mark}@{}:{}",

@@ -55,7 +55,7 @@ pub(crate) fn serving(mut plan: Plan) -> ShardSim {
 /// Removes a member from the recorded set, as an operator does.
 pub(crate) fn remove_member(shard: &mut ShardSim, node: usize) {
     shard.set_kind(node, ReplicaKind::ReadReplica);
-    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_in_sync(node));
+    shard.wait_until(Duration::from_secs(5), |shard| !shard.is_member(node));
 }
 
 /// Appends records at a node, one after the other.

@@ -92,7 +92,7 @@ impl Coordinator {
         let state = turn.state;
         let is_early = self.now.since(turn.since) < STANDBY_TIMEOUT;
         let missing = state.instances.iter().filter(|(_, row)| {
-            let is_expected = self.is_in_sync(state, row) || (row.shard == CATALOG && is_early);
+            let is_expected = self.is_member(state, row) || (row.shard == CATALOG && is_early);
             is_expected && row.desired_state.should_run() && !self.has_joined(row, turn)
         });
         missing.map(|(dbid, row)| self.replica_wait(state, *dbid, row)).collect()

@@ -43,7 +43,7 @@ impl Coordinator {
 
         let is_switching = self.primary_changes.pending(shard, config.epoch).is_some()
             || self.records.has_failover(shard);
-        let is_eligible = config.is_in_sync(to) && row.desired_state.should_run();
+        let is_eligible = config.is_member(to) && row.desired_state.should_run();
         let reason = if !is_eligible {
             "the replicas are not in sync; run `outrigger recover` first"
         } else if shard == CATALOG {
@@ -82,7 +82,7 @@ impl Coordinator {
     ) -> Result<(), String> {
         let shard = primary.shard;
         let elapsed = self.now.since(turn.since);
-        if shard != CATALOG && config.in_sync_set().count() == 1 {
+        if shard != CATALOG && config.members().count() == 1 {
             self.readmit_old_primary(shard, config, turn);
         }
 
@@ -128,7 +128,7 @@ impl Coordinator {
         let own = self.catalog.identity().instance;
         let config = self.catalog.own_config();
         let is_standby =
-            config.is_some_and(|config| config.primary != own && config.is_in_sync(own));
+            config.is_some_and(|config| config.primary != own && config.is_member(own));
 
         // A standby that replays its log passes through steps that were completed long ago.
         let (applied, _) = self.catalog.revision();
@@ -217,7 +217,7 @@ impl Coordinator {
                 return Err(format!("{name} was started again meanwhile"));
             }
 
-            let is_last_copy = self.is_in_sync(state, row) && self.other_copies(state, row) == 0;
+            let is_last_copy = self.is_member(state, row) && self.other_copies(state, row) == 0;
             if is_last_copy || self.is_primary(row) {
                 turn.changes.push(self.order(*dbid, row, DesiredState::Up));
                 return Err(format!("{name} keeps running, because its content needs it by now"));
@@ -227,7 +227,7 @@ impl Coordinator {
                 turn.waits.push(self.replica_wait(state, *dbid, row));
             } else if self.agents.may_have_process(*dbid, row, self.now) {
                 turn.wait(format!("{name}: it is still running"));
-            } else if self.is_in_sync(state, row) {
+            } else if self.is_member(state, row) {
                 turn.wait(format!("{name}: commits still wait for it"));
             }
         }
@@ -241,7 +241,7 @@ impl Coordinator {
             other.shard == row.shard
                 && other.instance != row.instance
                 && other.desired_state.should_run()
-                && self.is_in_sync(state, other)
+                && self.is_member(state, other)
                 && self
                     .detection
                     .observation(other.instance)

@@ -39,7 +39,7 @@ impl Coordinator {
         match task {
             Task::Recover(mode) => {
                 let unhealthy =
-                    rows.filter(|row| !self.is_in_sync(state, row) || !self.is_alive(row));
+                    rows.filter(|row| !self.is_member(state, row) || !self.is_alive(row));
                 let recovered = unhealthy.map(|row| (row.instance, mode)).collect();
                 self.plan(state, ReplicaPlan { recovered, ..ReplicaPlan::default() }.into())
             }
@@ -124,7 +124,7 @@ impl Coordinator {
         for (dbid, row) in removed.iter().filter_map(|instance| state.row_of(*instance)) {
             // A replacement that was given up in the plan may have caught up since.
             let is_needed = row.shard != CATALOG && self.other_copies(state, row) < 2;
-            if is_needed && self.is_in_sync(state, row) && self.is_alive(row) {
+            if is_needed && self.is_member(state, row) && self.is_alive(row) {
                 return Err(format!(
                     "dbid {dbid} is the only mirror of its content in sync by now"
                 ));
@@ -243,9 +243,8 @@ impl Coordinator {
         let should_run = |instance| {
             state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
         };
-        let mirror = config
-            .in_sync_set()
-            .find(|instance| *instance != config.primary && should_run(*instance));
+        let mirror =
+            config.members().find(|instance| *instance != config.primary && should_run(*instance));
         let Some(to) = mirror else {
             return Err(format!(
                 "content {shard} has no running mirror in sync; see `outrigger state -e`"

@@ -51,7 +51,7 @@ impl Coordinator {
             _ => return Err("it was removed"),
         };
 
-        let in_sync = self.is_in_sync(state, row);
+        let in_sync = self.is_member(state, row);
         let config = self.catalog.config_in(state, row.shard);
         let is_excluded = config.is_some_and(|config| config.is_excluded(instance));
 
@@ -133,7 +133,7 @@ impl Coordinator {
         row: &Instance,
         turn: &mut Turn<'_>,
     ) {
-        let in_sync = self.is_in_sync(turn.state, row);
+        let in_sync = self.is_member(turn.state, row);
         let is_first = recovery.stage != RecoveryStage::Started;
 
         // S8: an unverified shard cannot readmit a replica. The replica is started all the same,
@@ -192,7 +192,7 @@ impl Coordinator {
         let former = instances.find(|other| *other != config.primary && *other != row.instance);
         let Some(former) = former else { return Ok(()) };
 
-        if config.is_in_sync(former) && recovery.replaces != Some(former) {
+        if config.is_member(former) && recovery.replaces != Some(former) {
             // A former primary that has failed is about to leave.
             if self.detection.is_up(former) {
                 return Err("the replica that it replaces is primary now; switch over, and run \
@@ -274,7 +274,7 @@ impl Coordinator {
         });
         let is_built = !matches!(row.desired_state, DesiredState::Rebuild(_));
 
-        self.is_in_sync(turn.state, row)
+        self.is_member(turn.state, row)
             && is_built
             && !self.detection.is_lost(row.instance)
             && self.is_alive(row)
@@ -348,10 +348,10 @@ impl Coordinator {
         Some(self.catalog.config(row.shard)?.accepted_loss?.epoch)
     }
 
-    pub(super) fn is_in_sync(&self, state: &CatalogState, row: &Instance) -> bool {
+    pub(super) fn is_member(&self, state: &CatalogState, row: &Instance) -> bool {
         self.catalog
             .config_in(state, row.shard)
-            .is_some_and(|config| config.is_in_sync(row.instance))
+            .is_some_and(|config| config.is_member(row.instance))
     }
 
     pub(super) fn is_primary(&self, row: &Instance) -> bool {

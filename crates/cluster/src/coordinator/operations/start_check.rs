@@ -78,7 +78,7 @@ impl StartCheck {
 fn is_started(state: &CatalogState, row: &Instance) -> bool {
     let shard = state.shards.get(&row.shard);
     let config = shard.and_then(|shard| shard.register.config());
-    let is_in_sync = config.is_some_and(|config| config.is_in_sync(row.instance));
+    let is_in_sync = config.is_some_and(|config| config.is_member(row.instance));
     let is_needed = is_in_sync && row.desired_state != DesiredState::Removed;
     row.shard.0 >= 0 && (row.desired_state.should_run() || is_needed)
 }
@@ -97,8 +97,7 @@ fn unavailable_shards(state: &CatalogState, unusable: &BTreeMap<Dbid, Denial>) -
     let mut reason = DenialReason::Rejected;
     for (id, shard) in &state.shards {
         let Some(config) = shard.register.config() else { continue };
-        let rows: Vec<_> =
-            config.in_sync_set().filter_map(|instance| state.row_of(instance)).collect();
+        let rows: Vec<_> = config.members().filter_map(|instance| state.row_of(instance)).collect();
         let can_start = rows.iter().any(|(dbid, row)| {
             row.desired_state != DesiredState::Removed && !unusable.contains_key(dbid)
         });

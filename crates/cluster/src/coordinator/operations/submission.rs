@@ -132,7 +132,7 @@ impl Coordinator {
         let created =
             operation.recoveries().filter(|recovery| recovery.stage == RecoveryStage::New);
         for (dbid, row) in created.filter_map(|recovery| state.row_of(recovery.instance)) {
-            if !self.is_in_sync(state, row) {
+            if !self.is_member(state, row) {
                 changes.push(self.order(dbid, row, DesiredState::Removed));
             }
         }

@@ -18,7 +18,7 @@ impl Peers {
     ) -> impl Iterator<Item = (InstanceId, &History)> {
         self.by_instance.iter().filter_map(|(instance, peer)| {
             let is_member =
-                config.is_in_sync(*instance) || !self.rules.enforces(Rule::S5MembersOnly);
+                config.is_member(*instance) || !self.rules.enforces(Rule::S5MembersOnly);
             let is_intact = peer.is_intact() || !self.rules.enforces(Rule::S6Lost);
             let history = peer.answer().filter(|_| is_member && is_intact)?;
             Some((*instance, history))
@@ -54,7 +54,7 @@ impl Peers {
         options: &CoreOptions,
         now: Micros,
     ) -> bool {
-        let mut members = config.in_sync_set().filter_map(|member| self.get(member));
+        let mut members = config.members().filter_map(|member| self.get(member));
         members.any(|peer| peer.answer().is_none() && !peer.is_absent(options, now))
     }
 }

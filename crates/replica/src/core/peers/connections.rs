@@ -67,8 +67,8 @@ impl Peers {
     ) -> Option<InstanceId> {
         let (instance, peer) = self.by_link(link)?;
         if peer.is_streaming() {
-            let is_in_sync = config.is_none_or(|config| config.is_in_sync(instance));
-            peer.on_stream_lost(now, end, is_in_sync);
+            let is_member = config.is_none_or(|config| config.is_member(instance));
+            peer.on_stream_lost(now, end, is_member);
         }
 
         peer.failed_attempts = peer.failed_attempts.saturating_add(1);
@@ -144,7 +144,7 @@ impl Peers {
 
         let joining = self.joining();
         for (instance, peer) in &mut self.by_instance {
-            let counts = config.is_in_sync(*instance) || joining == Some(*instance);
+            let counts = config.is_member(*instance) || joining == Some(*instance);
             let is_behind = counts && peer.observed_durable < end;
             let connection = match &mut peer.connection {
                 PeerConnection::Connected(connection) => connection,
@@ -216,7 +216,7 @@ impl Peers {
             };
 
             // A member that cannot leave stays absent, which must not make the driver spin.
-            let is_member = config.is_some_and(|config| config.is_in_sync(*instance));
+            let is_member = config.is_some_and(|config| config.is_member(*instance));
             let grace_end = Some(peer.grace_end(options))
                 .filter(|at| is_member && peer.connection().is_none() && *at > now);
             grace_end.into_iter().chain(connection_due)
@@ -241,7 +241,7 @@ impl ConnectedPeer {
 
 impl Peer {
     /// Judges a stream that ended. `end` is the end of the log.
-    fn on_stream_lost(&mut self, now: Micros, end: Lsn, is_in_sync: bool) {
+    fn on_stream_lost(&mut self, now: Micros, end: Lsn, is_member: bool) {
         let PeerConnection::Connected(connection) = &self.connection else { return };
         let start = connection.sender.stream_start();
         let shipped_bytes = connection.sender.shipped_bytes();
@@ -261,7 +261,7 @@ impl Peer {
             self.catch_up_target = end;
         }
 
-        if !is_in_sync {
+        if !is_member {
             let earlier = &mut self.earlier_streams;
             earlier.from.get_or_insert(start);
             earlier.shipped_bytes = earlier.shipped_bytes.saturating_add(shipped_bytes);

@@ -37,7 +37,7 @@ impl Peers {
         // A requested configuration may be recorded already (S4). The replica must not forget that
         // it counts, or it would mistake corruption of acknowledged records for an incomplete write.
         let in_sync =
-            config.is_some_and(|config| config.is_in_sync(instance)) || joining == Some(instance);
+            config.is_some_and(|config| config.is_member(instance)) || joining == Some(instance);
         if let Some(connection) = peer.connected() {
             connection.send(Message::Start { from, hash, in_sync }, output);
         }
@@ -88,7 +88,7 @@ impl Peers {
         let rules = self.rules;
         let joining = self.joining();
         let (instance, peer) = self.by_link(link)?;
-        let counts = config.is_in_sync(instance) || joining == Some(instance);
+        let counts = config.is_member(instance) || joining == Some(instance);
 
         let mut lost_log = None;
         if history.is_lost {

@@ -138,7 +138,7 @@ impl Peers {
                 || peer.is_absent(options, now)
                 || peer.exceeds_apply_lag(own.applied, options.max_apply_lag_bytes)
         };
-        config.in_sync_set().find(|member| self.get(*member).is_some_and(has_failed))
+        config.members().find(|member| self.get(*member).is_some_and(has_failed))
     }
 
     /// Returns a change that the kinds of the replicas call for, and that would hardly delay
@@ -158,8 +158,7 @@ impl Peers {
             applies && (has_settled || (peer.is_streaming() && !self.rules.enforces(Rule::S4Reach)))
         };
 
-        let outside =
-            self.by_instance.iter().filter(|(instance, _)| !config.is_in_sync(**instance));
+        let outside = self.by_instance.iter().filter(|(instance, _)| !config.is_member(**instance));
         let newcomers = outside.filter(|(instance, _)| config.may_join(**instance));
         let joins = newcomers.filter_map(|(instance, peer)| {
             // An empty member counts in elections, unlike the absent one that it replaces. So a
@@ -176,7 +175,7 @@ impl Peers {
         });
 
         let leaving = others(self.me, config)
-            .filter(|replica| replica.in_sync && replica.kind == ReplicaKind::ReadReplica);
+            .filter(|replica| replica.is_member && replica.kind == ReplicaKind::ReadReplica);
         let exits = leaving.map(|replica| SetChange::exit(replica.instance));
 
         joins.chain(exits).find(|change| {
@@ -222,10 +221,10 @@ impl Peers {
         let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
         for replica in &mut new.replicas {
             if change.joins == Some(replica.instance) {
-                replica.in_sync = true;
+                replica.is_member = true;
                 replica.kind = replica.kind.as_member();
             } else if change.leaves == Some(replica.instance) {
-                replica.in_sync = false;
+                replica.is_member = false;
             }
 
             if replica.instance == self.me {
@@ -250,7 +249,7 @@ impl Peers {
     fn end_change(&mut self, config: &ShardConfig) -> Option<LinkId> {
         let newcomer = self.change.take()?.joins?;
         let connection = self.get(newcomer)?.connection()?;
-        (!config.is_in_sync(newcomer)).then_some(connection.link)
+        (!config.is_member(newcomer)).then_some(connection.link)
     }
 
     /// Sends `Join` to the replicas that count, once they hold the log up to where it ended when
@@ -271,7 +270,7 @@ impl Peers {
                 && let Admission::DueAt(end) = connection.admission
                 && connection.stage() == SenderStage::Streaming
                 && durable >= end.max(own.sealed_commit)
-                && (config.is_in_sync(*instance) || joining == Some(*instance))
+                && (config.is_member(*instance) || joining == Some(*instance))
             {
                 connection.admission = Admission::Sent;
                 connection.send(Message::Join, output);
@@ -298,12 +297,12 @@ impl Peers {
         for replica in others(self.me, config) {
             let instance = replica.instance;
             let peer = self.by_instance.entry(instance).or_insert_with(|| Peer::new(now));
-            let was_member = previous.is_some_and(|previous| previous.is_in_sync(instance));
+            let was_member = previous.is_some_and(|previous| previous.is_member(instance));
 
-            if replica.in_sync && !was_member {
+            if replica.is_member && !was_member {
                 changes.joined.push(instance);
                 out.push(Action::Event(peer.joined_event(instance)));
-            } else if was_member && !replica.in_sync {
+            } else if was_member && !replica.is_member {
                 peer.is_deposed = false;
                 peer.observed_durable = Lsn::ZERO;
                 changes.outdated.extend(peer.link().map(|link| (link, LEFT)));

@@ -29,7 +29,7 @@ impl Peers {
     pub(in crate::core) fn expire_grace(&mut self, config: Option<&ShardConfig>) -> bool {
         let mut any = false;
         for (instance, peer) in &mut self.by_instance {
-            let is_member = config.is_some_and(|config| config.is_in_sync(*instance));
+            let is_member = config.is_some_and(|config| config.is_member(*instance));
             let is_connected = peer
                 .connection()
                 .is_some_and(|connection| connection.stage() != SenderStage::NeedsBaseBackup);

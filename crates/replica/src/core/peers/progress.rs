@@ -47,7 +47,7 @@ impl Peers {
     /// Returns the members that stream, and could become primary.
     pub(in crate::core) fn successors(&self, config: &ShardConfig) -> impl Iterator<Item = &Peer> {
         let is_staying = |instance| {
-            config.is_in_sync(instance) && config.kind(instance) != Some(ReplicaKind::ReadReplica)
+            config.is_member(instance) && config.kind(instance) != Some(ReplicaKind::ReadReplica)
         };
         let members = self.by_instance.iter().filter(move |(instance, _)| is_staying(**instance));
         members.map(|(_, peer)| peer).filter(|peer| peer.is_streaming() && peer.is_intact())
@@ -124,7 +124,7 @@ impl Peers {
     ) -> impl Iterator<Item = (u64, &mut ConnectedPeer)> {
         let joining = self.joining();
         let counted = self.by_instance.iter_mut().filter(move |(instance, _)| {
-            config.is_in_sync(**instance) || joining == Some(**instance)
+            config.is_member(**instance) || joining == Some(**instance)
         });
         counted.filter_map(|(_, peer)| Some((peer.confirmed_reads, peer.connected()?)))
     }

@@ -20,7 +20,7 @@ impl Peers {
         own: T,
         value_of: impl Fn(InstanceId, &Peer) -> T,
     ) -> T {
-        let in_old_set = self.reached_in(config.in_sync_set(), own, &value_of);
+        let in_old_set = self.reached_in(config.members(), own, &value_of);
         let Some(change) = &self.change else { return in_old_set };
 
         let in_new_set = self.reached_after(change, config, own, &value_of);
@@ -41,7 +41,7 @@ impl Peers {
         own: T,
         value_of: impl Fn(InstanceId, &Peer) -> T,
     ) -> T {
-        let staying = config.in_sync_set().filter(|member| Some(*member) != change.leaves);
+        let staying = config.members().filter(|member| Some(*member) != change.leaves);
         self.reached_in(staying.chain(change.joins), own, &value_of)
     }
 
@@ -70,7 +70,7 @@ impl Peers {
 
     /// Returns whether a replica counts for commits: it is a member, or is joining.
     pub(in crate::core) fn counts(&self, config: &ShardConfig, instance: InstanceId) -> bool {
-        config.is_in_sync(instance) || self.joining() == Some(instance)
+        config.is_member(instance) || self.joining() == Some(instance)
     }
 
     /// Returns whether commits wait for this very replica, because too few others stream.

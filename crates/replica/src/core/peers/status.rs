@@ -90,7 +90,7 @@ fn is_in_sync(
     now: Micros,
     max_lag: Duration,
 ) -> bool {
-    config.is_in_sync(replica) && peer.is_intact() && peer.is_caught_up(now, max_lag)
+    config.is_member(replica) && peer.is_intact() && peer.is_caught_up(now, max_lag)
 }
 
 fn stream_status(

@@ -78,7 +78,7 @@ fn open_with_service(
     let replica = ReplicaInfo {
         instance: InstanceId(2),
         addresses: Vec::new(),
-        in_sync: true,
+        is_member: true,
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,

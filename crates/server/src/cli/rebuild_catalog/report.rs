@@ -73,7 +73,7 @@ fn shard_row(plan: &CatalogRecoveryPlan, shard: &RecoveredShard) -> Row {
         let row = plan.state.row_of(instance);
         row.map_or_else(|| instance.to_string(), |(dbid, _)| dbid.to_string())
     };
-    let in_sync: Vec<_> = config.in_sync_set().map(name).collect();
+    let in_sync: Vec<_> = config.members().map(name).collect();
     let replicas = config.replicas.len();
     let count = |number: usize| Cell::Number(u64::try_from(number).unwrap_or(u64::MAX));
     Row::new([
