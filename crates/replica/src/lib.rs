@@ -88,7 +88,7 @@ pub use log_recovery::recover_log;
 pub use panic::{Panic, catch_panic};
 pub use rebuild::{
     Progress, RebuildAction, RebuildError, RebuildMode, RebuildPlan, RebuildStep, RebuildTarget,
-    RestoreSink, Staging, StagingDir, StoreFileSink,
+    RestoreSink, Staging, StagingDir, StoreFileSink, rebuilt_control, stale_source,
 };
 pub use repair::{RepairError, RepairJob, find_corrupt_ranges};
 pub use rules::{Rule, Rules};

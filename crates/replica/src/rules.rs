@@ -33,9 +33,12 @@ pub enum Rule {
     S3Member,
     /// S4: commits need a majority of the new set before that set is requested.
     S4Wait,
-    /// S4: a new set is requested only when a majority of it holds everything committed, and the
-    /// epoch's first block.
+    /// S4: a linearizable read needs a majority of the new set too.
+    S4Read,
+    /// S4: a new set is requested only when a majority of it holds everything committed.
     S4Reach,
+    /// S4: that majority also holds the epoch's first block, and so the commits of earlier epochs.
+    S4Begin,
     /// S4: a requested change is given up only when a higher version is recorded.
     S4Abandon,
     /// S5: a restarted primary records a new epoch first.
@@ -44,6 +47,8 @@ pub enum Rule {
     S5Drain,
     /// S5: a candidate hears enough members that one of them holds every commit.
     S5Hear,
+    /// S5: the members are those that were recorded with the candidate's epoch.
+    S5FreshSet,
     /// S5: only the answers of members count.
     S5MembersOnly,
     /// S5: logs rank by their last epoch first, and only then by their length.
@@ -52,10 +57,20 @@ pub enum Rule {
     S5LogEpoch,
     /// S5: a candidate fetches the best log that it has heard of.
     S5Adopt,
+    /// S5: a primary serves only once the first block of its epoch is committed.
+    S5Serve,
     /// S6: a replica whose log ends below its durable floor is lost.
     S6Floor,
     /// S6: a lost replica counts in no election until it has caught up with a primary.
     S6Lost,
+    /// S6: a lost replica has caught up only when it holds its primary's log.
+    S6CatchUp,
+    /// S6: a lost replica learns the recorded epoch before it answers a primary.
+    S6Promise,
+    /// S6: the backup for a member covers all that the member has acknowledged.
+    S6Backup,
+    /// S6: a replica is not rebuilt from a primary of an epoch before the one that it has promised.
+    S6Source,
     /// L5: a block carries the commit LSN that all members hold, not that of a majority.
     L5Stamp,
     /// S6: a candidate's log must reach the commit LSN that the voters know.
@@ -120,16 +135,24 @@ impl Rule {
 
     /// Rules of a single shard whose absence takes so many faults in a row to show that scripted
     /// runs of the simulator leave them out, and not random ones.
-    pub const SCRIPTED: [Self; 10] = [
+    pub const SCRIPTED: [Self; 18] = [
         Self::S0Epoch,
         Self::S1Session,
         Self::S1OwnEpoch,
         Self::S1Read,
+        Self::S4Read,
+        Self::S4Begin,
+        Self::S5FreshSet,
         Self::S5MembersOnly,
         Self::S5EpochFirst,
         Self::S5LogEpoch,
+        Self::S5Serve,
         Self::S6Floor,
         Self::S6Lost,
+        Self::S6CatchUp,
+        Self::S6Promise,
+        Self::S6Backup,
+        Self::S6Source,
         Self::L5Stamp,
     ];
 

@@ -110,7 +110,8 @@ counters! {
     failed_votes [Group] "nodes failed by their votes";
     outvoted_nodes [Group] "nodes whose states were outvoted";
     healed_nodes [Group] "damaged nodes that have healed";
-    lost_groups [] "groups that lost the files of every replica in sync";
+    rebuilds_without_loss [Group] "replicas that were rebuilt only because they were behind";
+    lost_groups [] "groups with too few intact members left to elect a primary";
 
     failovers [] "failovers";
     rebuilds [] "rebuilds";

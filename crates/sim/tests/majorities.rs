@@ -9,6 +9,8 @@ use outrigger_sim::{Latency, Plan, ShardSim, Terrain};
 use crate::scripted::{WaitUntil, append_records, assert_converges, remove_member, serving};
 
 const PATIENCE: Duration = Duration::from_secs(5);
+/// The node number of the configuration store.
+const CONFIG_STORE: usize = 3;
 
 fn plan_of_three(seed: u64) -> Plan {
     let mut plan = Plan::quiet(seed, 3);
@@ -85,6 +87,50 @@ fn append_alone(shard: &mut ShardSim, records: usize) {
     shard.kill(0);
     shard.restart(1);
     shard.restart(2);
+}
+
+/// Makes a pair of nodes 0 and 2, rolls the disk of node 2 back, and leaves all nodes down.
+fn roll_back_mirror_of_pair(shard: &mut ShardSim) {
+    remove_member(shard, 1);
+    shard.kill(1);
+
+    shard.snapshot_disk(2);
+    append_records(shard, 0, 3);
+    shard.run_for(Duration::from_secs(3));
+    shard.kill(0);
+    shard.kill(2);
+    assert_eq!(shard.stats().rollbacks, 1);
+}
+
+/// Cuts a node off from the others and from the configuration store.
+fn isolate(shard: &mut ShardSim, node: usize) {
+    for other in (0..=CONFIG_STORE).filter(|other| *other != node) {
+        shard.block(other, node);
+        shard.block(node, other);
+    }
+}
+
+fn slow_down_disk(shard: &ShardSim, node: usize, sync_time: Duration) {
+    let micros = u64::try_from(sync_time.as_micros()).unwrap();
+    shard.disk(node).set_latency(Latency { sync_micros: micros..micros + 1, ..Latency::default() });
+}
+
+/// Lets node 1 serve with the promise of node 2, while node 0 still takes itself for the primary.
+/// Then node 2 is down, and node 0 is the only one that can reach it.
+fn leave_deposed_primary_to_node_2(shard: &mut ShardSim) {
+    isolate(shard, 0);
+    shard.promote_to(1);
+    shard.wait_until(PATIENCE, |shard| shard.is_serving(1));
+    assert!(commits_within(shard, 1, PATIENCE));
+
+    shard.kill(2);
+    isolate(shard, 2);
+    shard.cut_all_connections(Duration::from_millis(1));
+    shard.run_for(Duration::from_millis(100));
+
+    shard.unblock(0, 2);
+    shard.unblock(2, 0);
+    assert!(shard.is_serving(0));
 }
 
 fn unblock_all(shard: &mut ShardSim) {
@@ -236,20 +282,10 @@ fn a_majority_for_a_record_of_an_earlier_epoch_commits_nothing() {
     });
 }
 
-/// Node 1 has left the set, so the other two are a pair, and the disk of node 2 is rolled back.
 #[test]
 fn a_replica_outside_the_set_does_not_make_up_the_quorum() {
     assert_rule_matters(Rule::S5MembersOnly, |mut shard| {
-        remove_member(&mut shard, 1);
-        shard.kill(1);
-
-        shard.snapshot_disk(2);
-        append_records(&mut shard, 0, 3);
-        shard.run_for(Duration::from_secs(3));
-        shard.kill(0);
-        shard.kill(2);
-        assert_eq!(shard.stats().rollbacks, 1);
-
+        roll_back_mirror_of_pair(&mut shard);
         shard.restart(1);
         shard.restart(2);
         shard.promote_to(2);
@@ -261,10 +297,7 @@ fn a_replica_outside_the_set_does_not_make_up_the_quorum() {
 #[test]
 fn a_deposed_primary_commits_nothing_with_a_member_that_has_promised_a_later_epoch() {
     assert_rule_matters(Rule::S0Epoch, |mut shard| {
-        for other in 1..=3 {
-            shard.block(other, 0);
-            shard.block(0, other);
-        }
+        isolate(&mut shard, 0);
         begin_epoch_alone(&mut shard, 1);
         assert!(shard.append(0, 100));
 
@@ -286,16 +319,7 @@ fn a_deposed_primary_commits_nothing_with_a_member_that_has_promised_a_later_epo
 #[test]
 fn the_mirror_of_a_pair_does_not_take_over_with_a_disk_that_was_rolled_back() {
     assert_rule_matters(Rule::S6Floor, |mut shard| {
-        remove_member(&mut shard, 1);
-        shard.kill(1);
-
-        shard.snapshot_disk(2);
-        append_records(&mut shard, 0, 3);
-        shard.run_for(Duration::from_secs(3));
-        shard.kill(0);
-        shard.kill(2);
-        assert_eq!(shard.stats().rollbacks, 1);
-
+        roll_back_mirror_of_pair(&mut shard);
         shard.restart(2);
         shard.promote_to(2);
         shard
@@ -313,6 +337,94 @@ fn a_deposed_primary_confirms_no_read() {
 
         assert!(shard.is_serving(0));
         shard.begin_read(0);
+        shard
+    });
+}
+
+/// Node 0 is the only member, and never learns that node 1 has joined and has replaced it.
+#[test]
+fn a_read_needs_the_new_set_while_a_change_is_open() {
+    assert_rule_matters(Rule::S4Read, |mut shard| {
+        remove_member(&mut shard, 1);
+        remove_member(&mut shard, 2);
+        shard.kill(2);
+        shard.run_for(Duration::from_millis(100));
+
+        shard.set_kind(1, ReplicaKind::Full);
+        let joiner = shard.config().replicas[1].instance;
+        shard.wait_until(PATIENCE, |shard| {
+            shard.core(0).unwrap().config().unwrap().may_join(joiner)
+        });
+        shard.block(CONFIG_STORE, 0);
+        shard.wait_until(PATIENCE, |shard| shard.is_member(1));
+
+        isolate(&mut shard, 0);
+        shard.promote_to(1);
+        shard.wait_until(PATIENCE, |shard| shard.is_serving(1));
+
+        assert!(shard.is_serving(0));
+        shard.begin_read(0);
+        shard
+    });
+}
+
+#[test]
+fn a_new_primary_answers_no_read_before_it_knows_the_earlier_commits() {
+    assert_rule_matters(Rule::S5Serve, |mut shard| {
+        assert!(commits_within(&mut shard, 0, PATIENCE));
+        shard.kill(0);
+        slow_down_disk(&shard, 2, Duration::from_millis(100));
+
+        shard.promote_to(1);
+        shard.wait_until(PATIENCE, |shard| shard.is_serving(1));
+        shard.begin_read(1);
+        shard
+    });
+}
+
+/// Node 0 has forgotten in a restart that its last record is committed, and only node 1 shares it.
+#[test]
+fn a_member_is_not_removed_before_the_others_hold_the_commits_of_earlier_epochs() {
+    assert_rule_matters(Rule::S4Begin, |shard| {
+        let mut shard = leave_one_behind(shard);
+        shard.kill(0);
+        shard.kill(1);
+        shard.set_kind(1, ReplicaKind::ReadReplica);
+
+        // Node 2 follows the new epoch, and gets none of its log.
+        shard.restart(2);
+        shard.restart(0);
+        let followed = shard.core(2).unwrap().history_epoch();
+        shard.wait_until(PATIENCE, |shard| shard.core(2).unwrap().history_epoch() > followed);
+        shard.block(0, 2);
+        shard.run_for(Duration::from_millis(100));
+
+        shard.kill(0);
+        shard.promote_to(2);
+        shard
+    });
+}
+
+/// Node 2 knows only the pair that it has formed with node 0, in which it would need no answer.
+#[test]
+fn an_election_counts_the_members_that_were_recorded_with_its_epoch() {
+    assert_rule_matters(Rule::S5FreshSet, |mut shard| {
+        remove_member(&mut shard, 1);
+        shard.run_for(Duration::from_millis(100));
+        shard.block(CONFIG_STORE, 2);
+        shard.set_kind(1, ReplicaKind::Full);
+        shard.wait_until(PATIENCE, |shard| shard.is_member(1));
+
+        shard.block(0, 2);
+        shard.cut_all_connections(Duration::from_millis(1));
+        shard.run_for(Duration::from_millis(100));
+        assert!(commits_within(&mut shard, 0, PATIENCE));
+        shard.kill(0);
+        shard.kill(1);
+
+        shard.promote_to(2);
+        shard.run_for(Duration::from_millis(100));
+        shard.deliver_config(2, shard.config().clone());
         shard
     });
 }
@@ -399,6 +511,66 @@ fn a_member_whose_loss_was_noticed_counts_in_no_election_until_it_has_caught_up(
 }
 
 #[test]
+fn a_lost_member_counts_again_only_when_it_holds_the_log_of_its_primary() {
+    assert_rule_matters(Rule::S6CatchUp, |mut shard| {
+        shard.snapshot_disk(1);
+        shard.kill(2);
+        for _ in 0..20 {
+            assert!(shard.append(0, 100_000));
+            shard.run_for(Duration::from_millis(20));
+        }
+        shard.forget_last_writes(1);
+        shard.restart(1);
+
+        shard.wait_until(PATIENCE, |shard| shard.core(1).unwrap().control().is_lost);
+        shard.wait_until(PATIENCE, |shard| !shard.core(1).unwrap().control().is_lost);
+        isolate(&mut shard, 0);
+        shard.restart(2);
+        shard.promote_to(2);
+        shard
+    });
+}
+
+#[test]
+fn a_member_that_has_lost_its_promise_answers_no_deposed_primary() {
+    assert_rule_matters(Rule::S6Promise, |mut shard| {
+        leave_deposed_primary_to_node_2(&mut shard);
+        shard.destroy_control_file(2);
+        assert!(shard.rebuild_from(2, 0, false));
+
+        shard.restart(2);
+        shard.begin_read(0);
+        shard
+    });
+}
+
+#[test]
+fn a_member_is_not_rebuilt_from_a_deposed_primary() {
+    assert_rule_matters(Rule::S6Source, |mut shard| {
+        // Node 2 would otherwise know the later epoch from its configuration as well.
+        shard.block(CONFIG_STORE, 2);
+        leave_deposed_primary_to_node_2(&mut shard);
+        shard.rebuild_from(2, 0, true);
+
+        shard.restart(2);
+        shard.begin_read(0);
+        shard
+    });
+}
+
+#[test]
+fn a_member_that_was_rebuilt_because_it_was_behind_counts_in_the_next_election() {
+    let mut shard = one_behind(1);
+    shard.run_for(Duration::from_millis(100));
+    assert!(shard.rebuild_from(2, 0, true));
+
+    shard.kill(0);
+    shard.restart(2);
+    shard.promote_to(1);
+    shard.wait_until(PATIENCE, |shard| shard.is_serving(1));
+}
+
+#[test]
 fn a_lost_member_stays_in_the_set_and_counts_again_when_it_has_caught_up() {
     for seed in 0..5 {
         let mut shard = three_replicas(seed);
@@ -419,22 +591,21 @@ fn a_lost_member_stays_in_the_set_and_counts_again_when_it_has_caught_up() {
 
 #[test]
 fn a_member_is_rebuilt_in_its_place_with_all_that_it_has_acknowledged() {
-    let mut shard = one_behind(1);
-    let sync_micros = 300_000..300_001;
-    shard.disk(0).set_latency(Latency { sync_micros, ..Latency::default() });
-    assert!(shard.append(0, 100));
-    shard.run_for(Duration::from_millis(100));
-    let acknowledged = shard.log_end(1);
-    assert!(acknowledged > shard.committed_end());
+    assert_rule_matters(Rule::S6Backup, |shard| {
+        let mut shard = leave_one_behind(shard);
+        slow_down_disk(&shard, 0, Duration::from_millis(300));
+        assert!(shard.append(0, 100));
+        shard.run_for(Duration::from_millis(100));
+        assert!(shard.log_end(1) > shard.committed_end());
 
-    shard.kill(1);
-    shard.run_for(Duration::from_millis(50));
-    let member = shard.config().replicas[1].instance;
-    let grant = |shard: &ShardSim| shard.core(0).unwrap().grant_backup(member);
-    assert!(grant(&shard).is_err(), "the primary's own disk lacks what the member had");
-
-    shard.wait_until(PATIENCE, |shard| grant(shard).is_ok());
-    assert!(grant(&shard).unwrap().log_end >= acknowledged);
+        shard.kill(1);
+        let is_rebuilt = (0..20).any(|_| {
+            shard.run_for(Duration::from_millis(50));
+            shard.rebuild_from(1, 0, true)
+        });
+        assert!(is_rebuilt);
+        shard
+    });
 }
 
 #[test]
@@ -487,8 +658,7 @@ fn an_empty_replacement_of_a_dead_member_lets_the_set_survive_its_primary() {
 #[test]
 fn a_stall_of_one_second_on_the_disk_of_the_primary_ends_no_epoch() {
     let mut shard = three_replicas(1);
-    let sync_micros = 1_000_000..1_000_001;
-    shard.disk(0).set_latency(Latency { sync_micros, ..Latency::default() });
+    slow_down_disk(&shard, 0, Duration::from_secs(1));
     assert!(commits_within(&mut shard, 0, Duration::from_millis(1_500)));
     assert!(shard.is_serving(0));
 }
@@ -497,8 +667,7 @@ fn a_stall_of_one_second_on_the_disk_of_the_primary_ends_no_epoch() {
 fn a_hung_primary_steps_down_only_if_a_mirror_does_better() {
     let steps_down = |mut shard: ShardSim, hung: &[usize]| {
         for node in hung {
-            let sync_micros = 60_000_000..60_000_001;
-            shard.disk(*node).set_latency(Latency { sync_micros, ..Latency::default() });
+            slow_down_disk(&shard, *node, Duration::from_secs(60));
         }
         assert!(!commits_within(&mut shard, 0, Duration::from_secs(3)));
         matches!(shard.core(0).unwrap().fitness(), Fitness::SteppedDown(_))
@@ -521,8 +690,7 @@ fn a_restarted_primary_whose_disk_fails_steps_down_before_it_has_heard_its_mirro
         Some(Fitness::Blocked(_))
     )));
 
-    let sync_micros = 60_000_000..60_000_001;
-    shard.disk(0).set_latency(Latency { sync_micros, ..Latency::default() });
+    slow_down_disk(&shard, 0, Duration::from_secs(60));
     shard.deliver_host_fault(0, HostFault::DiskUnwritable);
     assert!(shard.run_while(Duration::from_secs(3), |shard| !matches!(
         fitness(shard),

@@ -14,6 +14,7 @@ use outrigger_wal::{Epoch, InstanceId, Lsn};
 
 use super::ReplicaCore;
 use super::peers::Peer;
+use crate::rules::Rule;
 
 /// Log is retained from here on if nobody needs any: every other position is lower.
 const NOTHING_RETAINED: Lsn = Lsn(u64::MAX);
@@ -115,7 +116,8 @@ impl ReplicaCore {
         let epoch = primary.epoch;
         let peers = &primary.peers;
         let peer = peers.get(to);
-        let acknowledged = peer.map_or(Lsn::ZERO, Peer::observed_durable);
+        let counted = peer.filter(|_| self.rules.enforces(Rule::S6Backup));
+        let acknowledged = counted.map_or(Lsn::ZERO, Peer::observed_durable);
         let durable = self.log.durable();
         let is_serving = self.serving_epoch().is_some();
         let log_end = if is_serving { self.commit.max(acknowledged) } else { durable };

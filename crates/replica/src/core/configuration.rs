@@ -217,6 +217,14 @@ impl ReplicaCore {
             .primary_heard_at()
             .is_some_and(|heard_at| self.now.since(heard_at) >= silence_limit);
 
+        if !self.rules.enforces(Rule::S5FreshSet)
+            && let Some(previous) = previous
+        {
+            // Seeded bug: the election counts the members that this replica knew before.
+            let replicas = previous.replicas.clone();
+            self.config = Some(Arc::new(ShardConfig { replicas, ..config.clone() }));
+        }
+
         self.dismiss_primary(out);
         self.primary_marks.commit = self.commit;
         self.control.truncation = None;

@@ -167,6 +167,7 @@ impl ReplicaCore {
     /// two processes, so any configuration that this process has received replaces that promise.
     fn is_fenced_for(&self, epoch: Epoch) -> bool {
         !self.control.is_lost
+            || !self.rules.enforces(Rule::S6Promise)
             || (self.config.is_some() && epoch.number >= self.control.accepted_epoch().number)
     }
 

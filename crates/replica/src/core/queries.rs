@@ -12,6 +12,7 @@ use super::primary_stream::PrimaryStream;
 use super::switchover::Switchover;
 use super::{Counters, ReplicaCore};
 use crate::control::ControlFile;
+use crate::rules::Rule;
 
 impl ReplicaCore {
     /// Returns the log's appender. It refuses records while this replica is not primary.
@@ -39,8 +40,9 @@ impl ReplicaCore {
     #[must_use]
     pub fn committing_epoch(&self) -> Option<Epoch> {
         let primary = self.phase.primary()?;
-        let is_begun = self.commit >= primary.first_block_end
-            && self.apply_queue.applied() >= primary.first_block_end
+        let has_earlier_commits =
+            self.commit.min(self.apply_queue.applied()) >= primary.first_block_end;
+        let is_begun = (has_earlier_commits || !self.rules.enforces(Rule::S5Serve))
             && self.control_writer.is_persisted(primary.generation);
         is_begun.then_some(primary.epoch)
     }

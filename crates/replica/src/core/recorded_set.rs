@@ -4,11 +4,13 @@
 //! on, and acts on the recorded changes.
 
 use outrigger_net::ShardConfig;
+use outrigger_wal::Lsn;
 
 use super::ReplicaCore;
 use super::event::{Action, Event};
 use super::peers::{LEFT, OwnProgress};
 use super::phase::Phase;
+use crate::rules::Rule;
 
 impl ReplicaCore {
     /// Ends the epoch, or the attempt to become primary. Nothing more is sealed, counted or served.
@@ -36,10 +38,13 @@ impl ReplicaCore {
         let Phase::Primary(primary) = &mut self.phase else { return };
         let Some(config) = &self.config else { return };
 
+        // A new primary does not know how much of the log that it has inherited is committed.
+        let inherited =
+            if self.rules.enforces(Rule::S4Begin) { primary.first_block_end } else { Lsn::ZERO };
         let own = OwnProgress {
             durable: self.history.durable_mark(self.log.durable()),
             applied: self.apply_queue.applied(),
-            committed: self.commit.max(primary.first_block_end),
+            committed: self.commit.max(inherited),
             sealed_commit: self.log.sealed_commit(),
         };
         let outdated = primary.peers.poll_set_change(config, &self.options, own, &mut output);

@@ -1,6 +1,5 @@
-//! Checks before a rebuild: the identity of the directory, and whether the source may be used.
-//!
-//! A source that may be deposed is refused, and so is one whose log cannot be continued.
+//! Checks before a rebuild: the identity of the directory, and whether the log of the source can be
+//! continued.
 
 use outrigger_wal::disk::DiskExt;
 use outrigger_wal::format::is_segment_bytes;
@@ -9,38 +8,6 @@ use super::RebuildError;
 use super::staging::Staging;
 use crate::control::{ControlError, ControlFile, Identity};
 use crate::transfer::SessionInfo;
-
-/// Returns why a source cannot be used that is behind what this replica has accepted (S0, S7). It
-/// may be a deposed primary.
-pub(super) fn staleness(
-    old: &ControlFile,
-    info: &SessionInfo,
-) -> Result<Option<String>, RebuildError> {
-    if old.epoch.number == info.epoch.number && old.epoch.nonce != info.epoch.nonce {
-        return Err(RebuildError::EpochConflict { ours: old.epoch, theirs: info.epoch });
-    }
-
-    if info.coordinator_epoch < old.coordinator_epoch
-        || info.epoch.number < old.epoch.number
-        || info.version < old.version
-    {
-        let ours = (old.coordinator_epoch, old.epoch.number, old.version);
-        let theirs = (info.coordinator_epoch, info.epoch.number, info.version);
-        return Ok(Some(format!(
-            "the source has (coordinator epoch, epoch, configuration version) {theirs:?}, but \
-             this replica has accepted {ours:?}"
-        )));
-    }
-
-    let committed = old.commit.valid_up_to(&info.epochs);
-    if committed > info.log_end {
-        return Ok(Some(format!(
-            "the source's log is committed up to {}, but this replica's up to {committed}",
-            info.log_end
-        )));
-    }
-    Ok(None)
-}
 
 /// Reads the old control file. A corrupt or missing one counts as none.
 pub(super) fn read_old_control(

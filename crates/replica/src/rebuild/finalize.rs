@@ -4,24 +4,23 @@
 //! Nothing of the old replica is touched before all three are complete, verified and durable.
 //! `staging` then moves the files into place.
 
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DiskExt, FileId};
-use outrigger_wal::{DurableMark, Lsn};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::RebuildError;
 use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
 use super::overlay::{Overlay, View};
-use super::plan::{RebuildAction, RebuildMode};
+use super::plan::{RebuildAction, RebuildMode, RebuildPlan};
+use super::promises::rebuilt_control;
 use super::staging::Staging;
 use super::state_file::RebuildStep;
 use super::streaming_restore::StreamingRestore;
 use super::target::{Phase, RebuildTarget};
-use crate::control::{ControlFile, Identity};
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
 use crate::store::{KeyRange, StateStore, StoreError, hash_pair};
-use crate::transfer::SessionInfo;
 
 impl RebuildTarget {
     /// Assembles the new store, and verifies it and the log before anything of the old replica is
@@ -43,7 +42,9 @@ impl RebuildTarget {
             return Ok(RebuildAction::Continue);
         }
 
-        let mut control = self.new_control(&info);
+        let RebuildPlan { identity, is_only_behind, .. } = self.plan;
+        let mut control =
+            rebuilt_control(identity, self.old_control.as_ref(), &info, is_only_behind);
         control.create(&mut staging.staging_dir().blocking())?;
         let found =
             recover_log(staging.staging_dir(), &mut control, info.state_lsn, Rules::all(), None)?;
@@ -175,41 +176,5 @@ impl RebuildTarget {
         // not help.
         store.verify(&mut |_| true)?;
         Ok(true)
-    }
-
-    /// Returns the control file of the new replica: it has the log up to `log_end`, and has yet to
-    /// join.
-    fn new_control(&self, info: &SessionInfo) -> ControlFile {
-        let old = self.old_control.as_ref();
-        let epochs: Vec<_> =
-            info.epochs.iter().filter(|entry| entry.start < info.log_end).copied().collect();
-
-        // The durable mark covers the whole log, in the last epoch of its history (S6).
-        let epoch = epochs.last().map_or(0, |entry| entry.epoch.number);
-        let durable = DurableMark { epoch, lsn: info.log_end };
-
-        // S6: a replica that has merely fallen behind gives up nothing. It keeps its promise, since
-        // the source is not stale, and the grant covers all that it has acknowledged. It has to
-        // count, or the loss of the primary would now stop a set of three.
-        let was_only_behind = self.plan.is_only_behind && old.is_some_and(|old| !old.is_lost);
-
-        ControlFile {
-            stepped_down_epoch: outrigger_wal::Epoch::NONE,
-            identity: Identity { segment_bytes: info.segment_bytes, ..self.plan.identity },
-            epoch: info.epoch,
-            coordinator_epoch: old
-                .map_or(0, |old| old.coordinator_epoch)
-                .max(info.coordinator_epoch),
-            version: info.version,
-            durable,
-            commit: DurableMark { epoch, lsn: info.commit },
-            has_joined: false,
-            is_lost: !was_only_behind,
-            truncation: None,
-            slots: Vec::new(),
-            retain_from: info.log_start,
-            epochs,
-            config: old.and_then(|old| old.config.clone()),
-        }
     }
 }

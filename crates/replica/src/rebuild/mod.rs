@@ -10,7 +10,7 @@
 //! - A replica whose rebuild is not complete never starts.
 //! - The old files are set aside only after the new replica is complete and verified.
 //! - A rebuild that is interrupted at any step can be continued, and reaches the same result.
-//! - A replica that commits wait for is not rebuilt.
+//! - A member that is rebuilt gets all that it has acknowledged, and keeps its promise.
 //! - The new state has the hash of the source's whole state.
 
 mod checks;
@@ -21,6 +21,7 @@ mod finalize;
 mod log_receiver;
 mod overlay;
 mod plan;
+mod promises;
 mod restore_thread;
 mod staging;
 mod state_file;
@@ -31,6 +32,7 @@ mod target;
 pub use error::RebuildError;
 pub use file_receiver::StoreFileSink;
 pub use plan::{Progress, RebuildAction, RebuildMode, RebuildPlan};
+pub use promises::{rebuilt_control, stale_source};
 pub use staging::{Staging, StagingDir};
 pub use state_file::RebuildStep;
 pub use streaming_restore::RestoreSink;

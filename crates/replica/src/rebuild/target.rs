@@ -14,15 +14,17 @@ use outrigger_wal::disk::DiskExt;
 use outrigger_wal::{Lsn, Micros};
 
 use super::RebuildError;
-use super::checks::{check_identity, check_session, read_old_control, staleness};
+use super::checks::{check_identity, check_session, read_old_control};
 use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
 use super::overlay::Overlay;
 use super::plan::{Progress, RebuildAction, RebuildMode, RebuildPlan};
+use super::promises::stale_source;
 use super::staging::Staging;
 use super::state_file::{RebuildState, RebuildStep};
 use super::streaming_restore::StreamingRestore;
 use crate::control::{ControlFile, Identity};
+use crate::rules::Rules;
 use crate::store::StateStore;
 use crate::transfer::{
     OpenParams, RangeDigest, SessionInfo, StateForm, TransferRequest, TransferResponse,
@@ -442,7 +444,7 @@ impl RebuildTarget {
     ) -> Result<(), RebuildError> {
         check_session(&info, &self.plan.identity)?;
         if let Some(old) = &self.old_control
-            && let Some(reason) = staleness(old, &info)?
+            && let Some(reason) = stale_source(old, &info, Rules::all())?
         {
             self.retry_later(now, reason);
             return Ok(());

@@ -8,7 +8,7 @@ use outrigger_replica::voters::{Acceptor, Voter, VoterFile};
 
 use super::GroupSim;
 use super::damage::Damage;
-use crate::world::{Exit, OpenError, instance};
+use crate::world::{Exit, OpenError};
 
 /// How often, and after which pause, a rebuild asks a primary that refuses it.
 const FETCH_ATTEMPTS: u32 = 100;
@@ -56,7 +56,9 @@ impl GroupSim {
                 fault
             }
             FileJob::FetchState { .. } if fault.is_err() => fault,
-            FileJob::FetchState { from, .. } => return self.fetch(node, from, FETCH_ATTEMPTS),
+            FileJob::FetchState { from, is_only_behind, .. } => {
+                return self.fetch(node, from, is_only_behind, FETCH_ATTEMPTS);
+            }
             FileJob::Shut(_) => return self.kill(node),
             FileJob::Withdraw | FileJob::DiscardVote => {
                 return self.record_violation(format!("n{node} takes itself for a copy"));
@@ -108,18 +110,13 @@ impl GroupSim {
         }
     }
 
-    /// Replaces the files of a replica once the primary grants that. The primary keeps its whole
-    /// log, so an empty replica stands for its state, and no replica is merely behind.
-    fn fetch(&mut self, node: usize, from: Vec<String>, attempts_left: u32) {
+    /// Replaces the files of a replica once the primary grants that.
+    fn fetch(&mut self, node: usize, from: Vec<String>, is_only_behind: bool, attempts_left: u32) {
         let source = self.node_at(&from).filter(|source| self.reaches(node, *source));
         let source = source.filter(|source| !self.is_paused(*source));
-        let grant = source.and_then(|source| self.core(source)?.grant_backup(instance(node)).ok());
 
-        if let Some(grant) = grant {
-            self.trace(|| format!("n{node} is rebuilt"));
-            self.stats.rebuilds += 1;
+        if source.is_some_and(|source| self.rebuild_from(node, source, is_only_behind)) {
             self.stats.healed_nodes += u64::from(self.control.nodes[node].damage.take().is_some());
-            self.empty_replica(node, &grant);
             return self.finish_job(node, Ok(()));
         }
 
@@ -129,7 +126,7 @@ impl GroupSim {
             self.finish_job(node, Err(Error::new(ErrorKind::Unreachable, "no base backup")));
         } else {
             self.after_in_node(FETCH_PAUSE, id, move |world| {
-                world.fetch(node, from, attempts_left - 1);
+                world.fetch(node, from, is_only_behind, attempts_left - 1);
             });
         }
     }

@@ -322,7 +322,7 @@ impl<C: ControlPlane> World<C> {
         C::heal(self);
     }
 
-    fn heal_disk(&self, disk: &SimDisk, host: usize) {
+    pub(super) fn heal_disk(&self, disk: &SimDisk, host: usize) {
         disk.set_faults(FaultRates::default());
         disk.set_latency(self.plan.terrain.disk_latency(host));
         disk.set_capacity(None);

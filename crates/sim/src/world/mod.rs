@@ -20,6 +20,7 @@ mod outage;
 mod plan;
 mod process;
 mod reads;
+mod rebuild;
 mod repair;
 mod rows;
 mod run;

@@ -8,8 +8,8 @@ use outrigger_replica::{
 };
 use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOutput, OpId};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Epoch, Error, InstanceId, LogId, Lsn, Micros, RecoverOptions,
-    RecoveredLog, RunningHash, ShardId, create, recover,
+    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RecoverOptions, RecoveredLog,
+    RunningHash, ShardId, create, recover,
 };
 
 use super::clients::PendingWrite;
@@ -19,7 +19,7 @@ use super::rows::LibraryRows;
 use super::store::Store;
 use crate::checker::{Shadow, Verdict};
 use crate::clock::NodeClock;
-use crate::disk::{FaultRates, SimDisk, SimDiskOptions};
+use crate::disk::{SimDisk, SimDiskOptions};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xC1);
 /// The shard of a world that has only one.
@@ -165,10 +165,6 @@ impl Node {
 
     pub(super) fn create_files(&mut self, has_joined: bool) -> Verdict {
         let control = ControlFile { identity: self.identity, has_joined, ..ControlFile::default() };
-        self.create_files_with(&control)
-    }
-
-    pub(super) fn create_files_with(&mut self, control: &ControlFile) -> Verdict {
         let disk = &mut self.disk;
         disk.set_immediate(true);
         let Identity { shard, log, segment_bytes, .. } = self.identity;
@@ -178,15 +174,6 @@ impl Node {
         control.create(&mut disk.blocking()).map_err(|error| error.to_string())?;
         self.disk.set_immediate(false);
         Ok(())
-    }
-
-    /// Reads the promise from the control file of a disk that is about to be discarded.
-    pub(super) fn promised_epoch(&mut self) -> Epoch {
-        self.disk = self.disk.reopen();
-        self.disk.set_faults(FaultRates::default());
-        self.disk.set_immediate(true);
-        let control = ControlFile::open(&mut self.disk.blocking());
-        control.map_or(Epoch::NONE, |(_, control)| control.accepted_epoch())
     }
 
     /// Recovers the log. Returns the new core, and whether a torn tail was truncated.

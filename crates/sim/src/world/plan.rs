@@ -156,8 +156,7 @@ impl Plan {
         }
     }
 
-    /// Keeps the whole log, because there are no base backups: a new or rebuilt replica streams the
-    /// log from its beginning.
+    /// Keeps the whole log, so that a new replica can stream it from its beginning.
     pub(crate) const fn retain_whole_log(&mut self) {
         self.core.retain_bytes = u64::MAX / 4;
     }

@@ -4,13 +4,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_replica::{
-    Action, BackupGrant, ControlFile, Event as CoreEvent, Input, ReplicaCore, Role,
-};
+use outrigger_replica::{Action, Event as CoreEvent, Input, ReplicaCore, Role};
 use outrigger_wal::disk::Disk as _;
 use outrigger_wal::{Epoch, Lsn};
 
-use super::node::{DiskActivity, Node, NodeState, OpenError, Process, ProcessId};
+use super::node::{DiskActivity, NodeState, OpenError, Process, ProcessId};
 use super::trace_format::format_input;
 use super::{ControlPlane, World};
 use crate::checker::Shadow;
@@ -64,35 +62,6 @@ impl<C: ControlPlane> World<C> {
     /// Creates an empty log and a control file.
     pub(crate) fn create_files(&mut self, node: usize, in_sync: bool) {
         let created = self.nodes[node].create_files(in_sync);
-        self.record_verdict(created.map_err(|error| format!("node {node}: {error}")));
-    }
-
-    /// Replaces the disk and the store of a stopped replica by empty ones. As after a rebuild, it
-    /// keeps its promise, and is lost until it has caught up.
-    pub(crate) fn empty_replica(&mut self, node: usize, grant: &BackupGrant) {
-        let Node { identity, shard, host, .. } = self.nodes[node];
-        let promised = self.nodes[node].promised_epoch();
-        let epoch = if promised.number > grant.epoch.number { promised } else { grant.epoch };
-
-        let Node { disk, store, shadow, .. } =
-            Node::new(identity, shard, host, self.rng.next_u64());
-        disk.set_latency(self.plan.terrain.disk_latency(host));
-        let emptied = &mut self.nodes[node];
-        let answered_epoch = emptied.shadow.answered_epoch;
-        let held = emptied.shadow.durable.max(emptied.shadow.rolled_back_from);
-        emptied.disk = disk;
-        emptied.store = store;
-        emptied.shadow = shadow;
-        emptied.shadow.answered_epoch = answered_epoch;
-        emptied.shadow.epoch = epoch.number;
-        emptied.shadow.is_damaged = true;
-
-        // The primary may still count what the replica has acknowledged, as far as a real backup
-        // would contain it.
-        emptied.shadow.rolled_back_from = held.min(grant.log_end);
-
-        let control = ControlFile { identity, epoch, is_lost: true, ..ControlFile::default() };
-        let created = emptied.create_files_with(&control);
         self.record_verdict(created.map_err(|error| format!("node {node}: {error}")));
     }
 

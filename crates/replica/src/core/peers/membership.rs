@@ -264,12 +264,13 @@ impl Peers {
         output: &mut Output<'_>,
     ) {
         let joining = self.joining();
+        let rules = self.rules;
         for (instance, peer) in &mut self.by_instance {
             let durable = peer.observed_durable;
             if let Some(connection) = peer.connected()
                 && let Admission::DueAt(end) = connection.admission
                 && connection.stage() == SenderStage::Streaming
-                && durable >= end.max(own.sealed_commit)
+                && (durable >= end.max(own.sealed_commit) || !rules.enforces(Rule::S6CatchUp))
                 && (config.is_member(*instance) || joining == Some(*instance))
             {
                 connection.admission = Admission::Sent;

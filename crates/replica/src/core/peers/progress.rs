@@ -8,6 +8,7 @@ use outrigger_wal::{InstanceId, Lsn};
 use super::{ConnectedPeer, Peer, Peers};
 use crate::core::levels::Levels;
 use crate::core::output::Output;
+use crate::rules::Rule;
 
 impl Peers {
     /// Returns the LSN up to which a majority holds the log durably (S1). `own` is the durable LSN
@@ -113,7 +114,11 @@ impl Peers {
             }
         }
 
-        self.reached(config, received, |_, peer| peer.confirmed_reads)
+        let confirmed = |_, peer: &Peer| peer.confirmed_reads;
+        if !self.rules.enforces(Rule::S4Read) {
+            return self.reached_in(config.members(), received, &confirmed);
+        }
+        self.reached(config, received, confirmed)
     }
 
     /// Returns the connections of the replicas that count, each with the number of the last read

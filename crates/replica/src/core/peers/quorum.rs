@@ -46,7 +46,7 @@ impl Peers {
     }
 
     /// This runs for every acknowledgement and sets are small, so it counts instead of sorting.
-    fn reached_in<T: Ord + Copy + Default>(
+    pub(super) fn reached_in<T: Ord + Copy + Default>(
         &self,
         members: impl Iterator<Item = InstanceId> + Clone,
         own: T,
