@@ -1,7 +1,8 @@
-//! CPU time of this process, and the clock rate that converts it to cycles.
+//! CPU time of processes, and the clock rate that converts it to cycles.
 
 use std::time::Duration;
 
+use rustix::process::Pid;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Note of a case that reports cycles, if the system names no clock rate.
@@ -12,6 +13,17 @@ pub(super) const NO_CLOCK_RATE: &str =
 pub(super) fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::try_from(time).unwrap_or_default()
+}
+
+/// Returns the time that the running threads of another process have used.
+pub(super) fn cpu_time_of(pid: Pid) -> std::io::Result<Duration> {
+    let mut nanos = 0;
+    for thread in std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()))? {
+        // A thread may exit while the directory is read.
+        let Ok(stat) = std::fs::read_to_string(thread?.path().join("schedstat")) else { continue };
+        nanos += stat.split(' ').next().and_then(|time| time.parse::<u64>().ok()).unwrap_or(0);
+    }
+    Ok(Duration::from_nanos(nanos))
 }
 
 /// Returns the clock rate that the system names. ARM systems name none.

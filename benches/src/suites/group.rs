@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::comparison::median;
+use super::cpu_time::cpu_time_of;
 use super::distance::relay;
 use super::latency::{LatencyStats, Measurement};
 use super::row::{Aim, ResultTable, Row};
@@ -36,6 +37,9 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 const VALUE_BYTES: usize = 4 << 10;
 const ACCOUNTS: u64 = 1_000;
 const STUTTER_TIME: Duration = Duration::from_secs(10);
+/// A node looks at its replica more often for a few seconds after a change.
+const SETTLE_TIME: Duration = Duration::from_secs(12);
+const IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// Writes around a fault. A signal takes a moment to stop all threads.
 const WRITES_PER_PAUSE: usize = 20;
@@ -180,6 +184,12 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
 
         let places = Place::three(7401, [Duration::ZERO; 3])?;
         let mut group = ProcessGroup::found(scratch.path().join("processes"), places).await?;
+        let time = Duration::from_secs_f64(options.calm_seconds);
+        let percents = group.idle_percents(time).await?;
+        for (case, ours) in ["idle primary", "idle mirror"].into_iter().zip(percents) {
+            add(case, Row { ours, ..Row::default() }.with_aim("% of a core", Aim::AtMost(0.3)))?;
+        }
+
         for ((fault, cases), aims) in PRIMARY_FAULTS {
             let pauses = group.pauses(Primary, Some(fault), rounds).await?;
             for ((case, aim), ours) in cases.into_iter().zip(aims).zip(pauses) {
@@ -198,7 +208,6 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             }
         }
 
-        let time = Duration::from_secs_f64(options.calm_seconds);
         add("stuttering mirror", group.stutter(time.min(STUTTER_TIME)).await?)?;
         group.prepare(Mirror).await?;
         add("full load without a fault", calm(&group.node, time).await?)?;
@@ -521,6 +530,26 @@ impl ProcessGroup {
         }
 
         Err(Error::from("the roles of the group did not change in time"))
+    }
+
+    /// Returns the processor time of an idle primary and of an idle mirror, in percent of a core.
+    /// Each step takes at most `limit`.
+    async fn idle_percents(&mut self, limit: Duration) -> Result<[f64; 2], Error> {
+        self.prepare(Primary).await?;
+        tokio::time::sleep(SETTLE_TIME.min(limit)).await;
+
+        let used = || -> Result<[Duration; 2], Error> {
+            let [primary, mirror] = &self.processes;
+            Ok([cpu_time_of(primary.pid())?, cpu_time_of(mirror.pid())?])
+        };
+        let before = used()?;
+        let began = Instant::now();
+        tokio::time::sleep(IDLE_TIME.min(limit)).await;
+
+        let after = used()?;
+        let share =
+            |at: usize| after[at].saturating_sub(before[at]).div_duration_f64(began.elapsed());
+        Ok([0, 1].map(|at| share(at) * 100.0))
     }
 
     /// Returns the median and the longest of this many pauses, in milliseconds.

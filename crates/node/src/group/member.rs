@@ -18,7 +18,7 @@ use super::local_node::LocalNode;
 use super::requests::NodeRequests;
 use crate::error::{Error, ErrorKind};
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
-use crate::node_core::{Input, RebuildNeed, ReplicaOrder, ReplicaView, StateHash};
+use crate::node_core::{Input, RebuildNeed, ReplicaOrder, ReplicaView, StateHash, set_group_times};
 use crate::state_machine::ReplicatedState;
 use crate::state_machine::comparison::Round;
 
@@ -153,17 +153,14 @@ fn open_host(
     let listen = [config.listen_address().to_owned()];
     let mut options = locked.options(&listen, local.tls(), config.tcp);
 
-    // No coordinator watches the disks of the mirrors, so their primary judges by progress.
-    options.core.replica_stall_timeout = config.settings.disk_probe_timeout;
-    // A primary that has just taken over must not wait long for the one that it replaces.
-    options.core.startup_grace = options.core.replica_grace;
+    set_group_times(&mut options.core, config.takeover, config.settings.disk_probe_timeout);
+
     // In a cluster, heartbeats report ticks as a sign of life. A group has no heartbeats, so a
     // slower tick saves idle CPU. The cost is that a record for which no caller waits is written
     // later.
     options.tick = Duration::from_millis(500);
     options.core.log.spare_segments = config.spare_segments();
     options.metrics = super::metrics::of_replica(locked.identity().cluster);
-    options.core.step_down_after = Some(config.takeover);
     options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
 
     let parts = ReplicaParts {

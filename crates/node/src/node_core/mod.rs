@@ -59,6 +59,7 @@ pub use self::event::{
 pub use self::failure::Failure;
 #[cfg(test)]
 pub(crate) use self::founding::{first_voter, tests::first};
+pub use self::session::set_group_times;
 pub use self::status::{NodeRole, NodeStatus, Outlook};
 pub use self::tasks::QuestionId;
 

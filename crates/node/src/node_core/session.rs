@@ -10,7 +10,7 @@ use outrigger_net::ShardConfig;
 use outrigger_replica::voters::{
     self, Acceptor, QuorumClient, QuorumOptions, RegisterValue, VoterId, VoterList, VoterRequest,
 };
-use outrigger_replica::{HostFault, Role};
+use outrigger_replica::{CoreOptions, HostFault, Role};
 use outrigger_wal::Micros;
 
 use super::description::Survey;
@@ -28,11 +28,13 @@ use crate::primary_silence::PrimarySilence;
 const UNASKED_LIMIT: Duration = Duration::from_millis(1_300);
 /// A mirror needs up to this many round trips to connect again, with TLS, and to ask.
 const RECONNECT_ROUND_TRIPS: u32 = 5;
-/// A primary shows the voters that it is alive this many times within the takeover time. These
-/// messages are most of what an idle node does.
-const ALIVE_MESSAGES: u32 = 4;
+/// A primary shows the voters and its mirrors that it is alive this many times within the takeover
+/// time. These messages are most of what an idle node does.
+const ALIVE_MESSAGES: u32 = 3;
 const SHORTEST_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 const LONGEST_ALIVE_INTERVAL: Duration = Duration::from_millis(250);
+/// A stream may miss one message and still not count as silent.
+const LONGEST_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 const SHORTEST_LOOK_PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause between two looks while a takeover is due.
 const ORPHAN_LOOK_PAUSE: Duration = Duration::from_millis(50);
@@ -63,12 +65,26 @@ pub(super) struct Session {
     is_store_busy: bool,
 }
 
+/// Sets the times in which the replica of a group differs from one that a coordinator watches.
+pub fn set_group_times(replica: &mut CoreOptions, takeover: Duration, disk_timeout: Duration) {
+    replica.step_down_after = Some(takeover);
+    replica.keepalive_interval = alive_interval(takeover).min(LONGEST_KEEPALIVE_INTERVAL);
+
+    // No coordinator watches the disks of the mirrors, so their primary judges by progress.
+    replica.replica_stall_timeout = disk_timeout;
+    // A primary that has just taken over must not wait long for the one that it replaces.
+    replica.startup_grace = replica.replica_grace;
+}
+
+fn alive_interval(takeover: Duration) -> Duration {
+    (takeover / ALIVE_MESSAGES).clamp(SHORTEST_ALIVE_INTERVAL, LONGEST_ALIVE_INTERVAL)
+}
+
 impl NodeCore {
     pub(super) fn begin_session(&mut self) {
         let takeover = self.options.takeover;
-        let alive_interval = takeover / ALIVE_MESSAGES;
         let options = QuorumOptions {
-            watch_interval: alive_interval.clamp(SHORTEST_ALIVE_INTERVAL, LONGEST_ALIVE_INTERVAL),
+            watch_interval: alive_interval(takeover),
             takeover: Some(takeover),
             is_group: true,
             ..QuorumOptions::default()

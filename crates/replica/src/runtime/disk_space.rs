@@ -14,10 +14,13 @@ use super::{Role, Status};
 
 /// Interval of the checks. A fast log writes a quarter of a gigabyte in this time.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// The interval while the log does not grow.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the thread.
 pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>) -> std::io::Result<()> {
     let run = move || {
+        let mut last_end = None;
         loop {
             let free_bytes = free_bytes(&dir);
 
@@ -27,7 +30,8 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>) -> std::io::Result<()> {
                 shared.set_free_bytes(free);
             }
 
-            report_status(&shared.status(), &shared.metrics.labels);
+            let status = shared.status();
+            report_status(&status, &shared.metrics.labels);
             for stream in shared.streams() {
                 let mut labels = shared.metrics.labels.clone();
                 labels.push(Label::new("replica", stream.replica.to_string()));
@@ -38,7 +42,8 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>) -> std::io::Result<()> {
             }
 
             drop(shared);
-            std::thread::sleep(INTERVAL);
+            let is_idle = last_end.replace(status.end) == Some(status.end);
+            std::thread::sleep(if is_idle { IDLE_INTERVAL } else { INTERVAL });
         }
     };
     std::thread::Builder::new().name("disk-space".to_owned()).spawn(run)?;

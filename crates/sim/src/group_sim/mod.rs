@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind, ShardConfig};
 use outrigger_node::NodeRole;
-use outrigger_node::node_core::{Input, NodeCore, RebuildNeed, Request};
+use outrigger_node::node_core::{Input, NodeCore, RebuildNeed, Request, set_group_times};
 use outrigger_replica::voters::{self, RegisterValue, Voter, VoterId};
 use outrigger_replica::{ConfigError, Event, ReplicaCore, Role};
 use outrigger_wal::Lsn;
@@ -70,22 +70,24 @@ pub(crate) struct NodesPlan {
 }
 
 impl GroupPlan {
-    /// Returns the run of a seed. Primaries keep their whole log, because a rebuilt replica streams
-    /// it from its beginning.
+    /// Returns the run of a seed.
     #[must_use]
     pub(crate) fn swarm(seed: u64) -> Self {
         let mut world = Plan::swarm(seed);
         let rng = &mut Rng::new(seed).fork("group");
         let partition = world.faults.partition / 2;
         world.faults = Faults { partition, split: partition, bit_flip: 0, ..world.faults };
-        world.retain_whole_log();
-        world.core.startup_grace = world.core.replica_grace;
+        if rng.fork("retention").chance_per_mille(500) {
+            world.retain_whole_log();
+        } else {
+            // A member that lags by a whole segment then needs a rebuild.
+            world.core.slots.max_bytes = 0;
+        }
 
         let founders = [3, 3, 3, 4, 5][rng.index(5)];
         let takeover = Duration::from_millis([150, 300, 1_000][rng.index(3)]);
         let takeover = if world.terrain.remote_hosts == 0 { takeover } else { DEFAULT_TAKEOVER };
-        world.core.step_down_after = Some(takeover);
-        world.core.replica_stall_timeout = DISK_PROBE_TIMEOUT;
+        set_group_times(&mut world.core, takeover, DISK_PROBE_TIMEOUT);
 
         world.replicas = world.replicas.min(founders);
         let mut min_in_sync = Some(match world.min_in_sync {
@@ -192,9 +194,7 @@ impl ControlPlane for Group {
         let config = world.newest_config();
         let members = config.members().filter_map(|member| world.node_of(member));
         let live = members.filter(|node| {
-            world.nodes[*node].state != NodeState::Absent
-                && !world.dead.contains(node)
-                && !Self::may_lag(world, *node)
+            world.nodes[*node].state != NodeState::Absent && !world.dead.contains(node)
         });
 
         let intact = live.clone().filter(|node| world.is_intact(*node));
