@@ -59,6 +59,8 @@ struct Group {
     in_flight: Vec<(Micros, Message)>,
     /// The time that a message takes between a process and a voter.
     delay_millis: fn(usize, u64) -> u64,
+    /// Whether the mirrors stand one after the other, as in a group, or at once.
+    is_group: bool,
 }
 
 fn position(epoch: u64, end: u64) -> ReplicaPosition {
@@ -95,6 +97,7 @@ impl Group {
             processes: [None, None, None],
             in_flight: Vec::new(),
             delay_millis: |_, _| 1,
+            is_group: false,
         }
     }
 
@@ -102,6 +105,7 @@ impl Group {
         let takeover = Some(TAKEOVER);
         let options = QuorumOptions {
             takeover,
+            is_group: self.is_group,
             watch_interval: Duration::from_millis(100),
             ..Default::default()
         };
@@ -310,6 +314,25 @@ fn distant_candidates_preempt_each_other_only_once() {
         let primary = group.primary().expect("a mirror takes over");
         assert_eq!(group.process(primary).client.recorded().unwrap().epoch.number, 3);
     }
+}
+
+#[test]
+fn distant_mirrors_of_a_group_take_over_in_one_epoch_and_three_round_trips() {
+    const ROUND_TRIP: Duration = Duration::from_millis(150);
+    let mut group = Group { is_group: true, ..Group::new(3) };
+    group.delay_millis = |process, voter| if process as u64 == voter { 0 } else { 75 };
+    for mirror in [1, 2] {
+        group.start(mirror, position(1, 1_000));
+        group.run(ROUND_TRIP * 2);
+        group.step(mirror, Input::Read);
+        group.run(ROUND_TRIP * 2);
+    }
+
+    group.kill_primary();
+    group.run(ROUND_TRIP * 7 / 2);
+    let recorded = group.process(1).client.recorded();
+    assert_eq!(recorded.map(|config| config.epoch.number), Some(2));
+    assert_eq!(group.process(2).count(|event| matches!(event, Event::TakeoverStarted { .. })), 0);
 }
 
 #[test]

@@ -111,3 +111,40 @@ pub(super) fn record_commit(old: &ShardConfig, new: &mut ShardConfig, commit: Du
         replica.durable = replica.durable.max(commit);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind};
+
+    use super::*;
+
+    /// Returns a configuration whose only replica has a durable floor of epoch 2.
+    fn config(commit: DurableMark) -> ShardConfig {
+        let replica = ReplicaInfo {
+            instance: InstanceId(1),
+            addresses: Vec::new(),
+            is_member: true,
+            excluded: false,
+            kind: ReplicaKind::Full,
+            durable: DurableMark { epoch: 2, lsn: Lsn::ZERO },
+        };
+        ShardConfig {
+            version: ConfigVersion(1),
+            epoch: Epoch { number: 2, nonce: 1 },
+            primary: replica.instance,
+            replicas: vec![replica],
+            min_in_sync: MinInSync::One,
+            accepted_loss: None,
+            commit,
+        }
+    }
+
+    #[test]
+    fn a_later_durable_floor_voids_the_commit_of_a_lost_catalog_but_not_the_first_state() {
+        let lost_catalog = DurableMark { epoch: 1, lsn: Lsn(4096) };
+        assert_eq!(valid_commit(&config(lost_catalog), DurableMark::NONE), DurableMark::NONE);
+
+        let first_state = DurableMark { epoch: 0, lsn: Lsn(4096) };
+        assert_eq!(valid_commit(&config(first_state), DurableMark::NONE), first_state);
+    }
+}

@@ -327,7 +327,8 @@ impl<C: ControlPlane> World<C> {
         }
 
         let (from, to) = self.network.nodes(direction);
-        let (from, to) = (self.nodes[from].host, self.nodes[to].host);
+        let from = self.nodes[from].host;
+        let to = self.nodes[to].host;
         let delay = self.network.delay() + self.plan.terrain.travel_time(from, to);
         let sending = &mut self.network.directions[direction];
         if sending.is_cut {
