@@ -1,6 +1,8 @@
 //! A cluster with `min_in_sync = 2` answers no write from a single disk, and has a way out of every
 //! wait that this causes.
 
+use outrigger_testkit::eventually;
+
 use crate::support::hosts::Hosts;
 
 /// Kills the host with the mirror of one shard and the primary of the other.
@@ -19,6 +21,12 @@ fn writes_wait_for_a_lost_replica_until_it_is_recovered_or_min_in_sync_is_lowere
     cluster.write(100);
 
     lose_host(&mut cluster);
+    eventually("the tables show that both mirrors are down", || {
+        let table = cluster.ask("catalog gp_segment_configuration --json").json().remove(0);
+        let mut segments = table.as_array().unwrap().iter().filter(|row| row["content"] != -1);
+        segments
+            .all(|row| row["mode"] == "n" && (row["status"] == "d") == (row["hostname"] == "sdw2"))
+    });
     assert_eq!(cluster.shell("timeout 2 outrigger kv delete absent").code, Some(124));
     for replica in [cluster.replicas(0), cluster.replicas(1)].concat() {
         if replica["host"] == "sdw2" {

@@ -54,6 +54,26 @@ impl Coordinator {
         })
     }
 
+    /// Returns the letters of the `gp_` tables. A pair that may not shrink keeps a dead mirror as a
+    /// member, so its configuration alone would show it as up and in sync.
+    fn segment_status(&self, config: &ShardConfig, instance: InstanceId) -> SegmentStatus {
+        let is_dead = |member| {
+            let observation = self.detection.observation(member);
+            observation.is_some_and(|observation| matches!(observation.health, Health::Dead { .. }))
+        };
+
+        let mut letters = SegmentStatus::of(config, instance);
+        if !config.shrinks_on_failure()
+            && let Some(dead) = config.members().find(|it| *it != config.primary && is_dead(*it))
+        {
+            letters.mode = 'n';
+            if dead == instance {
+                letters.status = 'd';
+            }
+        }
+        letters
+    }
+
     fn instance_state(&self, state: &CatalogState, dbid: Dbid, row: &Instance) -> InstanceState {
         let config = self.catalog.config_in(state, row.shard);
         let named = config.filter(|config| config.replica(row.instance).is_some());
@@ -77,7 +97,7 @@ impl Coordinator {
         InstanceState {
             dbid,
             row: row.clone(),
-            segment_status: named.map(|config| SegmentStatus::of(config, row.instance)),
+            segment_status: named.map(|config| self.segment_status(config, row.instance)),
             condition,
             health_text: text,
             is_silent: matches!(health, Some(Health::Dead { reason: FailureReason::Silent, .. })),
