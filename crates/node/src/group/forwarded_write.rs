@@ -46,22 +46,41 @@ impl<S: ReplicatedState> Shared<S> {
         let command = Bytes::copy_from_slice(command);
         let request = NodeRequest::Write { name, forwarding, command };
 
-        let attempt = attempt_of(self.forwarder.forward(&self.local, &request, deadline).await);
-        let (Attempt::InDoubt(_), Some(watch)) = (&attempt, watch) else { return attempt };
+        let answer = self.forwarder.forward(&self.local, &request, deadline);
+        let Some(mut watch) = watch else { return attempt_of(answer.await) };
+
+        // While the epoch lasts, the answer comes sooner and costs less than a look at the log.
+        let mut status = self.local.status.subscribe();
+        let learned = async {
+            status.wait_for(|status| status.epoch > watch.last_epoch).await.ok()?;
+            watch.outcome().await
+        };
+        let attempt = tokio::select! {
+            biased;
+            answer = answer => attempt_of(answer),
+            Some(outcome) = learned => return outcome,
+        };
+        if !matches!(attempt, Attempt::InDoubt(_)) {
+            return attempt;
+        }
 
         let learned = timeout_at(deadline, watch.outcome()).await;
         learned.ok().flatten().unwrap_or(attempt)
     }
 
-    /// Returns `None` if this node has no log, or if a write needs more than a commit.
+    /// Returns `None` if this node gets no log, or if a write needs more than a commit.
     fn watch_log(&self) -> Option<LogWatch<S::Reply>> {
         let running = self.running()?;
         let config = self.local.shard_config()?;
-        (self.local.config.sync_level == SyncLevel::Durable).then(|| LogWatch {
-            replica: running.member.replica().clone(),
-            ticket: S::replies(&running.store).reserve(None),
-            last_epoch: config.epoch.number,
-        })
+        let gets_log = config.replica(self.local.instance).is_some();
+        if !gets_log || self.local.config.sync_level != SyncLevel::Durable {
+            return None;
+        }
+
+        // A replica may follow a new epoch long before it hears of it from the voters.
+        let replica = running.member.replica().clone();
+        let last_epoch = config.epoch.number.max(replica.status().epoch.number);
+        Some(LogWatch { replica, ticket: S::replies(&running.store).reserve(None), last_epoch })
     }
 }
 
@@ -71,15 +90,19 @@ impl<R> LogWatch<R> {
     }
 
     /// Waits until the log shows the outcome. Returns `None` if the replica closes first.
-    async fn outcome(mut self) -> Option<Attempt<R>> {
+    ///
+    /// It may be cancelled and called again, but not once it has returned an outcome.
+    async fn outcome(&mut self) -> Option<Attempt<R>> {
         let mut applied = Lsn::ZERO;
         loop {
             // ORDER: read before the reply, which is handed out before its record counts as applied.
             applied = self.replica.applied(applied.saturating_add(1)).await.ok()?;
 
             if let Some((reply, end)) = self.ticket.try_take() {
-                let token = ReadToken { epoch: self.replica.epoch_at(end)?, end };
-                return Some(Attempt::applied(reply, token));
+                return Some(match self.replica.epoch_at(end) {
+                    Some(epoch) => Attempt::applied(reply, ReadToken { epoch, end }),
+                    None => Attempt::ReplyLost("its epoch is no longer known".to_owned()),
+                });
             }
             if self.replica.epoch_at(applied).is_some_and(|epoch| epoch.number > self.last_epoch) {
                 return Some(Attempt::NotWritten("it was lost in a failover".to_owned()));

@@ -58,6 +58,11 @@ impl Forwarder {
             let waiting = status.borrow().waiting.as_ref().map(ToString::to_string);
             return NodeResponse::NotWritten(waiting.unwrap_or("no primary is known yet".into()));
         };
+        if primary.instance == local.instance {
+            // Both ends of the request would wait for the same reply of one store.
+            return NodeResponse::NotWritten("this node does not serve yet".to_owned());
+        }
+
         let is_replaced = || local.primary().as_ref() != Some(&primary);
         let mut replaced = async || while !is_replaced() && status.changed().await.is_ok() {};
         let connected = tokio::select! {
@@ -77,17 +82,15 @@ impl Forwarder {
             Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
         };
         let sent_at = Instant::now();
-        let needs_answer =
-            matches!(request, NodeRequest::Write { name: None, forwarding: None, .. });
+        let is_unrepeatable = matches!(request, NodeRequest::Write { name: None, .. });
         // A primary that stands still would keep the request until the deadline. One that is alive
-        // learns the outcome of a write. That is worth the wait if this node can neither repeat the
-        // write nor find it in a log of its own.
+        // learns the outcome of a write, which is worth the wait if the write cannot be repeated.
         let abandoned = async {
             replaced().await;
             let takeover = local.config.takeover;
             let mut patience = takeover.saturating_sub(sent_at.elapsed()).max(LAST_ANSWER_TIMEOUT);
             loop {
-                let is_alive = async { needs_answer && answers(&connection, patience).await };
+                let is_alive = async { is_unrepeatable && answers(&connection, patience).await };
                 if let (false, ()) = tokio::join!(is_alive, sleep(patience)) {
                     return;
                 }

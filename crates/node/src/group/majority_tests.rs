@@ -19,6 +19,8 @@ use super::forwarded_write::Forwarding;
 use super::protocol::{NodeRequest, NodeResponse};
 use super::tests::{Counters, Group, add, wait_for_status};
 use super::{MemberKind, Node, NodeConfig, NodeRole};
+use crate::Staleness;
+use crate::state_machine::write::Attempt;
 use crate::state_machine::{ReplicatedState, StateMachine};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -357,15 +359,19 @@ struct Firewall {
 }
 
 impl Firewall {
-    /// Founds a group of three whose primary has a firewall.
-    async fn found(group: &Group) -> (Self, [Node<Counters>; 3]) {
+    async fn start(group: &Group) -> Self {
         let port = TcpListener::bind(&group.peers[0]).await.unwrap();
         let (is_dropping, dropping) = watch::channel(false);
         let task = tokio::spawn(Self::run(port, group.peers[3].clone(), dropping));
+        Self { is_dropping, task }
+    }
 
+    /// Founds a group of three whose primary has a firewall.
+    async fn found(group: &Group) -> (Self, [Node<Counters>; 3]) {
+        let firewall = Self::start(group).await;
         let listen = |at| &group.peers[if at == 0 { 3 } else { at }];
         let nodes = found(|at| config(group, 3, at).with_listen(listen(at))).await;
-        (Self { is_dropping, task }, nodes)
+        (firewall, nodes)
     }
 
     async fn run(port: TcpListener, hidden: String, dropping: watch::Receiver<bool>) {
@@ -393,6 +399,34 @@ async fn a_primary_to_which_nobody_can_connect_is_replaced() {
 
     assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));
     wait_for_status(&first, |it| it.role != NodeRole::Primary).await;
+}
+
+#[tokio::test]
+async fn a_replica_that_gets_the_log_but_cannot_reach_its_primary_says_so() {
+    let group = Group::new(4);
+    let firewall = Firewall::start(&group).await;
+    let config = |at| config(&group, 1, at).with_takeover(Duration::from_secs(1));
+    let first = Node::<Counters>::open(config(0).with_listen(&group.peers[3])).await.unwrap();
+    let second = Node::<Counters>::open(config(1)).await.unwrap();
+    first.init().await.unwrap();
+    first.add_node(&group.peers[1], MemberKind::ReadReplica).await.unwrap();
+    assert_eq!(second.write(add("a")).await, Ok(1));
+
+    firewall.task.abort();
+    wait_for_status(&second, |it| it.stale == Some(Staleness::Unanswered)).await;
+
+    let _firewall = Firewall::start(&group).await;
+    wait_for_status(&second, |it| it.stale.is_none()).await;
+}
+
+#[tokio::test]
+async fn a_node_forwards_no_write_to_itself() {
+    let group = Group::new(3);
+    let [first, _second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+
+    let attempt = first.shared.forward_write(None, &[], Instant::now() + LIMIT).await;
+    assert!(matches!(attempt, Attempt::NotWritten(_)));
+    assert_eq!(first.write(()).await, Ok(1));
 }
 
 #[tokio::test]

@@ -47,6 +47,9 @@ pub enum Staleness {
     /// The node has not applied what was committed several seconds ago. Its link, its disk or its
     /// `apply` is too slow.
     Lagging,
+    /// The node gets the log, but its own requests have not reached the primary for several seconds.
+    /// Its writes and its linearizable reads fail.
+    Unanswered,
 }
 
 /// How the state of a node differed from that of others at their latest comparison, which follows
@@ -80,6 +83,7 @@ impl Display for Staleness {
         f.write_str(match self {
             Self::CutOff => "it has heard no primary for several seconds",
             Self::Lagging => "it has not applied what was committed several seconds ago",
+            Self::Unanswered => "its requests have not reached the primary for several seconds",
         })
     }
 }

@@ -26,6 +26,8 @@ pub(super) struct Health {
     target: DurableMark,
     target_since: Micros,
     is_lagging: bool,
+    /// The epoch whose primary has answered none of this node's requests since that time.
+    unanswered: Option<(u64, Micros)>,
     staleness: Option<Staleness>,
 }
 
@@ -37,12 +39,22 @@ impl Health {
             target: DurableMark::NONE,
             target_since: now,
             is_lagging: false,
+            unanswered: None,
             staleness: None,
         }
     }
 
     pub(super) fn on_commit_told(&mut self, commit: DurableMark) {
         self.told = self.told.max(commit);
+    }
+
+    /// Takes note of a request to the vote of the primary of `epoch`. It takes the same way as
+    /// forwarded writes and reads, and every node sends one each second.
+    pub(super) fn on_primary_asked(&mut self, now: Micros, epoch: u64, is_answered: bool) {
+        self.unanswered.take_if(|(earlier, _)| is_answered || *earlier != epoch);
+        if !is_answered {
+            self.unanswered.get_or_insert((epoch, now));
+        }
     }
 
     pub(super) fn observe(&mut self, now: Micros, replica: &ReplicaView, options: &NodeOptions) {
@@ -65,10 +77,15 @@ impl Health {
         }
         self.measure_lag(now, replica, limit);
 
+        let is_unanswered = self.unanswered.is_some_and(|(epoch, since)| {
+            epoch == replica.epoch.number && now.since(since) > limit
+        });
         self.staleness = if now.since(self.heard_at) > limit {
             Some(Staleness::CutOff)
         } else if self.is_lagging && !is_witness {
             Some(Staleness::Lagging)
+        } else if is_unanswered {
+            Some(Staleness::Unanswered)
         } else {
             None
         };

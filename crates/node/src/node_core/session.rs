@@ -65,6 +65,23 @@ pub(super) struct Session {
     is_store_busy: bool,
 }
 
+impl Session {
+    fn on_voter_asked(
+        &mut self,
+        now: Micros,
+        replica: &ReplicaView,
+        voter: VoterId,
+        is_answered: bool,
+    ) {
+        if let Some(config) = &replica.config
+            && let Some(primary) = config.replica(config.primary)
+            && self.quorum.addresses(voter) == primary.addresses
+        {
+            self.health.on_primary_asked(now, config.epoch.number, is_answered);
+        }
+    }
+}
+
 /// Sets the times in which the replica of a group differs from one that a coordinator watches.
 pub fn set_group_times(replica: &mut CoreOptions, takeover: Duration, disk_timeout: Duration) {
     replica.step_down_after = Some(takeover);
@@ -160,8 +177,15 @@ impl NodeCore {
         if session.membership.is_none() {
             return;
         }
-        if let voters::Input::Reply(reply) = &input {
-            session.health.on_commit_told(reply.commit);
+        match &input {
+            voters::Input::Reply(reply) => {
+                session.health.on_commit_told(reply.commit);
+                session.on_voter_asked(self.now, replica, reply.voter, true);
+            }
+            voters::Input::Unreachable(voter) => {
+                session.on_voter_asked(self.now, replica, *voter, false);
+            }
+            _ => {}
         }
 
         let mut actions = Vec::new();

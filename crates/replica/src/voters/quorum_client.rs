@@ -268,7 +268,7 @@ impl QuorumClient {
     }
 
     /// Returns the round trip to the nearest majority of a group's voters, as recent reads have
-    /// measured it. It is zero before the second read, and outside groups.
+    /// measured it. It is zero before the first read, and outside groups.
     #[must_use]
     pub fn round_trip(&self) -> Duration {
         self.succession.as_ref().map_or(Duration::ZERO, Succession::round_trip)

@@ -38,7 +38,7 @@ pub(super) struct Succession {
     /// Epochs that this process has let go of since its replica last worked.
     pub(super) step_downs: u32,
     /// How long the last two reads of the voters have taken.
-    read_times: [Duration; 2],
+    read_times: [Option<Duration>; 2],
 }
 
 impl Succession {
@@ -47,13 +47,13 @@ impl Succession {
     }
 
     pub(super) const fn on_read(&mut self, took: Duration) {
-        self.read_times = [self.read_times[1], took];
+        self.read_times = [self.read_times[1], Some(took)];
     }
 
     /// Returns the round trip to the nearest majority. A single slow read says nothing about the
     /// distance, because it may have waited for a connection or for the end of a partition.
     pub(super) fn round_trip(&self) -> Duration {
-        self.read_times[0].min(self.read_times[1])
+        self.read_times.into_iter().flatten().min().unwrap_or_default()
     }
 
     /// Returns the voters that have answered within the last `span`.
