@@ -81,6 +81,24 @@ impl History {
         found(outcome)
     }
 
+    /// Returns whether a local read has found a value that had certainly been replaced by then.
+    ///
+    /// That a node lacks later writes is not enough. If the write of its value ended in doubt, that
+    /// write may as well have taken effect just before the read.
+    pub(crate) fn has_stale_local_read(&self) -> bool {
+        let operations = self.operations.lock().unwrap();
+        let answered = || operations.iter().filter(|operation| found(operation.outcome).is_some());
+        let writes = || answered().filter(|operation| written(operation.request).is_some());
+
+        answered().filter(|read| read.request == Request::LocalRead).any(|read| {
+            let first = writes().find(|write| written(write.request) == found(read.outcome));
+            first.is_some_and(|first| {
+                writes()
+                    .any(|next| first.time.end < next.time.start && next.time.end < read.time.start)
+            })
+        })
+    }
+
     /// Checks the writes together with this kind of reads. Returns the number of operations, or
     /// their listing if they are not linearizable.
     pub(crate) fn check(&self, reads: Request) -> Result<usize, String> {
@@ -126,4 +144,24 @@ impl History {
 
 const fn found(outcome: Outcome) -> Option<u64> {
     if let Outcome::Found(value) = outcome { Some(value) } else { None }
+}
+
+#[test]
+fn an_old_value_proves_a_stale_read_only_if_its_write_was_answered() {
+    let history = |first_time, first_outcome| {
+        let operation = |time, request, outcome| Operation { node: 0, time, request, outcome };
+        let operations = vec![
+            operation(first_time, Request::Swap(1), first_outcome),
+            operation(3..u64::MAX, Request::Swap(2), Outcome::InDoubt),
+            operation(4..5, Request::Swap(3), Outcome::Found(2)),
+            operation(6..7, Request::LocalRead, Outcome::Found(1)),
+        ];
+        History { nodes: Default::default(), register: 0, operations: operations.into() }
+    };
+
+    let in_doubt = history(1..u64::MAX, Outcome::InDoubt);
+    assert!(in_doubt.check(Request::LocalRead).is_ok() && !in_doubt.has_stale_local_read());
+
+    let answered = history(1..2, Outcome::Found(0));
+    assert!(answered.check(Request::LocalRead).is_err() && answered.has_stale_local_read());
 }

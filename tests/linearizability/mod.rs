@@ -78,11 +78,11 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
 
         assert!(round < faults + 4 * FAULTS.len(), "no isolated node answers a local read");
         let history = History::new(group.clients.clone(), round);
-        let has_stale_read = thread::scope(|scope| {
+        thread::scope(|scope| {
             let _clients = start_clients(scope, &history);
             let primary = group.settled_primary();
             let victim = if hits_primary { primary } else { (primary + 1) % NODES };
-            inject(fault, victim, &mut group, &network, &history)
+            inject(fault, victim, &mut group, &network, &history);
         });
 
         let name = format!("round {round}, {fault:?}, primary: {hits_primary}");
@@ -91,7 +91,7 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
             Err(listing) => panic!("{listing}{name}: these operations are not linearizable"),
         }
 
-        if has_stale_read {
+        if history.has_stale_local_read() {
             assert!(history.check(Request::LocalRead).is_err(), "{name}: a stale read passes");
             has_rejected = true;
         }
@@ -139,15 +139,8 @@ fn start_clients<'a>(scope: &'a thread::Scope<'a, '_>, history: &'a History) -> 
     (0..3 * NODES).map(start).collect()
 }
 
-/// Keeps up a fault until the others have served without its victim, and then heals it. Returns
-/// whether the history has a local read that cannot have seen an earlier write.
-fn inject(
-    fault: Fault,
-    victim: usize,
-    group: &mut Group,
-    network: &Network,
-    history: &History,
-) -> bool {
+/// Keeps up a fault until the others have served without its victim, and then heals it.
+fn inject(fault: Fault, victim: usize, group: &mut Group, network: &Network, history: &History) {
     let [second, third] = [1, 2].map(|offset| (victim + offset) % NODES);
     let write_through = |node| {
         for _ in 0..20 {
@@ -174,9 +167,10 @@ fn inject(
 
     write_through(third);
 
-    // An isolated node lacks those writes, so whatever it answers now is stale.
-    let has_stale_read = matches!(fault, Fault::Isolate)
-        && history.call(victim, Request::LocalRead, PATIENCE).is_some();
+    // An isolated node lacks those writes, so its local reads show whether the check can fail.
+    if matches!(fault, Fault::Isolate) {
+        history.call(victim, Request::LocalRead, PATIENCE);
+    }
     history.call(victim, Request::Read, PATIENCE);
 
     match fault {
@@ -194,5 +188,4 @@ fn inject(
     for node in 0..NODES {
         eventually("a read succeeds", || history.call(node, Request::Read, TIMEOUT));
     }
-    has_stale_read
 }
