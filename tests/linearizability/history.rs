@@ -3,7 +3,7 @@
 //! Every write has a value of its own and returns the one that it replaces, so a write that is
 //! lost, repeated or reordered shows in the next operation.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -106,14 +106,22 @@ impl History {
         operations
             .retain(|operation| operation.request == reads || written(operation.request).is_some());
 
-        let seen: BTreeSet<_> =
-            operations.iter().filter_map(|operation| found(operation.outcome)).collect();
-        operations.retain(|operation| match operation.outcome {
+        let mut first_seen = BTreeMap::new();
+        for operation in &operations {
+            if let Some(value) = found(operation.outcome) {
+                let time = first_seen.entry(value).or_insert(u64::MAX);
+                *time = operation.time.end.min(*time);
+            }
+        }
+
+        // Each write that stays open doubles the search. One that nobody has seen explains nothing,
+        // and one that was seen had taken effect by then.
+        operations.retain_mut(|operation| match operation.outcome {
             Outcome::Found(_) => true,
             Outcome::NoEffect => false,
-            // A write that nobody has seen explains nothing, but would double the search.
             Outcome::InDoubt => {
-                written(operation.request).is_some_and(|value| seen.contains(&value))
+                let seen = written(operation.request).and_then(|value| first_seen.get(&value));
+                seen.inspect(|seen| operation.time.end = operation.time.start.max(**seen)).is_some()
             }
         });
 
