@@ -410,6 +410,7 @@ async fn a_replica_that_gets_the_log_but_cannot_reach_its_primary_says_so() {
     let second = Node::<Counters>::open(config(1)).await.unwrap();
     first.init().await.unwrap();
     first.add_node(&group.peers[1], MemberKind::ReadReplica).await.unwrap();
+    wait_for_status(&second, |it| it.role == NodeRole::Learner && it.waiting.is_none()).await;
     assert_eq!(second.write(add("a")).await, Ok(1));
 
     firewall.task.abort();
