@@ -228,14 +228,26 @@ impl NodeCore {
             return NodeRole::Starting;
         };
 
-        let is_member = matches!(self.phase, Phase::Member);
         match (replica.role, config.kind(self.options.instance)) {
             (Role::Primary, _) if replica.is_serving => NodeRole::Primary,
             (Role::Mirror, Some(kind)) if kind.is_learner() => NodeRole::Learner,
             (Role::Mirror, Some(_)) => NodeRole::Mirror,
-            (Role::Waiting | Role::Mirror, None) if is_member => NodeRole::Witness,
+            (Role::Waiting | Role::Mirror, None) if self.only_votes() => NodeRole::Witness,
             _ => NodeRole::Starting,
         }
+    }
+
+    /// Returns whether the group has the vote of this node, but no replica on it. The replica's
+    /// configuration cannot tell, because it may be from before the node was added.
+    fn only_votes(&self) -> bool {
+        let (Phase::Member, Some(vote), Some(value)) =
+            (&self.phase, &self.vote, self.newest_value())
+        else {
+            return false;
+        };
+
+        value.voters.addresses(vote.id()).is_some()
+            && value.config.replica(self.options.instance).is_none()
     }
 
     fn count_in_sync(&self, config: &ShardConfig) -> usize {
