@@ -290,3 +290,24 @@ fn an_empty_node_keeps_its_id_across_a_restart_but_does_not_pass_it_to_a_clone()
     assert_eq!(instance("a:1"), original);
     assert_ne!(instance("b:1"), original);
 }
+
+#[tokio::test]
+async fn a_vote_that_has_moved_counts_although_no_primary_could_record_its_address() {
+    let group = Group::new(4);
+    let open = async |at| group.open_with(at, &group.peers[..3]).await;
+    let (primary, mirror, witness) = tokio::join!(open(0), open(1), open(2));
+    wait_for_in_sync(&primary, 2).await;
+    wait_for_role(&witness, NodeRole::Witness).await;
+    assert_eq!(mirror.write(add("a")).await, Ok(1));
+    for node in [mirror, witness, primary] {
+        node.shutdown().await.unwrap();
+    }
+
+    let mirror = open(1).await;
+    let peers = [0, 1, 3].map(|at| group.peers[at].clone());
+    let moved = NodeConfig::new(group.dir.path().join("2"), &group.peers[3], &peers)
+        .with_previous_address(&group.peers[2]);
+    let _witness = Node::<Counters>::open(moved).await.unwrap();
+    wait_for_role(&mirror, NodeRole::Primary).await;
+    assert_eq!(mirror.write(add("a")).await, Ok(2));
+}

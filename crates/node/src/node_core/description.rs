@@ -38,6 +38,9 @@ pub struct Description {
     pub(super) invited: Vec<String>,
     /// `None` if the node has no vote yet.
     pub(super) vote: Option<VoteState>,
+    /// Whether this process has begun to act in its group, so it is known to be no copy.
+    #[serde(default)]
+    pub(super) has_begun: bool,
     /// The addresses of the primary; empty if the node knows none.
     pub(super) primary: Vec<String>,
     /// The address at which the node serves clients.
@@ -156,6 +159,7 @@ impl NodeCore {
                 has_started: vote.promised().number > 0,
                 accepted: vote.accepted().clone(),
             }),
+            has_begun: self.has_begun,
             primary: primary.map(|primary| primary.addresses.clone()).unwrap_or_default(),
             client_address: options.client_address.clone(),
             applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),

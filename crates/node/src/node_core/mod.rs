@@ -105,6 +105,8 @@ pub struct NodeCore {
     vote: Option<Acceptor>,
     /// The latest value that the voters have recorded, as far as this node knows.
     recorded: Option<RegisterValue>,
+    /// Whether the formation has ever let this process begin to act in its group.
+    has_begun: bool,
     /// Exists while the replica is open.
     session: Option<Session>,
     /// What the replica showed at the beginning of this step.
@@ -172,6 +174,7 @@ impl NodeCore {
             phase,
             vote,
             recorded: None,
+            has_begun: false,
             session: None,
             seen: None,
             tasks,

@@ -60,7 +60,11 @@ impl NodeCore {
         match self.requests.get(&id) {
             Some(Pending::DescribeAt { address }) => {
                 let response = match answers.and_then(Answers::into_description) {
-                    Some(node) => Response::Description(Box::new(node)),
+                    Some(node) => {
+                        // A node that has moved asks this until the group has recorded its address.
+                        self.note_place(&node);
+                        Response::Description(Box::new(node))
+                    }
                     None => Response::Refused(format!("{address} does not answer")),
                 };
                 self.respond(id, response);
@@ -199,8 +203,8 @@ impl NodeCore {
         }
 
         // A node that is alone has not begun, because nobody could confirm its address.
-        let has_begun = self.session.as_ref().is_some_and(|it| it.membership.is_some());
-        if !has_begun && let Some(vote) = &self.vote {
+        let asks_voters = self.session.as_ref().is_some_and(|it| it.membership.is_some());
+        if !asks_voters && let Some(vote) = &self.vote {
             self.begin_voting(vote.accepted().voters.clone(), Membership::Presumed, &Survey::new());
         }
         self.step_quorum(voters::Input::Activate { op: id.0, force: true });

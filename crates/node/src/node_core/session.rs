@@ -13,7 +13,7 @@ use outrigger_replica::voters::{
 use outrigger_replica::{CoreOptions, HostFault, Role};
 use outrigger_wal::Micros;
 
-use super::description::Survey;
+use super::description::{Description, Survey};
 use super::divergence::Judgement;
 use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
@@ -53,7 +53,7 @@ pub(super) struct Session {
     pub(super) health: Health,
     pub(super) judgement: Option<Judgement>,
     /// The addresses at which voters were seen, which the recorded list may lack.
-    places: BTreeMap<VoterId, String>,
+    pub(super) places: BTreeMap<VoterId, String>,
     opened_at: Micros,
     changed_at: Micros,
     next_read: Micros,
@@ -160,16 +160,25 @@ impl NodeCore {
         membership: Membership,
         others: &Survey,
     ) {
-        let group = self.group();
         let Some(session) = &mut self.session else { return };
-
-        let members = others.values().filter(|node| node.group() == group);
-        let places = members.filter_map(|node| Some((node.voter()?, node.address.clone())));
-        session.places = places.collect();
         session.membership = Some(membership);
+        self.has_begun = true;
+        for node in others.values() {
+            self.note_place(node);
+        }
 
         self.step_quorum(voters::Input::Voters(list));
         self.step_quorum(voters::Input::Read);
+    }
+
+    /// Remembers the address of another node's vote. Only a primary can record a new address, and
+    /// its election may need that very vote.
+    pub(super) fn note_place(&mut self, node: &Description) {
+        // A node that has not begun may be a copy, whose vote would count beside the original's.
+        let is_genuine = node.has_begun && node.group() == self.group();
+        if let (Some(session), Some(voter), true) = (&mut self.session, node.voter(), is_genuine) {
+            session.places.insert(voter, node.address.clone());
+        }
     }
 
     pub(super) fn step_quorum(&mut self, input: voters::Input) {

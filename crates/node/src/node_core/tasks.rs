@@ -167,6 +167,7 @@ impl NodeCore {
     pub(super) fn survey(&mut self, task: Task) {
         let mut asked = self.newest_value().map(RegisterValue::members).unwrap_or_default();
         asked.extend(self.options.terms.peers.iter().cloned());
+        asked.extend(self.session.iter().flat_map(|session| session.places.values().cloned()));
         asked.remove(&self.options.address);
 
         let nodes = asked.iter().map(|address| anybody_at(address));
