@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_replica::{Fitness, HostFault, Rule, Rules};
+use outrigger_replica::{Fitness, HostFault, Rule, Rules, StreamState};
 use outrigger_sim::{Latency, Plan, ShardSim, Terrain};
 
 use crate::scripted::{WaitUntil, append_records, assert_converges, remove_member, serving};
@@ -696,4 +696,31 @@ fn a_restarted_primary_whose_disk_fails_steps_down_before_it_has_heard_its_mirro
         fitness(shard),
         Some(Fitness::SteppedDown(_))
     )));
+}
+
+#[test]
+fn an_unreachable_primary_gives_way_for_a_mirror_that_cannot_fetch_its_base_backup() {
+    let mut plan = plan_of_three(1);
+    plan.core.retain_bytes = 0;
+    plan.core.slots.max_bytes = 0;
+    let mut shard = leave_one_behind(started(plan));
+    while shard.core(0).unwrap().log().start() <= shard.log_end(2) {
+        assert!(shard.append(0, 50_000));
+        shard.run_for(Duration::from_millis(20));
+    }
+
+    // One mirror alone could not commit, so the primary is still the best that the set has.
+    shard.deliver_host_fault(0, HostFault::Unreachable);
+    shard.run_for(PATIENCE);
+    assert!(shard.is_serving(0));
+
+    // A replica is closed while it tries to fetch a base backup.
+    shard.restart(2);
+    shard.wait_until(PATIENCE, |shard| {
+        shard.core(0).unwrap().streams().iter().any(|it| it.state == StreamState::NeedsBaseBackup)
+    });
+    shard.kill(2);
+    shard.wait_until(PATIENCE, |shard| {
+        matches!(shard.core(0).unwrap().fitness(), Fitness::SteppedDown(_))
+    });
 }

@@ -84,6 +84,8 @@ pub(super) struct Peer {
     is_deposed: bool,
     /// It was deposed after it had been silent for the whole grace period.
     was_silent: bool,
+    /// It needed a base backup when it last answered. A replica is closed while it fetches one.
+    left_for_base_backup: bool,
     /// Catch-up progress on earlier connections.
     earlier_streams: CatchUpProgress,
     integrity: Integrity,
@@ -247,6 +249,7 @@ impl Peer {
             confirmed_reads: 0,
             is_deposed: false,
             was_silent: false,
+            left_for_base_backup: false,
             earlier_streams: CatchUpProgress { from: None, shipped_bytes: 0 },
             integrity: Integrity::Intact,
         }
@@ -277,6 +280,14 @@ impl Peer {
 
     pub(super) fn is_streaming(&self) -> bool {
         self.connection().is_some_and(|connection| connection.stage() == SenderStage::Streaming)
+    }
+
+    /// Returns whether the replica is waiting for a base backup, or is presumably fetching one.
+    fn awaits_base_backup(&self) -> bool {
+        match self.connection().filter(|connection| connection.history.is_some()) {
+            Some(connection) => connection.stage() == SenderStage::NeedsBaseBackup,
+            None => self.left_for_base_backup,
+        }
     }
 
     /// Returns the durable LSN that the replica acknowledged in this epoch.

@@ -71,6 +71,7 @@ impl Peers {
             peer.on_stream_lost(now, end, is_member);
         }
 
+        peer.left_for_base_backup = peer.awaits_base_backup();
         peer.failed_attempts = peer.failed_attempts.saturating_add(1);
         peer.connection =
             PeerConnection::Down(now.plus(redial_delay(peer.failed_attempts, jitter)));

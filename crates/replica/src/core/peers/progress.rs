@@ -47,16 +47,27 @@ impl Peers {
 
     /// Returns the members that stream, and could become primary.
     pub(in crate::core) fn successors(&self, config: &ShardConfig) -> impl Iterator<Item = &Peer> {
+        self.staying(config).filter(|peer| peer.is_streaming() && peer.is_intact())
+    }
+
+    /// Returns the members that are not being removed.
+    fn staying(&self, config: &ShardConfig) -> impl Iterator<Item = &Peer> {
         let is_staying = |instance| {
             config.is_member(instance) && config.kind(instance) != Some(ReplicaKind::ReadReplica)
         };
         let members = self.by_instance.iter().filter(move |(instance, _)| is_staying(**instance));
-        members.map(|(_, peer)| peer).filter(|peer| peer.is_streaming() && peer.is_intact())
+        members.map(|(_, peer)| peer)
     }
 
-    /// Returns whether the mirrors could take over and commit without this replica.
+    /// Returns whether the mirrors could take over and commit without this replica. One that lacks
+    /// only a base backup counts, because it can fetch that from the successor.
     pub(in crate::core) fn can_commit_without_me(&self, config: &ShardConfig) -> bool {
-        self.successors(config).count() >= config.required_copies()
+        let alive =
+            || self.staying(config).filter(|peer| peer.is_streaming() || peer.awaits_base_backup());
+
+        self.successors(config).next().is_some()
+            && alive().filter(|peer| peer.is_intact()).count() >= config.election_quorum()
+            && alive().count() >= config.required_copies()
     }
 
     /// Announces the commit LSN to replicas that have not learned it within `delay`, and to those
