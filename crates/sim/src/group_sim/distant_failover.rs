@@ -25,7 +25,9 @@ impl GroupSim {
         self.trace(|| format!("the primary n{primary} is killed, and has to be replaced soon"));
         self.kill(primary);
         let is_replaced = |sim: &Self| sim.primary(0).is_some_and(|new| sim.is_serving(new));
-        if !self.run_while(FAILOVER_TIMEOUT, |sim| !is_replaced(sim)) {
+        // A member whose state is outvoted closes its replica at any time, also after the kill.
+        let is_due = |sim: &Self| !is_replaced(sim) && Group::must_progress(sim, 0);
+        if !self.run_while(FAILOVER_TIMEOUT, is_due) {
             return self.record_violation("a failover between distant nodes takes too long");
         }
 
