@@ -22,6 +22,9 @@ pub(super) const APPLIED_NEEDS_PAIR: &str = "the `sync_level` applied allows at 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Description {
     pub(super) address: String,
+    /// The address from which it has moved, on the word of an administrator.
+    #[serde(default)]
+    pub(super) previous_address: Option<String>,
     pub(super) instance: u128,
     /// Tells apart processes that run with copies of one directory.
     pub(super) process: u128,
@@ -38,9 +41,6 @@ pub struct Description {
     pub(super) invited: Vec<String>,
     /// `None` if the node has no vote yet.
     pub(super) vote: Option<VoteState>,
-    /// Whether this process has begun to act in its group, so it is known to be no copy.
-    #[serde(default)]
-    pub(super) has_begun: bool,
     /// The addresses of the primary; empty if the node knows none.
     pub(super) primary: Vec<String>,
     /// The address at which the node serves clients.
@@ -146,6 +146,7 @@ impl NodeCore {
 
         Description {
             address: options.address.clone(),
+            previous_address: options.previous_address.clone(),
             instance: options.instance.0,
             process: options.draws.process,
             group: self.group().map(|group| group.0),
@@ -159,7 +160,6 @@ impl NodeCore {
                 has_started: vote.promised().number > 0,
                 accepted: vote.accepted().clone(),
             }),
-            has_begun: self.has_begun,
             primary: primary.map(|primary| primary.addresses.clone()).unwrap_or_default(),
             client_address: options.client_address.clone(),
             applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),

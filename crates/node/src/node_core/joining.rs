@@ -92,6 +92,10 @@ impl NodeCore {
 
     fn check_own_address(&mut self, others: Survey) {
         let group = self.group();
+        for node in others.values() {
+            self.moves.note(group, node);
+        }
+
         let members = others.iter().filter(|(_, node)| node.group() == group);
         let witnesses = members.filter_map(|(address, node)| node.target(address));
 
@@ -126,7 +130,7 @@ impl NodeCore {
 
     /// Begins to ask the voters. Each round repeats this, because more nodes may answer by now.
     fn begin_with(&mut self, others: &Survey, voters: VoterList, membership: Membership) {
-        self.begin_voting(voters, membership, others);
+        self.begin_voting(voters, membership);
 
         // Nodes that have missed a removal may still list this one.
         if membership == Membership::Missing || matches!(self.phase, Phase::Removed) {

@@ -27,6 +27,7 @@ mod founding_model;
 mod health;
 mod joining;
 mod member_change;
+mod moves;
 mod rebuilding;
 mod requests;
 mod session;
@@ -42,6 +43,7 @@ use outrigger_replica::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use self::entry::Entry;
+use self::moves::Moves;
 use self::rebuilding::Rebuild;
 use self::requests::Pending;
 use self::session::Session;
@@ -105,8 +107,7 @@ pub struct NodeCore {
     vote: Option<Acceptor>,
     /// The latest value that the voters have recorded, as far as this node knows.
     recorded: Option<RegisterValue>,
-    /// Whether the formation has ever let this process begin to act in its group.
-    has_begun: bool,
+    moves: Moves,
     /// Exists while the replica is open.
     session: Option<Session>,
     /// What the replica showed at the beginning of this step.
@@ -174,7 +175,7 @@ impl NodeCore {
             phase,
             vote,
             recorded: None,
-            has_begun: false,
+            moves: Moves::default(),
             session: None,
             seen: None,
             tasks,

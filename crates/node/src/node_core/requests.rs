@@ -62,7 +62,7 @@ impl NodeCore {
                 let response = match answers.and_then(Answers::into_description) {
                     Some(node) => {
                         // A node that has moved asks this until the group has recorded its address.
-                        self.note_place(&node);
+                        self.moves.note(self.group(), &node);
                         Response::Description(Box::new(node))
                     }
                     None => Response::Refused(format!("{address} does not answer")),
@@ -205,7 +205,7 @@ impl NodeCore {
         // A node that is alone has not begun, because nobody could confirm its address.
         let asks_voters = self.session.as_ref().is_some_and(|it| it.membership.is_some());
         if !asks_voters && let Some(vote) = &self.vote {
-            self.begin_voting(vote.accepted().voters.clone(), Membership::Presumed, &Survey::new());
+            self.begin_voting(vote.accepted().voters.clone(), Membership::Presumed);
         }
         self.step_quorum(voters::Input::Activate { op: id.0, force: true });
     }

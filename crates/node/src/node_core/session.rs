@@ -3,7 +3,6 @@
 //! A replica announces only its rare events, because announcing its progress would cost every
 //! write. So the node looks at it with each step, often after a change, and rarely when it is idle.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
@@ -13,7 +12,6 @@ use outrigger_replica::voters::{
 use outrigger_replica::{CoreOptions, HostFault, Role};
 use outrigger_wal::Micros;
 
-use super::description::{Description, Survey};
 use super::divergence::Judgement;
 use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
@@ -52,8 +50,6 @@ pub(super) struct Session {
     pub(super) rollback: Option<String>,
     pub(super) health: Health,
     pub(super) judgement: Option<Judgement>,
-    /// The addresses at which voters were seen, which the recorded list may lack.
-    pub(super) places: BTreeMap<VoterId, String>,
     opened_at: Micros,
     changed_at: Micros,
     next_read: Micros,
@@ -127,7 +123,6 @@ impl NodeCore {
             rollback: None,
             health: Health::new(self.now),
             judgement: None,
-            places: BTreeMap::new(),
             opened_at: self.now,
             changed_at: self.now,
             next_read: self.now,
@@ -153,32 +148,12 @@ impl NodeCore {
         self.end_replica_requests();
     }
 
-    /// Begins to ask these voters, also at the addresses where `others` has seen them.
-    pub(super) fn begin_voting(
-        &mut self,
-        list: VoterList,
-        membership: Membership,
-        others: &Survey,
-    ) {
+    pub(super) fn begin_voting(&mut self, list: VoterList, membership: Membership) {
         let Some(session) = &mut self.session else { return };
         session.membership = Some(membership);
-        self.has_begun = true;
-        for node in others.values() {
-            self.note_place(node);
-        }
 
         self.step_quorum(voters::Input::Voters(list));
         self.step_quorum(voters::Input::Read);
-    }
-
-    /// Remembers the address of another node's vote. Only a primary can record a new address, and
-    /// its election may need that very vote.
-    pub(super) fn note_place(&mut self, node: &Description) {
-        // A node that has not begun may be a copy, whose vote would count beside the original's.
-        let is_genuine = node.has_begun && node.group() == self.group();
-        if let (Some(session), Some(voter), true) = (&mut self.session, node.voter(), is_genuine) {
-            session.places.insert(voter, node.address.clone());
-        }
     }
 
     pub(super) fn step_quorum(&mut self, input: voters::Input) {
@@ -314,11 +289,7 @@ impl NodeCore {
         }
 
         let mut addresses = session.quorum.addresses(request.voter).to_vec();
-        if let Some(seen_at) = session.places.get(&request.voter)
-            && !addresses.contains(seen_at)
-        {
-            addresses.push(seen_at.clone());
-        }
+        addresses.extend(self.moves.destination(request.voter, &addresses));
         self.actions.push(Action::AskVoter { addresses, request });
     }
 

@@ -167,7 +167,8 @@ impl NodeCore {
     pub(super) fn survey(&mut self, task: Task) {
         let mut asked = self.newest_value().map(RegisterValue::members).unwrap_or_default();
         asked.extend(self.options.terms.peers.iter().cloned());
-        asked.extend(self.session.iter().flat_map(|session| session.places.values().cloned()));
+        let voters = self.newest_value().into_iter().flat_map(|value| value.voters.iter());
+        asked.extend(voters.filter_map(|(voter, at)| self.moves.destination(voter, at)));
         asked.remove(&self.options.address);
 
         let nodes = asked.iter().map(|address| anybody_at(address));
