@@ -27,6 +27,7 @@ fn writes_wait_for_a_lost_replica_until_it_is_recovered_or_min_in_sync_is_lowere
         segments
             .all(|row| row["mode"] == "n" && (row["status"] == "d") == (row["hostname"] == "sdw2"))
     });
+    assert_eq!([cluster.in_sync(0), cluster.in_sync(1)], [1, 1]);
     assert_eq!(cluster.shell("timeout 2 outrigger kv delete absent").code, Some(124));
     for replica in [cluster.replicas(0), cluster.replicas(1)].concat() {
         if replica["host"] == "sdw2" {

@@ -202,7 +202,7 @@ impl Hosts {
         self.replicas(shard).into_iter().find(|replica| replica["role"] == role).unwrap_or_default()
     }
 
-    /// Returns the size of a shard's in-sync set.
+    /// Returns how many replicas of a shard are in sync.
     pub(crate) fn in_sync(&self, shard: i64) -> usize {
         self.replicas(shard).iter().filter(|replica| replica["in_sync"] == true).count()
     }

@@ -383,7 +383,7 @@ impl Plan {
 fn needs_recovery(replica: &ReplicaEntry<'_>) -> bool {
     !replica.is_being_removed()
         && replica.status.is_some()
-        && (!replica.in_sync() || !replica.is_alive())
+        && (!replica.is_member() || !replica.is_alive())
 }
 
 /// Returns the newer of two mirrors if it has failed, and the primary can do without it. A mirror
@@ -398,7 +398,7 @@ fn failed_replacement(pair: &Pair<'_>, named: &[String]) -> Option<InstanceId> {
     let has_failed = newer.is_excluded()
         || matches!(newer.process(), None | Some(ProcessState::Exited { .. }))
         || named.iter().any(|host| host == newer.host());
-    let is_idle = !newer.in_sync() && !newer.is_recovering();
+    let is_idle = !newer.is_member() && !newer.is_recovering();
     (has_failed && is_idle && pair.primary()?.is_alive()).then(|| newer.id())
 }
 

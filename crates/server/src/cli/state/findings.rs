@@ -311,7 +311,7 @@ impl Evidence<'_> {
         self.diagnostics.incident(&Subject::CoordinatorDisk)?;
         let catalog = self.pairs.iter().find(|pair| pair.shard == CATALOG)?;
         let standby =
-            catalog.mirrors().find(|mirror| mirror.in_sync()).and_then(|mirror| mirror.instance);
+            catalog.mirrors().find(|mirror| mirror.is_member()).and_then(|mirror| mirror.instance);
         let way_out = standby.and_then(|instance| instance.row.addresses.first()).map(|address| {
             format!("; if that takes long: `outrigger activate-standby --standby {address}`")
         });
@@ -413,7 +413,7 @@ impl Evidence<'_> {
 
             let runs = matches!(replica.process(), Some(ProcessState::Running { .. }))
                 && replica.condition() != InstanceCondition::Dead;
-            match (runs, replica.in_sync() && !is_standby) {
+            match (runs, replica.is_member() && !is_standby) {
                 (true, true) => (
                     "has no connection to the coordinator",
                     format!("if it lasts, check that {host} reaches the coordinator's TCP port"),
@@ -421,7 +421,7 @@ impl Evidence<'_> {
                 (true, false) => ("runs, but is left out", next),
                 (false, _) => ("is down", next),
             }
-        } else if !replica.in_sync() || replica.is_recovering() {
+        } else if !replica.is_member() || replica.is_recovering() {
             ("is catching up", WAIT.to_owned())
         } else if replica.condition() == InstanceCondition::Suspect {
             ("is late with its heartbeats", WAIT.to_owned())

@@ -124,9 +124,9 @@ impl<'a> Pair<'a> {
 
     /// A shard that never had a mirror has lost nothing, and does not count.
     pub(in crate::cli) fn has_single_copy_left(&self) -> bool {
-        let copies = self
-            .remaining()
-            .filter(|replica| replica.in_sync() && replica.condition() != InstanceCondition::Dead);
+        let copies = self.remaining().filter(|replica| {
+            replica.is_member() && replica.condition() != InstanceCondition::Dead
+        });
         copies.count() == 1 && self.remaining().count() > 1
     }
 
@@ -144,10 +144,10 @@ impl<'a> Pair<'a> {
         self.remaining().any(|replica| replica.is_primary() != replica.prefers_primary())
     }
 
-    /// Returns the names of the in-sync replicas.
+    /// Returns the names of the members.
     pub(in crate::cli) fn in_sync_set(&self) -> String {
         let names =
-            self.replicas.iter().filter(|replica| replica.in_sync()).map(ReplicaEntry::name);
+            self.replicas.iter().filter(|replica| replica.is_member()).map(ReplicaEntry::name);
         names.collect::<Vec<_>>().join(", ")
     }
 }
@@ -216,8 +216,13 @@ impl ReplicaEntry<'_> {
         if self.prefers_primary() { Role::Primary } else { Role::Mirror }
     }
 
-    pub(in crate::cli) fn in_sync(&self) -> bool {
+    pub(in crate::cli) fn is_member(&self) -> bool {
         self.status.is_some_and(|status| status.in_sync)
+    }
+
+    /// Returns whether the replica keeps up. With `min_in_sync = 2`, a dead one stays a member.
+    pub(in crate::cli) fn in_sync(&self) -> bool {
+        self.is_member() && self.status_letter() != 'd'
     }
 
     pub(in crate::cli) fn is_excluded(&self) -> bool {
@@ -250,7 +255,7 @@ impl ReplicaEntry<'_> {
     }
 
     pub(in crate::cli) fn is_sound(&self) -> bool {
-        self.in_sync() && self.is_alive()
+        self.is_member() && self.is_alive()
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -307,13 +312,13 @@ impl ReplicaEntry<'_> {
     /// Returns `s` or `n`, the letters of WarehousePG's tables.
     pub(in crate::cli) fn mode_letter(&self) -> char {
         let health = self.instance.and_then(|instance| instance.segment_status);
-        health.map_or(if self.in_sync() { 's' } else { 'n' }, |health| health.mode)
+        health.map_or(if self.is_member() { 's' } else { 'n' }, |health| health.mode)
     }
 
     /// Returns `u` or `d`, the letters of WarehousePG's tables.
     pub(in crate::cli) fn status_letter(&self) -> char {
         let health = self.instance.and_then(|instance| instance.segment_status);
-        let up = self.is_primary() || self.in_sync();
+        let up = self.is_primary() || self.is_member();
         health.map_or(if up { 'u' } else { 'd' }, |health| health.status)
     }
 
@@ -330,7 +335,7 @@ impl ReplicaEntry<'_> {
         let rebuilds =
             matches!(self.process(), Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt));
         let follows =
-            self.status.is_some() && !self.in_sync() && !self.is_excluded() && self.is_alive();
+            self.status.is_some() && !self.is_member() && !self.is_excluded() && self.is_alive();
         !self.is_primary() && !self.is_being_removed() && (rebuilds || follows)
     }
 
