@@ -109,6 +109,8 @@ fn node_command(group: &Group, node: usize, listen: &str) -> Command {
         "init": group.is_first_start(node),
         // So that restarts begin from snapshots.
         "checkpoint_bytes": 1 << 20,
+        // So that a replaced node is rebuilt from a snapshot, and late rounds are no slower.
+        "retain_bytes": 0,
     });
 
     let mut command = Command::new(env::current_exe().unwrap());
