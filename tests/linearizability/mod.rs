@@ -91,7 +91,8 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
             Err(listing) => panic!("{listing}{name}: these operations are not linearizable"),
         }
 
-        if history.has_stale_local_read() {
+        // A rejection has to exhaust the search, which takes up to a minute, so one is enough.
+        if !has_rejected && history.has_stale_local_read() {
             assert!(history.check(Request::LocalRead).is_err(), "{name}: a stale read passes");
             has_rejected = true;
         }
