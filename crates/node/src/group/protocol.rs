@@ -88,7 +88,7 @@ impl Call for NodeRequest {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum NodeResponse {
-    Description(Description),
+    Description(Box<Description>),
     /// The encoded reply of the state machine.
     Written(Bytes, WireToken),
     ReadIndex(WireToken),
@@ -107,7 +107,7 @@ pub(super) enum NodeResponse {
     Refused(String),
     /// The node is the primary. The text says what could not be proved.
     Forced(String),
-    Report(NodeReport),
+    Report(Box<NodeReport>),
     /// The node that is to be removed is no member.
     NoMember,
 }
@@ -119,7 +119,7 @@ impl NodeResponse {
     /// Returns the response as a core takes it; `None` if it answers no request of a core.
     pub(super) fn into_core(self) -> Option<Response> {
         Some(match self {
-            Self::Description(node) => Response::Description(Box::new(node)),
+            Self::Description(node) => Response::Description(node),
             Self::Changed => Response::Done,
             Self::Forced(unproved) => Response::Forced(unproved),
             Self::Refused(reason) => Response::Refused(reason),
@@ -134,7 +134,7 @@ impl NodeResponse {
 impl From<Response> for NodeResponse {
     fn from(response: Response) -> Self {
         match response {
-            Response::Description(node) => Self::Description(*node),
+            Response::Description(node) => Self::Description(node),
             Response::Done => Self::Changed,
             Response::Forced(unproved) => Self::Forced(unproved),
             Response::Refused(reason) => Self::Refused(reason),

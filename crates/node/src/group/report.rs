@@ -169,7 +169,7 @@ pub(super) async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Report
             )
             .await
             {
-                Ok(NodeResponse::Report(report)) => (address, Ok(report)),
+                Ok(NodeResponse::Report(report)) => (address, Ok(*report)),
                 Ok(_) => (address, Err("it sent an unexpected answer".to_owned())),
                 Err(cause) => (address, Err(cause)),
             }

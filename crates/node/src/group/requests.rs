@@ -118,7 +118,7 @@ impl NodeRequests {
                 self.pass_to_core(reply, Request::DescribeAt { address });
             }
             NodeRequest::Report => self.respond_later(reply, async move {
-                NodeResponse::Report(NodeReport::checked(&local).await)
+                NodeResponse::Report(Box::new(NodeReport::checked(&local).await))
             }),
             NodeRequest::ForcePrimary => self.pass_to_core(reply, Request::ForcePrimary),
             NodeRequest::Init => self.pass_to_core(reply, Request::Init),
