@@ -50,7 +50,7 @@ impl Signal {
 /// Handle to the checkpoint thread.
 pub(super) struct Checkpointer {
     signal: Arc<Signal>,
-    thread: Option<JoinHandle<()>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Checkpointer {
@@ -68,7 +68,7 @@ impl Checkpointer {
             drop(lock);
         };
         let thread = std::thread::Builder::new().name("checkpoint".to_owned()).spawn(work)?;
-        Ok(Self { signal, thread: Some(thread) })
+        Ok(Self { signal, thread: Mutex::new(Some(thread)) })
     }
 
     /// Requests a checkpoint. Does nothing while one is being written, or if one was refused less
@@ -82,9 +82,9 @@ impl Checkpointer {
     }
 
     /// Ends the thread after the current checkpoint.
-    pub(super) fn join(mut self) -> Result<(), ReplicaError> {
+    pub(super) fn join(&self) -> Result<(), ReplicaError> {
         self.close();
-        match self.thread.take().map(JoinHandle::join) {
+        match self.thread.lock().take().map(JoinHandle::join) {
             Some(Err(_)) => Err(ReplicaError::Down("the checkpoint thread panicked".to_owned())),
             _ => Ok(()),
         }

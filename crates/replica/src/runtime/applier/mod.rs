@@ -129,13 +129,14 @@ impl Applier {
         let thread_queue = Arc::clone(&queue);
         let checkpointer =
             Checkpointer::start(Arc::clone(&store), Arc::clone(&shared_cell), Arc::clone(&lock))?;
+        let checkpointer = Arc::new(checkpointer);
         let work = move || {
             let run = || {
                 let worker = Worker {
                     store: Arc::clone(&store),
                     shared: Arc::clone(&shared_cell),
                     replay: Replay::new(),
-                    checkpointer,
+                    checkpointer: Arc::clone(&checkpointer),
                     checkpoint_bytes,
                     last_checkpoint: store.checkpointed(),
                     writers_error: None,
@@ -154,6 +155,10 @@ impl Applier {
                 };
                 shared.fail(cause, format!("the store failed: {error}"));
             }
+
+            // ORDER: a failure is reported first, because a checkpoint may take long. Whoever closes
+            // the replica may open it again at once, so that thread has to let go of it too.
+            let result = result.and(checkpointer.join());
 
             // ORDER: the store is released before the directory that contains it.
             drop(store);
@@ -260,7 +265,7 @@ struct Worker {
     store: Arc<dyn StateStore>,
     shared: Arc<OnceLock<Weak<Shared>>>,
     replay: Replay,
-    checkpointer: Checkpointer,
+    checkpointer: Arc<Checkpointer>,
     checkpoint_bytes: u64,
     last_checkpoint: Lsn,
     /// Why a writer has put its blocks back. The thread treats it as its own first attempt.
@@ -290,7 +295,7 @@ impl Worker {
                 }
 
                 if !queue.wait_for_disk_space() {
-                    return self.checkpointer.join();
+                    return Ok(());
                 }
             }
         }
