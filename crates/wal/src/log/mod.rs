@@ -149,6 +149,8 @@ pub struct Log {
 
     /// Time of the last sealed block other than a watermark; `None` while the log is idle.
     busy_since: Option<Micros>,
+    /// The end of the last block added that holds records or begins an epoch.
+    content_end: Lsn,
     wall_micros: u64,
     /// Empty between steps, and kept so that sealing allocates no list.
     pending: Vec<PendingBlock>,
@@ -206,6 +208,7 @@ impl Log {
             poison: None,
             next_op: ops.0,
             busy_since: None,
+            content_end: Lsn::ZERO,
             wall_micros: 0,
             pending: Vec::new(),
             compression: Compression::new(options.compress, options.compress_level),
@@ -429,6 +432,13 @@ impl Log {
     /// Refuses appends for now. Records that were already appended are still sealed.
     pub fn freeze(&self) {
         self.appender.freeze();
+    }
+
+    /// Returns how far the log of a primary has to commit so that no record is in doubt. A
+    /// watermark at its end holds no records, and does not count.
+    #[must_use]
+    pub fn records_end(&self) -> Lsn {
+        if self.appender.has_pending() { self.appender.end() } else { self.content_end }
     }
 
     /// Accepts appends again after [`Log::freeze`], in the same epoch.

@@ -200,6 +200,9 @@ impl Log {
         }
         let needs_watermark = self.is_sealing && block.kind() != Kind::Watermark;
         self.busy_since = if needs_watermark { Some(now) } else { None };
+        if !matches!(block.kind(), Kind::Watermark | Kind::Pad | Kind::SegmentHead) {
+            self.content_end = block.end();
+        }
         self.end = block.end();
         self.hash = block.hash_after();
         self.index.insert(block.lsn());

@@ -541,8 +541,10 @@ impl Shared {
     /// Refuses new records, and waits until those before them are committed.
     fn drain(self: &Arc<Self>) -> Result<(), ReplicaError> {
         let Some(handle) = self.serving_handle() else { return Ok(()) };
-        self.with_state(|state| state.core.log().freeze());
-        let to = handle.appender.end();
+        let to = self.with_state(|state| {
+            state.core.log().freeze();
+            state.core.log().records_end()
+        });
         self.drive();
 
         let is_over = |status: &Status| status.commit >= to || status.serving_epoch.is_none();
