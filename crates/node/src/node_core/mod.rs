@@ -34,6 +34,8 @@ mod session;
 mod status;
 mod switchover;
 mod tasks;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,10 +2,10 @@
 //!
 //! Every request gets exactly one response, unless its caller abandons it first.
 
-use outrigger_replica::voters;
+use outrigger_replica::voters::{self, RegisterValue};
 use outrigger_wal::Micros;
 
-use super::description::Survey;
+use super::description::{Description, Survey};
 use super::event::{Action, FileJob, Request, RequestId, Response};
 use super::formation::Membership;
 use super::member_change::Change;
@@ -182,20 +182,22 @@ impl NodeCore {
 
     fn begin_force(&mut self, id: RequestId) {
         self.requests.insert(id, Pending::ForcePrimary);
-        if self.session.is_none() {
-            return;
-        }
-
-        let me = self.options.instance;
-        if self.newest_value().is_some_and(|value| value.config.replica(me).is_some()) {
+        if self.session.is_some() {
             self.survey(Task::Request(id));
-        } else {
-            let reason = "this node holds no data of its group; force one that does";
-            self.respond(id, Response::Refused(reason.to_owned()));
         }
     }
 
     fn force(&mut self, id: RequestId, others: &Survey) {
+        // A new replica follows its primary before it has read the value that names it, and without
+        // a majority it never reads that value. So the votes of the others count too.
+        let group = others.values().filter(|node| node.group() == self.group());
+        let values = group.filter_map(Description::accepted).chain(self.newest_value().cloned());
+        let newest = values.max_by_key(RegisterValue::order);
+        if newest.is_none_or(|value| value.config.replica(self.options.instance).is_none()) {
+            let reason = "this node holds no data of its group; force one that does";
+            return self.respond(id, Response::Refused(reason.to_owned()));
+        }
+
         if let Some(primary) = self.primary_in(others) {
             let address = primary.addresses.join(", ");
             let reason = format!("{address} is the primary; stop it first, or switch over");
