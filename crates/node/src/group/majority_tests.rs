@@ -4,7 +4,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::{ReadLevel, SyncLevel};
+use outrigger_replica::voters::Acceptor;
+use outrigger_replica::{Fitness, ReadLevel, SyncLevel};
 use outrigger_testkit::eventually_async;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -285,11 +286,20 @@ async fn a_mirror_that_applies_too_little_holds_writes_back_only_if_they_need_it
     write_128_kib().await;
     let second_hangs = hang(&second).await;
     let mut writes = std::pin::pin!(write_128_kib());
+
+    // A primary is also idle while the writer gets no processor.
+    let replica = first.shared.local.member().unwrap().replica().clone();
+    let is_blocked = async || matches!(replica.status().fitness, Fitness::Blocked(_));
+    let held_back = async {
+        eventually_async("the primary holds writes back", is_blocked).await;
+        wait_until_idle(&first).await;
+    };
     tokio::select! {
         () = &mut writes => panic!("the writes did not wait for the mirror"),
-        () = wait_until_idle(&first) => {}
+        () = held_back => {}
     }
-    assert!(first.members().await[0].trouble.is_some());
+    let members = first.members().await;
+    assert!(members[0].trouble.is_some(), "{members:?}");
     drop(second_hangs);
     writes.await;
 }
@@ -447,8 +457,11 @@ async fn the_node_with_the_most_log_is_forced_and_the_other_survivor_serves_besi
     let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
     let reader = open(3).await;
     first.add_node(&group.peers[3], MemberKind::ReadReplica).await.unwrap();
-    eventually_async("the mirror knows the new member", async || second.members().await.len() >= 4)
-        .await;
+    let knows_reader = |vote: Acceptor| vote.accepted().members().contains(&group.peers[3]);
+    eventually_async("the mirror's vote has the new member", async || {
+        second.shared.local.vote.acceptor().is_some_and(knows_reader)
+    })
+    .await;
     second.shutdown().await.unwrap();
     assert_eq!(first.write_once(1, 1, add("a")).await, Ok(1));
     assert_eq!(reader.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));
