@@ -16,7 +16,7 @@ use outrigger_replica::{
 };
 use outrigger_testkit::eventually;
 use outrigger_wal::format::Record;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, ShardId};
 use parking_lot::{Condvar, Mutex};
 
 use crate::register::Register;
@@ -42,6 +42,9 @@ struct GatedStore {
     /// If this is set, other threads pass the gate of `apply`.
     only_for: OnceLock<ThreadId>,
     waits: AtomicBool,
+    /// If this is set, a checkpoint waits until `apply` has failed, and then takes a while.
+    has_slow_checkpoints: AtomicBool,
+    is_in_checkpoint: AtomicBool,
     changed: Condvar,
 }
 
@@ -86,6 +89,13 @@ impl StateStore for GatedStore {
     }
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        if self.has_slow_checkpoints.load(Ordering::SeqCst) {
+            self.is_in_checkpoint.store(true, Ordering::SeqCst);
+            self.changed.wait_while(&mut self.gate.lock(), |gate| *gate != Gate::Broken);
+            std::thread::sleep(Duration::from_millis(300));
+            self.is_in_checkpoint.store(false, Ordering::SeqCst);
+        }
+
         assert!(*self.gate.lock() != Gate::PanicInCheckpoint, "a defect");
         if *self.gate.lock() == Gate::Full {
             return Err(disk_full());
@@ -143,6 +153,8 @@ fn open_with(
         gate: Mutex::default(),
         only_for: OnceLock::new(),
         waits: AtomicBool::new(false),
+        has_slow_checkpoints: AtomicBool::new(false),
+        is_in_checkpoint: AtomicBool::new(false),
         changed: Condvar::new(),
     });
 
@@ -155,6 +167,24 @@ fn open_with(
 
 fn put(sequence: u64) -> Vec<u8> {
     PairStore::record("key", sequence.to_string()).into()
+}
+
+/// Records a member that never answers and is never removed, so that nothing more commits.
+fn add_dead_member(primary: &Replica, register: &Register) {
+    let dead = ReplicaInfo {
+        instance: InstanceId(2),
+        addresses: vec!["127.0.0.1:1".to_owned()],
+        is_member: true,
+        excluded: false,
+        kind: ReplicaKind::Full,
+        durable: DurableMark::NONE,
+    };
+
+    register.silent.store(true, Ordering::SeqCst);
+    register.change(|config| config.replicas.push(dead));
+    assert!(primary.wait_until(TIMEOUT, |status| {
+        status.config.as_ref().is_some_and(|config| config.members().count() == 2)
+    }));
 }
 
 /// The primary's store blocks on a committed write and then fails. Meanwhile another write waits
@@ -314,24 +344,52 @@ fn a_closed_replica_reports_records_in_doubt() {
     register.serve_alone(&a);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 
-    let gone = ReplicaInfo {
-        instance: InstanceId(2),
-        addresses: vec!["127.0.0.1:1".to_owned()],
-        is_member: true,
-        excluded: false,
-        kind: ReplicaKind::Full,
-        durable: DurableMark::NONE,
-    };
-
-    register.silent.store(true, Ordering::SeqCst);
-    register.change(|config| config.replicas.push(gone));
-    assert!(a.wait_until(TIMEOUT, |status| {
-        status.config.as_ref().is_some_and(|config| config.members().count() == 2)
-    }));
+    add_dead_member(&a, &register);
 
     let pending = a.append(put(1)).expect("serves");
     assert!(matches!(a.close(), Err(ReplicaError::InDoubt { .. })));
     assert!(matches!(pending.wait(), CommitOutcome::InDoubt { .. }));
+}
+
+#[test]
+fn a_watermark_that_cannot_be_committed_leaves_nothing_in_doubt() {
+    let dirs = tempfile::tempdir().expect("a directory");
+    let register = Arc::new(Register::default());
+    let (a, _) = open(&dirs.path().join("a"), 1, &register);
+    register.serve_alone(&a);
+    assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
+
+    let pending = a.append(put(1)).expect("serves");
+    let end = pending.end();
+    assert!(pending.wait().is_committed());
+    add_dead_member(&a, &register);
+
+    // The padding of the record's block is shorter than a page, and the watermark fills one.
+    let after_watermark = end.saturating_add(PAGE_BYTES);
+    eventually("the idle log has sealed its watermark", || a.status().durable >= after_watermark);
+    a.close().expect("closes");
+}
+
+#[test]
+fn a_close_waits_for_a_checkpoint_that_outlasts_a_failure_of_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let home = dir.path().join("a");
+    let register = Arc::new(Register::default());
+    let (a, store) = open_with(&home, 1, &register, 1);
+    store.has_slow_checkpoints.store(true, Ordering::SeqCst);
+    register.serve_alone(&a);
+    assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
+
+    eventually("a checkpoint has begun", || {
+        assert!(a.append(put(1)).expect("serves").wait().is_committed());
+        store.is_in_checkpoint.load(Ordering::SeqCst)
+    });
+    store.set(Gate::Broken);
+    eventually("the store has failed", || a.append(put(2)).map(|it| it.wait()).is_err());
+
+    assert!(a.close().is_err());
+    assert!(!store.is_in_checkpoint.load(Ordering::SeqCst));
+    Replica::lock(&home).expect("the directory is unlocked");
 }
 
 #[test]
