@@ -97,13 +97,19 @@ impl GroupSim {
     }
 
     /// Returns whether a damaged node has to heal. A wrong state is replaced only if the others are
-    /// a majority.
+    /// a majority. Another release looks like one, until a rebuild has shown that it does not help.
     pub(super) fn must_heal(&self, node: usize) -> bool {
         let config = &self.shards[0].config;
-        match self.control.nodes[node].damage {
+        let can_be_outvoted = config.members().count() >= 3;
+        let GroupNode { damage, has_other_release, process, .. } = &self.control.nodes[node];
+
+        match damage {
             Some(Damage::Unreadable(_)) => true,
-            Some(Damage::WrongState) => config.members().count() >= 3,
-            None => false,
+            Some(Damage::WrongState) => can_be_outvoted,
+            None => {
+                let was_outvoted = process.as_ref().is_some_and(|process| process.was_outvoted);
+                *has_other_release && can_be_outvoted && !was_outvoted
+            }
         }
     }
 

@@ -10,8 +10,6 @@ use crate::world::ControlPlane;
 
 /// The time in which another primary has to serve.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for which a node waits for the answers with which it compares its state.
-const LONGEST_COMPARISON: Duration = Duration::from_secs(1);
 
 impl GroupSim {
     /// Kills the primary of a group that has converged, and lets the group converge again.
@@ -27,13 +25,7 @@ impl GroupSim {
         self.trace(|| format!("the primary n{primary} is killed, and has to be replaced soon"));
         self.kill(primary);
         let is_replaced = |sim: &Self| sim.primary(0).is_some_and(|new| sim.is_serving(new));
-        let killed_at = self.now;
-        self.run_while(FAILOVER_TIMEOUT, |sim| !is_replaced(sim) && Group::must_progress(sim, 0));
-
-        // An outvoted member closes its replica if the others can elect without it. It may count on
-        // an answer that the primary gave before it was killed, and then too few are left.
-        let is_excused = self.now.since(killed_at) <= LONGEST_COMPARISON;
-        if !is_replaced(self) && !is_excused {
+        if !self.run_while(FAILOVER_TIMEOUT, |sim| !is_replaced(sim)) {
             return self.record_violation("a failover between distant nodes takes too long");
         }
 
