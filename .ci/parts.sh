@@ -83,13 +83,15 @@ joined() {
   ended "$name" "$code" "$seconds"
 }
 
-# Prints each part's time and end. The last lines of failed parts are repeated, because a log may be
-# kept only from its end.
+# Prints each part's time and end. The last lines of failed parts and the messages of their failed
+# tests are repeated, because a log may be kept only from its end.
 print_report() {
   local name line
   for name in "${failed[@]}"; do
     echo "=== the last lines of $name"
     tail -n 25 "$scratch/part-$name.txt" | cut -c -700 || true
+    sed -n '/^---- .* stdout ----$/,/^test result/p' "$scratch/part-$name.txt" |
+      grep -A 3 'panicked at' | head -n 30 | cut -c -700 || true
   done
   echo "=== parts"
   for line in "${report[@]}"; do echo "$line"; done
