@@ -3,6 +3,9 @@
 //! Readers and writers never compact. A flush waits for compaction only when level 0 has grown to
 //! [`STALL_RUNS`] runs. A full disk postpones compaction; any other error, or a panic, ends it
 //! and fails the store.
+//!
+//! The thread runs at normal priority. On a busy host a lower one would let level 0 fill up, and
+//! then `apply` would wait for a thread that gets almost no processor time.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -52,12 +55,7 @@ impl Compactor {
         let path = shared.path.clone();
         let thread = std::thread::Builder::new()
             .name("outrigger-compact".to_owned())
-            .spawn(move || {
-                // Nothing waits for compaction until level 0 is far too large, so it yields to the
-                // threads that apply. If the system refuses the lower priority, no harm is done.
-                rustix::process::nice(10).ok();
-                run(&shared, &thread_signal, compact);
-            })
+            .spawn(move || run(&shared, &thread_signal, compact))
             .map_err(|cause| StoreError::Io {
                 path,
                 operation: "starting the compaction thread",
