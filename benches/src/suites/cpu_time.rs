@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use rustix::process::Pid;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Note of a case that reports cycles, if the system names no clock rate.
@@ -16,7 +15,8 @@ pub(super) fn cpu_time() -> Duration {
 }
 
 /// Returns the time that the running threads of another process have used.
-pub(super) fn cpu_time_of(pid: Pid) -> std::io::Result<Duration> {
+#[cfg(feature = "cluster")]
+pub(super) fn cpu_time_of(pid: rustix::process::Pid) -> std::io::Result<Duration> {
     let mut nanos = 0;
     for thread in std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()))? {
         // A thread may exit while the directory is read.
